@@ -56,7 +56,7 @@ INLINED int32_t encode_tile(const float *restrict values, size elements, size bl
 VECTORISED static float encode(const float *restrict values, size elements, size block, float limit,
                                uint16_t *restrict bits_K, int8_t *restrict codes, float *restrict lost)
 {
-    const size tile = blocks_of(AHEAD / sizeof(float), block) * block;
+    const size tile = blocks_of(PAGE / sizeof(float), block) * block;
     int32_t top = 0;
     for (size start = 0, count; (count = least(tile, elements - start)) > 0; start += count)
         top = most(top, encode_tile(values + start, count, block, limit, bits_K + start / block, codes + start,
@@ -138,6 +138,47 @@ VECTORISED static double squares(const int8_t *restrict codes, size elements, si
     return sum;
 }
 
+enum { PER_LINE = LINE / sizeof(float), LANES = STREAMS * PER_LINE };
+
+/* Runs a statement for each `value`, with a `lane` below LANES. It reads several streams, as `prefetch` does. gcc would
+ * not vectorise the innermost loop after unrolling all of it. */
+#define FOR_VALUES(statement)                                                            \
+    do {                                                                                 \
+        const size length = elements / LANES * PER_LINE;                                 \
+        for (size start = 0; start < length; start += PER_LINE)                          \
+            for (int stream = 0; stream < STREAMS; stream++) {                           \
+                const float *line = values + stream * length + start;                    \
+                __builtin_prefetch((const void *)((uintptr_t)line + PAGE / STREAMS));    \
+                _Pragma("GCC unroll 2") for (int i = 0; i < PER_LINE; i++) {             \
+                    const size lane = stream * PER_LINE + i;                             \
+                    const float value = line[i];                                         \
+                    statement;                                                           \
+                }                                                                        \
+            }                                                                            \
+        for (size lane = 0; lane < elements % LANES; lane++) {                           \
+            const float value = values[STREAMS * length + lane];                         \
+            statement;                                                                   \
+        }                                                                                \
+    } while (0)
+
+VECTORISED static uint32_t checksum(const float *restrict values, size elements)
+{
+    uint32_t lanes[LANES] = {0}, sum = 0;
+    FOR_VALUES(lanes[lane] += (uint32_t)as_bits(value));
+    for (int lane = 0; lane < LANES; lane++)
+        sum += lanes[lane];
+    return sum;
+}
+
+VECTORISED static float squared_norm(const float *restrict values, size elements)
+{
+    float lanes[LANES] = {0}, sum = 0.0f;
+    FOR_VALUES(lanes[lane] += value * value);
+    for (int lane = 0; lane < LANES; lane++)
+        sum += lanes[lane];
+    return sum;
+}
+
 /* --- arguments --------------------------------------------------------------------------------------------------- */
 
 static PyObject *call_encode(PyObject *Py_UNUSED(module), PyObject *args)
@@ -200,6 +241,27 @@ static PyObject *call_squares(PyObject *Py_UNUSED(module), PyObject *args)
     return fits ? PyFloat_FromDouble(sum) : NULL;
 }
 
+static PyObject *call_sum(PyObject *args, int is_checksum)
+{
+    Arguments a = {.count = 1};
+    double sum = 0.0;
+    if (!PyArg_ParseTuple(args, "y*", &a.views[0]))
+        return NULL;
+    const size elements = a.views[0].len / (size)sizeof(float);
+    const int fits = holds(&a, 0, elements, sizeof(float));
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        sum = is_checksum ? (double)checksum(a.views[0].buf, elements) : (double)squared_norm(a.views[0].buf, elements);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return !fits ? NULL : is_checksum ? PyLong_FromDouble(sum) : PyFloat_FromDouble(sum);
+}
+
+static PyObject *call_checksum(PyObject *Py_UNUSED(module), PyObject *args) { return call_sum(args, 1); }
+
+static PyObject *call_squared_norm(PyObject *Py_UNUSED(module), PyObject *args) { return call_sum(args, 0); }
+
 typedef void Decode(const int8_t *restrict, size, size, const uint16_t *restrict, float, float *restrict);
 
 static PyObject *call_decode(PyObject *args, Decode *decode)
@@ -229,6 +291,8 @@ static PyMethodDef METHODS[] = {
     {"dequantise", call_dequantise, METH_VARARGS, "dequantise(codes_N, block, bits_K, weight, out_N)"},
     {"accumulate", call_accumulate, METH_VARARGS, "accumulate(codes_N, block, bits_K, weight, sum_N)"},
     {"squares", call_squares, METH_VARARGS, "squares(codes_N, block, bits_K) -> the sum of the squared values"},
+    {"checksum", call_checksum, METH_VARARGS, "checksum(values_N) -> the sum of their bits, modulo 2**32"},
+    {"squared_norm", call_squared_norm, METH_VARARGS, "squared_norm(values_N) -> the sum of their squares"},
     {NULL, NULL, 0, NULL},
 };
 

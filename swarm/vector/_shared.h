@@ -42,13 +42,17 @@ static const uint16_t MIN_SCALE_BITS = 0x0080; /* the smallest normal bfloat16 *
 
 static inline size least(size a, size b) { return a < b ? a : b; }
 
-#define AHEAD 4096
+enum { LINE = 64, PAGE = 4096, STREAMS = 4, AHEAD = STREAMS * PAGE };
 
-/* Asks for the memory that a loop reaches AHEAD bytes later. A CPU's own prefetcher stops at the end of each page. */
+/* Asks for as many bytes of the next STREAMS pages as a loop reads here. A CPU's own prefetcher stops at the end of each
+ * page. The pages take turns line by line, because one stream gets only two thirds of the bandwidth of main memory. */
 INLINED void prefetch(const void *start, size bytes)
 {
-    for (size line = 0; line < bytes; line += 64)
-        __builtin_prefetch((const void *)((uintptr_t)start + (uintptr_t)line + AHEAD));
+    for (size done = 0; done < bytes; done += STREAMS * LINE) {
+        const uintptr_t here = (uintptr_t)start + (uintptr_t)done, within = here % AHEAD;
+        for (uintptr_t page = 0; page < STREAMS; page++)
+            __builtin_prefetch((const void *)(here - within + AHEAD + page * PAGE + within / STREAMS));
+    }
 }
 
 static inline size blocks_of(size elements, size block) { return elements / block + (elements % block != 0); }

@@ -133,13 +133,15 @@ class BlockCodec(ABC):
         """Writes the bytes of the codes."""
 
     @abstractmethod
-    def _unpack(self, packed: npt.NDArray[np.uint8], elements: int) -> Codes:
+    def _unpack(self, packed: Codes, elements: int) -> Codes:
         """The codes in these bytes. Bytes that no encoder packs give codes out of range."""
 
     def _parts(self, data: Buffer, elements: int) -> tuple[ScaleBits, Codes]:
         """The bits of the scales (K,) and the codes (N,) inside encoded bytes."""
-        bits_K = np.frombuffer(data, _SCALE, self._blocks(elements)).astype(np.uint16)  # a copy: frames begin anywhere
-        return bits_K, self._unpack(np.frombuffer(data, np.uint8, offset=bits_K.nbytes), elements)
+        bits_K = np.frombuffer(data, _SCALE, self._blocks(elements))
+        if not (bits_K.flags.aligned and _SCALE.isnative and elements):  # frames begin anywhere
+            bits_K = bits_K.astype(np.uint16)
+        return bits_K, self._unpack(np.frombuffer(data, np.int8, -1, bits_K.nbytes), elements)
 
     def _blocks(self, elements: int) -> int:
         return -(-elements // self._block)
@@ -160,8 +162,8 @@ class Int8Block(BlockCodec):
     def _pack(self, codes_N: Codes, packed: npt.NDArray[np.uint8]) -> None:
         """Does nothing: the codes lie in `packed`."""
 
-    def _unpack(self, packed: npt.NDArray[np.uint8], elements: int) -> Codes:
-        return packed.view(np.int8)
+    def _unpack(self, packed: Codes, elements: int) -> Codes:
+        return packed
 
 
 class Int4Block(BlockCodec):
@@ -187,12 +189,12 @@ class Int4Block(BlockCodec):
         high_h = packed[: codes_N.size - half]
         np.bitwise_or(high_h, codes_N[half:].view(np.uint8) * _LIFT, out=high_h)
 
-    def _unpack(self, packed: npt.NDArray[np.uint8], elements: int) -> Codes:
+    def _unpack(self, packed: Codes, elements: int) -> Codes:
         half = packed.size
-        if elements % 2 and packed[-1] & 0xF0:
+        if elements % 2 and packed[-1] >> 4:
             raise ProtocolError("an int4 chunk has padding that is not zero")
         codes_N = np.empty(elements, np.int8)
         # the arithmetic shift carries the sign of a code down
-        np.right_shift((packed * _LIFT).view(np.int8), 4, out=codes_N[:half])
-        np.right_shift(packed[: elements - half].view(np.int8), 4, out=codes_N[half:])
+        np.right_shift((packed.view(np.uint8) * _LIFT).view(np.int8), 4, out=codes_N[:half])
+        np.right_shift(packed[: elements - half], 4, out=codes_N[half:])
         return codes_N

@@ -47,11 +47,19 @@ class Kernels(Protocol):
         """The sum of all (code * scale)**2, in float64. The modules may differ in its last bits."""
         ...
 
+    def squared_norm(self, values_N: Vector) -> float:
+        """The sum of all value**2, in float32. The modules add in different orders."""
+        ...
+
+    def checksum(self, values_N: Vector) -> int:
+        """The sum of the values' bits as unsigned integers, modulo 2**32."""
+        ...
+
 
 try:
     from swarm.vector import _kernels as _found  # pyright: ignore[reportAttributeAccessIssue]
 
-    _ = _found.squares  # a module from before the last `git pull` may lack it
+    _ = _found.checksum  # a module from before the last `git pull` may lack it
 except (ImportError, AttributeError):
     from swarm.vector.fallback import kernels as _found
 

@@ -15,6 +15,7 @@ from typing import TypeVar, TypeVarTuple
 import numpy as np
 
 from swarm.vector.grid import Grid, Readable, Writable
+from swarm.vector.kernels import kernels
 
 _ELEMENTS = 2**20
 """Elements between two pauses: a few milliseconds of work."""
@@ -106,6 +107,5 @@ def _larger(mean_square: float, x_n: np.ndarray) -> float:
     """The larger of `mean_square` and that of `x_n`. A value that is not finite stays."""
     if not math.isfinite(mean_square):
         return mean_square
-    with np.errstate(over="ignore", invalid="ignore"):
-        found = float(np.dot(x_n, x_n)) / x_n.size
+    found = kernels.squared_norm(np.ascontiguousarray(x_n, np.float32)) / x_n.size
     return mean_square if found <= mean_square else found

@@ -28,9 +28,10 @@ from benchmarks.workers.interface import Plan, RoundFigures, Seat, Site, Worker
 from swarm.charter.manifest import Reduce
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import verify
-from swarm.reduce.inspector import measure, rms_of
+from swarm.reduce.inspector import measure
 from swarm.vector.codec import make_codec
 from swarm.vector.digest import Buffer, chunk_bytes, chunk_digest
+from swarm.vector.kernels import kernels
 from swarm.vector.outer import NesterovRule
 from tests.extensions import compile_into
 from tests.processes.test_upgrade import RELEASE_0_9, install
@@ -83,15 +84,15 @@ class NativeLoops(Worker):
         began_s = time.monotonic()
         for update_N, residual in zip(self._update_CN, self._residuals, strict=True):
             self._codec.accumulate(residual.data, CHUNK, 1.0, update_N, is_checked=True)
-            rms_of(update_N)
+            kernels.squared_norm(update_N)
         for chunk in range(len(self._update_CN)):
             self._reduce(chunk)
         for result, base_N, next_N in zip(self._results, self._base_CN, self._next_CN, strict=True):
             self._rule.step(base_N, (), self._codec.checked(result.data, CHUNK), 1, (next_N,), PEERS)
             chunk_digest(chunk_bytes(next_N))
-            next_N.view(np.uint32).sum(dtype=np.uint32)
+            kernels.checksum(next_N)
         if self._rank == 0:  # the leader looks for flipped bits
-            self._base_CN.view(np.uint32).sum(dtype=np.uint32)
+            kernels.checksum(self._base_CN)
         return RoundFigures(form_s=0.0, data_s=time.monotonic() - began_s, group_size=PEERS)
 
     async def close(self) -> None:

@@ -98,6 +98,15 @@ def squares(codes_N: Codes, block: int, bits_K: ScaleBits) -> float:
     return float(np.dot(sums_K, np.square(_scales(bits_K), dtype=np.float64)))
 
 
+def squared_norm(values_N: Vector) -> float:
+    with np.errstate(over="ignore", invalid="ignore"):
+        return float(np.dot(values_N, values_N))
+
+
+def checksum(values_N: Vector) -> int:
+    return int(np.add.reduce(values_N.view(np.uint32), dtype=np.uint32))
+
+
 def _scales(bits_K: ScaleBits) -> Vector:
     """The float32 values of bfloat16 bits."""
     return (bits_K.astype(np.uint32) << 16).view(np.float32)

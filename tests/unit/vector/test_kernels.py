@@ -163,3 +163,19 @@ def test_a_codec_writes_the_same_bytes_with_either(
     assert len(plain) == len(data)
     assert sum(a != b for a, b in zip(plain, data, strict=True)) <= 30
     assert bits_of(codec.decode(data, values.size)) == bits_of(decoded)
+
+
+@pytest.mark.parametrize("by", BOTH)
+@pytest.mark.parametrize("elements", [0, 1, 63, 64, 65, 1000, 300_001])
+def test_sums_count_each_value_once(by: Kernels, elements: int) -> None:
+    values = np.random.default_rng(elements).integers(1, 8, elements).astype(np.float32)  # their sums are exact
+    assert by.squared_norm(values) == np.square(values, dtype=np.float64).sum()
+    values = values_of(elements)
+    assert by.checksum(values) == sum(values.view(np.uint32).tolist()) % 2**32
+
+
+@pytest.mark.parametrize("by", BOTH)
+@pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e30])
+def test_a_norm_shows_an_unfit_value_at_any_place(by: Kernels, bad: float) -> None:
+    for values in np.where(np.eye(150), bad, 1).astype(np.float32):
+        assert not np.isfinite(by.squared_norm(values))
