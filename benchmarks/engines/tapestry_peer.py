@@ -199,6 +199,7 @@ def bench_charter(seat: Seat, cards: list[Card]) -> Charter:
     codec = "int8" if is_secure else cast(Codec, seat.plan.codec)
     reduce = Reduce(
         codec=codec,
+        chunk_elements=seat.plan.chunk_elements,
         block_elements=BLOCK_ELEMENTS.get(codec, Reduce().block_elements),
         result_codec=RESULT_CODECS.get(codec, ""),
         levels=seat.site.levels,

@@ -65,6 +65,7 @@ class Plan:
     codec: str
     """An engine that does not have it raises ValueError in `prepare`."""
     elements: int
+    chunk_elements: int = 262_144
     fragments: int = 1
     """Parts of the vector, of which a round averages one; engines that know no parts average all."""
     threads: int = 1

@@ -3,7 +3,8 @@
 The native loops quantise, check, sum, encrypt, send, hash, sign and take the outer step. Here they run without any
 protocol: no peer waits for another, and nothing is voted on. So no change to the Python code of a round can beat them.
 Release 0.9 runs too, from the git history: the ratio to hivemind depends on the processor, and not only on the code.
-All four take turns round by round, because the speed of a shared machine changes within minutes.
+Much of a round's work is per chunk, so it also runs with the larger chunks that `found` gives to real models.
+All take turns round by round, because the speed of a shared machine changes within minutes.
 """
 
 import argparse
@@ -25,6 +26,7 @@ from benchmarks.allreduce.run import ENGINES
 from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, say, to_json
 from benchmarks.workers.control import started
 from benchmarks.workers.interface import Plan, RoundFigures, Seat, Site, Worker
+from peers.founding.pacing import usual_chunk_elements
 from swarm.charter.manifest import Reduce
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import verify
@@ -42,6 +44,7 @@ NATIVE = "native loops"
 WORKERS = {NATIVE: "tests.lab.round_floor:NativeLoops"}
 WORKERS |= {name: ENGINES[name].worker for name in ("tapestry", "hivemind")}
 CHUNK = Reduce().chunk_elements
+MODELS = {"135 M": 135_000_000, "1 B": 1_000_000_000}
 TAG_BYTES = 16
 ROUNDS_OF_0_9 = f"""
 import sys
@@ -127,8 +130,9 @@ class NativeLoops(Worker):
 
 
 @contextmanager
-def engine(name: str) -> Generator[Play]:
-    plan = Plan(worker=WORKERS[name], sites=(Site(),) * PEERS, codec="int8", elements=MB * ELEMENTS_PER_MB)
+def engine(name: str, chunk_elements: int = CHUNK) -> Generator[Play]:
+    sites, elements = (Site(),) * PEERS, MB * ELEMENTS_PER_MB
+    plan = Plan(worker=WORKERS[name], sites=sites, codec="int8", elements=elements, chunk_elements=chunk_elements)
     with started(plan) as workers:
 
         def play(index: int) -> float | None:
@@ -165,6 +169,9 @@ def seconds_by_turns(rounds: int) -> dict[str, list[float]]:
     with ExitStack() as stack:
         engines = {name: stack.enter_context(engine(name)) for name in WORKERS}
         engines["tapestry 0.9"] = stack.enter_context(release_0_9())
+        for model, parameters in MODELS.items():
+            larger = engine("tapestry", usual_chunk_elements(parameters))
+            engines[f"tapestry, chunks of {model}"] = stack.enter_context(larger)
         for index in range(1, WARM_UP_ROUNDS + rounds + 1):
             say(f"round {index} of {WARM_UP_ROUNDS + rounds}")
             for name, play in engines.items():
