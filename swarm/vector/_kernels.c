@@ -113,20 +113,23 @@ VECTORISED static void accumulate(const int8_t *restrict codes, size elements, s
     FOR_BLOCKS(decode_block(codes + start, count, scale_of(bits_K[k]) * weight, 1, sum + start));
 }
 
-/* Exact in 32 bits for up to 2^17 codes. */
-INLINED uint32_t squares_of(const int8_t *restrict codes, size count)
+/* Of up to 128 codes. They are widened first, since compilers have a multiply-add only for 16 bits. */
+INLINED int32_t squares_of(const int8_t *restrict codes, size count)
 {
-    uint32_t sum = 0;
+    int16_t wide[128];
+    int32_t sum = 0;
     for (size i = 0; i < count; i++)
-        sum += (uint32_t)((int16_t)codes[i] * (int16_t)codes[i]);
+        wide[i] = codes[i];
+    for (size i = 0; i < count; i++)
+        sum += wide[i] * wide[i];
     return sum;
 }
 
 INLINED double block_squares(const int8_t *restrict codes, size count, double scale)
 {
     double sum = 0.0;
-    for (size start = 0; start < count; start += 1 << 17)
-        sum += squares_of(codes + start, least(1 << 17, count - start));
+    for (size start = 0; start < count; start += 128)
+        sum += squares_of(codes + start, least(128, count - start));
     return sum * scale * scale;
 }
 
