@@ -95,11 +95,12 @@ def of_file(path: Path) -> Charter:
 
 def with_our_keys(charter: Charter, seed: int) -> Charter:
     """The same rules with the simulation's people and dates. Beside a server without a seat, the first PC begins."""
-    ours = draft(charter.model.parameters)
+    ours, server = draft(charter.model.parameters), identity(0, seed).peer_id
     members = ours.members[: len(charter.members)]
-    genesis = manifest.Genesis(peers=(identity(0, seed).peer_id,), members=tuple(member.name for member in members))
+    genesis = manifest.Genesis(peers=(server,), members=tuple(member.name for member in members))
     charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=manifest.Data())
-    if seated_servers(made := replace(charter, members=members, genesis=genesis)):
+    made = replace(charter, members=members, genesis=genesis)
+    if server in seated_servers(made):  # as `tapestry bootstrap` chooses its role
         return without_older_peers(stated(made))
     return stated(replace(made, genesis=replace(genesis, peers=(identity(1, seed).peer_id,))))
 

@@ -15,7 +15,6 @@ from benchmarks.home.usage import Account, Usage
 from swarm import events
 from swarm.charter import passport
 from swarm.clock import monotonic_s
-from swarm.compat.charters import seated_servers
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
 from swarm.node.engine import Engine
@@ -106,9 +105,10 @@ class Machine:
                 engine.ctx.close()
 
     async def _take_part(self, engine: Engine, trainer: StandIn | None) -> None:
-        if trainer is None and not seated_servers(self._run.charter):
-            return  # such a server only relays, and keeps the DHT
-        if self._identity.peer_id not in self._run.charter.genesis.peers:
+        genesis, first_server = self._run.charter.genesis.peers, next(iter(self._world.network.links))
+        if trainer is None and first_server not in genesis:
+            return  # where a PC begins the run, servers only relay, and keep the DHT
+        if self._identity.peer_id not in genesis:
             await self._world.has_begun.wait()
         others = [peer for peer in self._world.network.dialable() if peer != self._identity.peer_id]
         await engine.start(others[:_SEEDS])
