@@ -9,6 +9,7 @@ import, because `tapestry --help` loads it.
 
 import os
 import platform
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -61,8 +62,9 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
 def fingerprint() -> Machine:
     commit()  # read before the measurement, during which the checkout may move on
+    model = re.search(r"(?m)^(?:model name|Model|cpu model)\s*:(.*)", Path("/proc/cpuinfo").read_text())
     return Machine(
-        cpu=_cpu_model(Path("/proc/cpuinfo").read_text()),
+        cpu=model[1].strip() if model else platform.machine(),  # Arm kernels give no model name
         cores=os.cpu_count() or 1,
         memory_bytes=cgroup.memory().total_bytes,
         kernel=f"{platform.system()} {platform.release()} {platform.machine()}",
@@ -75,14 +77,6 @@ def fingerprint() -> Machine:
 def available_memory_bytes() -> int:
     """Memory that new programs could use without swapping, by the kernel's estimate and this container's limit."""
     return cgroup.memory().free_bytes()
-
-
-def _cpu_model(cpuinfo: str) -> str:
-    for line in cpuinfo.splitlines():
-        name, _, value = line.partition(":")
-        if name.strip() in {"model name", "Model", "cpu model"}:
-            return value.strip()
-    return platform.machine()  # Arm kernels give no model name
 
 
 def commit_of(root: Path) -> str:

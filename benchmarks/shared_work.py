@@ -6,7 +6,7 @@ time of a simulation says nothing about theirs.
 """
 
 # pyright: reportPrivateUsage=false
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
@@ -76,13 +76,33 @@ def memoised() -> Generator[None]:
 @contextmanager
 def shared_work(run: Run) -> Generator[None]:
     """While this lasts, machines share the results of pure functions."""
+    encode, decode = wire.encode, wire.decode
+    encode_value, decode_long = lru_cache(8)(encode), lru_cache(64)(decode)
+    kept: dict[tuple[int, str], tuple[wire.Frame, bytes]] = {}
+
+    def encode_once(frame: wire.Frame, reader: str = growing.THIS) -> bytes:
+        """A leader tells every guest the same frame."""
+        if type(frame) is Value or type(frame) is Record:
+            return encode_value(frame, reader)
+        if not isinstance(frame, _LONG_FRAMES):
+            return encode(frame, reader)
+        if (key := (id(frame), reader)) not in kept:
+            if len(kept) >= 32:
+                del kept[next(iter(kept))]
+            kept[key] = frame, encode(frame, reader)
+        return kept[key][1]
+
+    def decode_once(data: Any, expected: Any) -> Any:
+        """Frames are frozen, so machines can share them."""
+        is_long = type(data) is bytes and len(data) >= _LONG_BYTES
+        return decode_long(data, expected) if is_long else decode(data, expected)
 
     def run_id(charter: Charter) -> str:
         return run.id
 
     with (
-        patch("swarm.net.wire.encode", _shared_encode(wire.encode)),
-        patch("swarm.net.wire.decode", _shared_decode(wire.decode)),
+        patch("swarm.net.wire.encode", encode_once),
+        patch("swarm.net.wire.decode", decode_once),
         patch("swarm.round.aggregation.ReducePlan", lru_cache(8)(ReducePlan)),
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
         patch("swarm.round.aggregation.unproven", lru_cache(8)(committee.unproven)),
@@ -93,34 +113,3 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.charter.passport.run_id", run_id),
     ):
         yield
-
-
-def _shared_encode(encode: Callable[[wire.Frame, str], bytes]) -> Callable[[wire.Frame, str], bytes]:
-    """Encodes a frame once: a leader tells every guest the same frame."""
-    kept: dict[tuple[int, str], tuple[wire.Frame, bytes]] = {}
-
-    encode_value = lru_cache(8)(encode)
-
-    def shared(frame: wire.Frame, reader: str = growing.THIS) -> bytes:
-        if type(frame) is Value or type(frame) is Record:
-            return encode_value(frame, reader)
-        if not isinstance(frame, _LONG_FRAMES):
-            return encode(frame, reader)
-        known = kept.get((id(frame), reader))
-        if known is None:
-            if len(kept) >= 32:
-                del kept[next(iter(kept))]
-            known = kept[id(frame), reader] = frame, encode(frame, reader)
-        return known[1]
-
-    return shared
-
-
-def _shared_decode(decode: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    """Decodes the same bytes once, since frozen frames can be shared."""
-    shared = lru_cache(64)(decode)
-
-    def read(data: Any, expected: Any) -> Any:
-        return shared(data, expected) if type(data) is bytes and len(data) >= _LONG_BYTES else decode(data, expected)
-
-    return read

@@ -1,7 +1,8 @@
 """Makes the result of a simulation from its log, and judges it by the bars. Pure."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
+from operator import ge, le
 from statistics import median
 
 import msgspec
@@ -9,9 +10,9 @@ import msgspec
 from benchmarks import harness as computers
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, expected_swarm, mean_swarm, outages
 from benchmarks.home.links import DHT
-from benchmarks.home.log import Log, Round, Session
-from benchmarks.home.machine import Machine
-from benchmarks.home.usage import GROWTH, WRITTEN, Usage, Usual
+from benchmarks.home.log import Round, Session
+from benchmarks.home.machine import Machine, World
+from benchmarks.home.usage import GROWTH, WRITTEN, Usual
 from peers.founding.enough import Enough, predicted
 from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.storage.tokens import counted
@@ -137,14 +138,9 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def document(
-    charter: Charter,
-    setup: Setup,
-    log: Log,
-    usage: Usage,
-    machines: Sequence[Machine],
-    computer: computers.Machine,
-    cpu_s: float,
+    charter: Charter, setup: Setup, world: World, machines: Sequence[Machine], computer: computers.Machine, cpu_s: float
 ) -> Document:
+    log, usage = world.log, world.usage
     end_s, rounds, server, pcs = setup.days * DAY_S, log.rounds(), machines[0], machines[setup.servers :]
     round_s = max(_USUAL_ROUND_S, charter.training.round_seconds)
     sessions = [session for session in log.sessions if session.is_pc]
@@ -156,7 +152,6 @@ def document(
     counted_share = _share(sum(one.tokens for one in rounds), tokens)
     pauses = list(pairwise([*([one.at_s for one in rounds] or [0.0]), end_s]))
     without = [b - a for a, b in pauses for from_s, to_s in outages(setup) if a < to_s <= end_s and b > from_s]
-    outage_pause_s = round(max(without)) if without else None
     owned = [one.owner_share for one in rounds if one.dialable >= 3]
     fullest = max((one.counted for one in rounds), default=0)
     leader_bytes = round(max((one.leader_bytes for one in rounds[1:] if one.counted == fullest), default=0))
@@ -169,12 +164,27 @@ def document(
     def most(figure: int, of_owners: bool | None = None) -> int | None:
         return None if (size_bytes := usage.most(figure, of_owners=of_owners)) is None else daily(size_bytes)
 
-    def of_a_day(name: str, size_bytes: int | None, limit: float) -> Bar:
-        return Bar(name, limit, None if size_bytes is None or setup.days < 1 else size_bytes <= limit)
-
     of_owner, of_other, written_bytes = most(GROWTH, True), most(GROWTH, False), most(WRITTEN) or 0
     planned_days = (charter.run.expires - charter.run.created) / DAY_S
     decay_day = _decay_day(charter, setup, rounds, machines, planned_days)
+    is_a_day = setup.days >= 1
+    bars = [
+        _bar("forks", log.forks, le, 0),
+        _bar("compute_share", compute_share, ge, _COMPUTE_SHARE),
+        _bar("counted_share", counted_share, ge, _COUNTED_SHARE),
+        Bar("newcomer_s", _NEWCOMER_S, all_count_within(single, _NEWCOMER_S, end_s)),
+        Bar("return_s", _RETURN_S, all_count_within(nightly, _RETURN_S, end_s)),
+        _bar("outage_pause_s", max(without, default=None), le, _PAUSE_ROUNDS * round_s),
+        _bar("errors", len(log.errors), le, 0),
+        _bar("leader_bytes_per_round", leader_bytes or None, le, _LEADER_BYTES),
+        _bar("other_disk_bytes_per_day", of_other if is_a_day else None, le, _GROWTH_BYTES),
+        _bar("owner_disk_bytes_per_day", of_owner if is_a_day else None, le, _OWNER_GROWTH_BYTES),
+        _bar("written_bytes_per_day", written_bytes if is_a_day else None, le, _WRITTEN_BYTES),
+        bar_of_the_decay(decay_day, planned_days, setup),
+    ]
+    if setup.holds_state:
+        can_tell = full_rounds >= _FULL_ROUNDS or end_s / round_s >= _FULL_ROUNDS + _OPEN_ROUNDS
+        bars.append(_bar("full_rounds", full_rounds if can_tell else None, ge, _FULL_ROUNDS))
 
     return Document(
         machine=computer,
@@ -191,7 +201,7 @@ def document(
         return_s=_longest_wait_s(nightly, end_s),
         never_counted=sum(session.counted_s is None for session in sessions),
         longest_pause_s=round(max(b - a for a, b in pauses)),
-        outage_pause_s=outage_pause_s,
+        outage_pause_s=round(max(without)) if without else None,
         largest_owner_share=median(owned) if owned else None,
         peak_owner_share=max(owned, default=None),
         leader_bytes_per_round=leader_bytes,
@@ -212,25 +222,13 @@ def document(
         planned_tokens=charter.lr_decay.tokens or None,
         decay_day=decay_day,
         errors=log.errors,
-        bars=[
-            Bar("forks", 0, not log.forks),
-            Bar("compute_share", _COMPUTE_SHARE, None if compute_share is None else compute_share >= _COMPUTE_SHARE),
-            Bar("counted_share", _COUNTED_SHARE, None if counted_share is None else counted_share >= _COUNTED_SHARE),
-            Bar("newcomer_s", _NEWCOMER_S, all_count_within(single, _NEWCOMER_S, end_s)),
-            Bar("return_s", _RETURN_S, all_count_within(nightly, _RETURN_S, end_s)),
-            Bar(
-                "outage_pause_s", _PAUSE_ROUNDS * round_s, max(without) <= _PAUSE_ROUNDS * round_s if without else None
-            ),
-            Bar("errors", 0, not log.errors),
-            Bar("leader_bytes_per_round", _LEADER_BYTES, leader_bytes <= _LEADER_BYTES if leader_bytes else None),
-            of_a_day("other_disk_bytes_per_day", of_other, _GROWTH_BYTES),
-            of_a_day("owner_disk_bytes_per_day", of_owner, _OWNER_GROWTH_BYTES),
-            of_a_day("written_bytes_per_day", written_bytes, _WRITTEN_BYTES),
-            bar_of_the_decay(decay_day, planned_days, setup),
-            *([_bar_of_the_clock(full_rounds, end_s / round_s)] if setup.holds_state else []),
-        ],
+        bars=bars,
         samples=_samples(rounds),
     )
+
+
+def _bar(name: str, figure: float | None, meets: Callable[[float, float], bool], limit: float) -> Bar:
+    return Bar(name, limit, None if figure is None else meets(figure, limit))
 
 
 def _decay_day(
@@ -261,13 +259,6 @@ def longest_row(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:
         row = (row + 1 if follows else 1) if is_full else 0
         longest = max(longest, row)
     return longest
-
-
-def _bar_of_the_clock(full_rounds: int, possible_rounds: float) -> Bar:
-    is_met = full_rounds >= _FULL_ROUNDS
-    return Bar(
-        "full_rounds", _FULL_ROUNDS, is_met if is_met or possible_rounds >= _FULL_ROUNDS + _OPEN_ROUNDS else None
-    )
 
 
 def all_count_within(sessions: Sequence[Session], limit_s: float, end_s: float) -> bool | None:

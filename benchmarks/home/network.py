@@ -147,10 +147,6 @@ class HomeEnd(End):
         self._queued_bytes += size_bytes
         if len(self._queue) == 1 and not self._is_cut:
             self._send_next()
-        if self._queued_bytes > _BUFFER_BYTES:
-            await self._drain()
-
-    async def _drain(self) -> None:
         try:
             while self._queued_bytes > _BUFFER_BYTES and not self._closed:
                 await self._changed.wait()

@@ -8,9 +8,9 @@ patches.py   changes to the engines                   report.py    the table and
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-from benchmarks.harness import fingerprint
+from benchmarks.harness import Say, fingerprint
 from benchmarks.home import charters, day
 from benchmarks.home.figures import Document, document
 from benchmarks.home.links import HostLink
@@ -33,7 +33,7 @@ QuickLoop = VirtualTimeLoop  # for scripts written against 0.9
 def play(
     charter: Charter,
     setup: day.Setup,
-    say: Callable[[str], None],
+    say: Say,
     see: See = lambda number, event: None,
     hosts: Sequence[day.Host] = (),
 ) -> Document:
@@ -49,7 +49,7 @@ def play(
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
-    return document(charter, setup, world.log, world.usage, machines, computer, thread_cpu_s() - began_s)
+    return document(charter, setup, world, machines, computer, thread_cpu_s() - began_s)
 
 
 def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
@@ -59,7 +59,7 @@ def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
     return CHUNKS_OF_SERVERS if setup.holds_state and servers_suffice and not day.outages(setup) else CHUNKS_A_ROUND
 
 
-async def _live(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:
+async def _live(machines: list[Machine], log: Log, end_s: float, say: Say) -> None:
     said_s = process_s()
     async with asyncio.TaskGroup() as group:
         lives = [group.create_task(machine.live()) for machine in machines]
@@ -67,12 +67,9 @@ async def _live(machines: list[Machine], log: Log, end_s: float, say: Callable[[
             await asyncio.sleep(min(left_s, _LOOK_EVERY_S))
             if process_s() - said_s >= _SAY_EVERY_S:
                 said_s = process_s()
-                say(f"hour {monotonic_s() / day.HOUR_S:.1f} of {end_s / day.HOUR_S:.1f}: {_progress(log)}")
+                on = sum(session.is_pc and session.to_s is None for session in log.sessions)
+                counted = sum(last.counted for last in log.rounds()[-1:])
+                hour = f"hour {monotonic_s() / day.HOUR_S:.1f} of {end_s / day.HOUR_S:.1f}"
+                say(f"{hour}: round {log.head} counted {counted} PCs; {on} are on")
         for life in lives:
             life.cancel()
-
-
-def _progress(log: Log) -> str:
-    on = sum(session.is_pc and session.to_s is None for session in log.sessions)
-    counted = sum(last.counted for last in log.rounds()[-1:])
-    return f"round {log.head} counted {counted} PCs; {on} are on"

@@ -72,7 +72,13 @@ def lines(document: Document) -> list[str | Table]:
     for name, (text, _) in FIGURES.items():
         judged = (shown(name, bars[name].limit), VERDICTS[bars[name].met]) if name in bars else ()
         rows.append((text, shown(name, getattr(document, name)), *judged))
-    notes = [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
+    notes: list[str] = []
+    if (on := document.on) is not None:
+        pcs = f"{on.pcs.mean:,g} on average, {on.pcs.peak:,g} at the peak"
+        notes.append(f"PCs on at once: {pcs}; in gaming GPUs, {on.gpus.mean:,g} and {on.gpus.peak:,g}")
+        if document.enough is not None:
+            notes += [*in_words(document.enough), verdict(on, document.enough)]
+    notes += [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
     if document.setup.holds_state:
         notes.append(f"above {MOST_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
     elif any(bar.met is None for bar in document.bars):
@@ -80,18 +86,7 @@ def lines(document: Document) -> list[str | Table]:
     if document.setup.days < 1:
         notes.append(f"the bars of the disk{' and of the decay' * (not document.setup.holds_state)} need a whole day")
     figures = table(("figure", "value", "bar", "verdict"), rows)
-    return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", figures, *_of_size(document), *notes]
-
-
-def _of_size(document: Document) -> list[str]:
-    on, enough = document.on, document.enough
-    if on is None:
-        return []
-    size = (
-        f"PCs on at once: {on.pcs.mean:,g} on average, {on.pcs.peak:,g} at the peak; "
-        f"in gaming GPUs, {on.gpus.mean:,g} and {on.gpus.peak:,g}"
-    )
-    return [size] if enough is None else [size, *in_words(enough), verdict(on, enough)]
+    return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", figures, *notes]
 
 
 def plot(document: Document) -> bytes:

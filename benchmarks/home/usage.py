@@ -5,7 +5,6 @@ by the sizes that `make lab NAME=disk` checks on real peers.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 
@@ -144,7 +143,8 @@ class Usage:
                 charter=charter, company=company, is_dialable=is_dialable, choices=PC, link_bps=hosts[peers[0]].up_bps
             )
             round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
-            return Pair(_mean(days), place.daily(round_s))
+            growth, written, traffic = (round(fmean(figure)) for figure in zip(*days, strict=True))
+            return Pair(Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic), place.daily(round_s))
 
         return Usual(
             company=company, rounds=stretch.rounds, dialable=pair(is_dialable=True), behind_nat=pair(is_dialable=False)
@@ -163,8 +163,3 @@ def _add_round(account: Account, company: RunPeers, seconds: float) -> None:
     account.kept_bytes += HEAD_BYTES + 2 * RECEIPT_BYTES * (called + callers)
     account.pages += _FILES_A_ROUND + 2 * called + 3 * callers
     account.traffic_bytes += _EVIDENCE_BYTES * (called + callers) + seconds * UPKEEP_BYTES_PER_S[is_dialable]
-
-
-def _mean(days: Sequence[np.ndarray]) -> Daily:
-    growth, written, traffic = (round(fmean(day[figure] for day in days)) for figure in range(3))
-    return Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic)

@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from dataclasses import dataclass
 
 from swarm import growing
@@ -58,7 +59,7 @@ class MemoryNetwork:
         """Errors of tasks that served streams. A handler that raises is a bug."""
         self.releases: dict[PeerId, str] = {}
         """Releases that peers read; the first one if not listed."""
-        self._handlers: dict[PeerId, StreamHandler] = {}
+        self.handlers: dict[PeerId, StreamHandler] = {}
         self._ends: dict[PeerId, dict[End, None]] = {}
         """Open streams in order of opening, so that a seed means the same run every time."""
         self._serving: dict[PeerId, dict[asyncio.Task[None], None]] = {}
@@ -68,10 +69,10 @@ class MemoryNetwork:
         self._thawed = Signal()
         self._deaths: Counter[PeerId] = Counter()
         self._slowness: dict[PeerId, float] = {}
-        self._rates: dict[PeerId, tuple[int, int]] = {}
+        self.rates_bps: dict[PeerId, tuple[int, int]] = {}
         self._pipes: dict[PeerId, tuple[_Pipe, _Pipe]] = {}
         """Up and down, for peers whose links have a limit."""
-        self._limits: dict[PeerId, int] = {}
+        self.limits_bps: dict[PeerId, int] = {}
         """The limits of these links in bits per second."""
 
     def transport(self, peer: PeerId, *, dialable: bool = True) -> "MemoryTransport":
@@ -83,7 +84,7 @@ class MemoryNetwork:
     def kill(self, peer: PeerId) -> None:
         """Ends the peer's process: all its streams break, and new ones are refused."""
         self._deaths[peer] += 1
-        self._handlers.pop(peer, None)
+        self.handlers.pop(peer, None)
         for end in list(self._ends.pop(peer, ())):
             end.close()
         for task in self._serving.pop(peer, {}):
@@ -107,24 +108,16 @@ class MemoryNetwork:
         Other streams ignore the limit: in tests with a small model, joins would take as long as chunks.
         """
         self._pipes[peer] = _Pipe(bytes_per_s), _Pipe(bytes_per_s)
-        self._limits[peer] = int(8 * bytes_per_s)
+        self.limits_bps[peer] = int(8 * bytes_per_s)
 
     def pipes_between(self, source: PeerId, target: PeerId) -> list[_Pipe]:
         """The limited links that a bulk frame goes through."""
         up, down = self._pipes.get(source), self._pipes.get(target)
         return [*([] if up is None else [up[0]]), *([] if down is None else [down[1]])]
 
-    def measured(self, peer: PeerId) -> None:
-        """Notes that a round has measured the peer's link."""
-        if peer in self._limits:
-            self._rates[peer] = self._limits[peer], self._limits[peer]
-
     def declare_rates(self, peer: PeerId, up_bps: int, down_bps: int) -> None:
         """Sets the rates that the peer's transport reports. Frames go as fast as before."""
-        self._rates[peer] = (up_bps, down_bps)
-
-    def rates_of(self, peer: PeerId) -> tuple[int, int]:
-        return self._rates.get(peer, (0, 0))
+        self.rates_bps[peer] = (up_bps, down_bps)
 
     def partition(self, *sides: Iterable[PeerId]) -> None:
         """Only peers of one side reach each other; existing streams between sides break."""
@@ -161,7 +154,7 @@ class MemoryNetwork:
     async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> "End":
         await self.until_thawed(source, target)
         await asyncio.sleep(self.travel_s(source, target, 0))
-        handler = self._handlers.get(target)
+        handler = self.handlers.get(target)
         reachable = target in self._ends and source in self._ends and self.connected(source, target)
         if handler is None or not reachable or target in self._undialable:
             raise StreamLostError(f"{target} cannot be reached")
@@ -180,22 +173,16 @@ class MemoryNetwork:
 
     def _served(self, serving: dict[asyncio.Task[None], None], task: asyncio.Task[None]) -> None:
         serving.pop(task, None)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
+        if not task.cancelled() and (error := task.exception()) is not None:
             self.errors.append(error)
-
-    def serve(self, peer: PeerId, handler: StreamHandler) -> None:
-        self._handlers[peer] = handler
 
     def forget(self, end: "End") -> None:
         self._ends.get(end.local, {}).pop(end, None)
 
     @staticmethod
     async def _serve(handler: StreamHandler, end: "End") -> None:
-        try:
+        with closing(end):
             await handler(end)
-        finally:
-            end.close()
 
 
 class MemoryTransport:
@@ -219,17 +206,18 @@ class MemoryTransport:
 
     @property
     def rates_bps(self) -> tuple[int, int]:
-        return self._network.rates_of(self.peer_id)
+        return self._network.rates_bps.get(self.peer_id, (0, 0))
 
     async def measure(self) -> None:
         """Waits until cancelled. The test sets the rates."""
         try:
             await asyncio.get_running_loop().create_future()
         finally:
-            self._network.measured(self.peer_id)
+            if (limit_bps := self._network.limits_bps.get(self.peer_id)) is not None:
+                self._network.declare_rates(self.peer_id, limit_bps, limit_bps)
 
     async def serve(self, handler: StreamHandler) -> None:
-        self._network.serve(self.peer_id, handler)
+        self._network.handlers[self.peer_id] = handler
 
 
 class End:
