@@ -81,7 +81,8 @@ def wan(
 
     selected = tuple(scenarios.slower(one, slower) for one in scenarios.chosen(scenario or []))
     if list_:
-        show({"scenarios": scenarios.listed(selected)}, [scenarios.to_text(selected)], as_json=json)
+        lines = (f"{one.name:<16} {one.about}" for one in selected)
+        show({"scenarios": scenarios.listed(selected)}, lines, as_json=json)
         return
     privilege.become_root_of_a_user_namespace()
 
@@ -90,7 +91,7 @@ def wan(
 
     if links:
         found = [probe.measure(one, say) for one in selected]
-        show({"links": found}, [probe.to_text(found)], as_json=json)
+        show({"links": found}, map(str, found), as_json=json)
         return
     document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, say=say)
     say(f"{document.machine}, TCP {document.congestion_control}")

@@ -6,11 +6,6 @@ from pathlib import Path
 
 from benchmarks.wan import namespace
 
-
-def main() -> None:
+if __name__ == "__main__":
     namespace.enter_path(Path(sys.argv[1]))
     os.execvp(sys.argv[2], sys.argv[2:])
-
-
-if __name__ == "__main__":
-    main()

@@ -19,7 +19,6 @@ from benchmarks.harness import BenchError
 from benchmarks.wan import link_process, machine_load, namespace, plan
 from benchmarks.wan.topology import Topology, host_inner
 from benchmarks.workers import control, process_group
-from benchmarks.workers.control import deaf_to_ctrl_c
 from benchmarks.workers.interface import Plan
 from swarm.clock import process_s
 
@@ -112,21 +111,12 @@ class Lab:
 
     def counters(self) -> Counters:
         """Bytes over every link so far."""
-        routers = {
-            name: namespace.read_inside(self._path(name), "dev")
-            for name in (plan.CORE, *map(plan.router_name, range(len(self.topology.borders))))
-        }
-        core = routers[plan.CORE]
-        return Counters(
-            hosts=tuple(
-                traffic_from_router(routers[plan.router_of(self.topology, index)], plan.host_link(index))
-                for index in range(len(self.topology.hosts))
-            ),
-            borders=tuple(
-                traffic_from_router(core, plan.border_link(index)) for index in range(len(self.topology.borders))
-            ),
-            core_drops=drops(core, plan.TUN),
-        )
+        hosts, borders = range(len(self.topology.hosts)), range(len(self.topology.borders))
+        routers = (plan.CORE, *map(plan.router_name, borders))
+        net_dev = {name: namespace.read_inside(self._path(name), "dev") for name in routers}
+        of_hosts = (traffic_from_router(net_dev[plan.router_of(self.topology, i)], plan.host_link(i)) for i in hosts)
+        of_borders = (traffic_from_router(net_dev[plan.CORE], plan.border_link(i)) for i in borders)
+        return Counters(tuple(of_hosts), tuple(of_borders), drops(net_dev[plan.CORE], plan.TUN))
 
     def _path(self, name: str) -> Path:
         return Path(f"/proc/{self._process.pid}/fd/{self._descriptors[name]}")
@@ -178,9 +168,14 @@ def started(topology: Topology) -> Generator[Lab]:
     try:
         process.stdin.write(msgspec.json.encode(topology) + b"\n")
         process.stdin.flush()
-        yield Lab(topology, process, _descriptors(process.stdout.readline()))
+        if not (line := process.stdout.readline()):
+            raise BenchError("the lab's link process ended before the network stood")
+        answer = msgspec.json.decode(line, type=dict[str, int] | str)
+        if isinstance(answer, str):
+            raise BenchError(f"no network can be built here: {answer}")
+        yield Lab(topology, process, answer)
     finally:
-        with deaf_to_ctrl_c():
+        with control.deaf_to_ctrl_c():
             process.kill()
             process.wait()
             process.stdin.close()
@@ -197,12 +192,3 @@ def with_workers(topology: Topology, wanted: Plan) -> Generator[tuple[Lab, contr
         )
         with control.started(replace(wanted, sites=sites), lab.check) as workers:
             yield lab, workers
-
-
-def _descriptors(line: bytes) -> dict[str, int]:
-    if not line:
-        raise BenchError("the lab's link process ended before the network stood")
-    answer = msgspec.json.decode(line, type=dict[str, int] | str)
-    if isinstance(answer, str):
-        raise BenchError(f"no network can be built here: {answer}")
-    return answer

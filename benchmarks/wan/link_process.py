@@ -8,6 +8,7 @@ of JSON: this process's descriptor of each namespace, or the text of the system'
 outside the new namespaces is touched.
 """
 
+import json
 import os
 import random
 import select
@@ -46,14 +47,9 @@ class DelayLine:
     def __init__(self, topology: Topology) -> None:
         self._loss = topology.loss
         self._random = random.Random(topology.seed)
-        self._queue_of_delay: dict[float, deque[tuple[float, bytes]]] = {}
-        self._way: dict[tuple[int, int], tuple[float, deque[tuple[float, bytes]]]] = {}
-        for source in range(len(topology.hosts)):
-            for target in range(len(topology.hosts)):
-                delay_s = topology.one_way_s(source, target)
-                queue = self._queue_of_delay.setdefault(delay_s, deque())
-                self._way[source, target] = (delay_s, queue)
-        self._queues = tuple(self._queue_of_delay.values())
+        hosts = range(len(topology.hosts))
+        self._delays_s = {(source, target): topology.one_way_s(source, target) for source in hosts for target in hosts}
+        self._queues = {delay_s: deque[tuple[float, bytes]]() for delay_s in self._delays_s.values()}
 
     def put(self, packet: bytes, now_s: float) -> None:
         """Takes a packet, virtio header first. Packets that are not between two hosts are dropped."""
@@ -61,21 +57,20 @@ class DelayLine:
             return
         if not packet.startswith(_PREFIX, _SOURCE_AT) or not packet.startswith(_PREFIX, _TARGET_AT):
             return
-        way = self._way.get((packet[_SOURCE_AT + 2], packet[_TARGET_AT + 2]))
-        if way is None or (self._loss > 0 and self._random.random() < self._loss):
+        delay_s = self._delays_s.get((packet[_SOURCE_AT + 2], packet[_TARGET_AT + 2]))
+        if delay_s is None or (self._loss > 0 and self._random.random() < self._loss):
             return
-        delay_s, queue = way
-        queue.append((now_s + delay_s, packet))
+        self._queues[delay_s].append((now_s + delay_s, packet))
 
     def take_due(self, now_s: float) -> Iterator[bytes]:
         """Hands out every packet whose time has come."""
-        for queue in self._queues:
+        for queue in self._queues.values():
             while queue and queue[0][0] <= now_s:
                 yield queue.popleft()[1]
 
     def wait_s(self, now_s: float) -> float | None:
         """Seconds until the next packet is due, None when none waits."""
-        first_s = min((queue[0][0] for queue in self._queues if queue), default=None)
+        first_s = min((queue[0][0] for queue in self._queues.values() if queue), default=None)
         return None if first_s is None else max(0.0, first_s - now_s)
 
 
@@ -85,9 +80,10 @@ def main() -> None:
     try:
         descriptors, tun = _build(topology)
     except OSError as error:
-        _answer(_one_line(error))
+        cause = f"{error.strerror}: {error.filename}" if error.filename else error.strerror or str(error)
+        print(json.dumps(cause), flush=True)
         return
-    _answer(descriptors)
+    print(json.dumps(descriptors), flush=True)
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
     _carry(tun, DelayLine(topology))
@@ -134,17 +130,6 @@ def _carry(tun: int, line: DelayLine) -> None:
                     line.put(os.read(tun, PACKET_BYTES), now_s)
         for packet in line.take_due(now_s):
             os.write(tun, packet)
-
-
-def _answer(answer: dict[str, int] | str) -> None:
-    sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
-    sys.stdout.buffer.flush()
-
-
-def _one_line(error: OSError) -> str:
-    if error.errno is None:
-        return str(error)
-    return f"{error.strerror}: {error.filename}" if error.filename else (error.strerror or str(error))
 
 
 if __name__ == "__main__":

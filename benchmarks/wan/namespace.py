@@ -49,11 +49,8 @@ def enter(namespace: int) -> None:
 
 def enter_path(path: Path) -> None:
     """Moves this thread into the namespace that a file stands for."""
-    namespace = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        enter(namespace)
-    finally:
-        os.close(namespace)
+    with path.open("rb", buffering=0) as namespace:
+        enter(namespace.fileno())
 
 
 def start_inside(path: Path, work: Callable[[], _Found]) -> Future[_Found]:

@@ -14,11 +14,12 @@ back. They then come in from `tun0`, and take the main table to their target.
 """
 
 from collections.abc import Callable, Iterator
+from ipaddress import IPv4Network
 from typing import Literal
 
 import msgspec
 
-from benchmarks.wan.topology import NAT_NETWORK, Topology, host_gateway, host_inner, host_network, host_outer
+from benchmarks.wan.topology import NAT_NETWORK, Topology, host_network
 
 CORE = "core"
 TUN = "tun0"
@@ -26,8 +27,17 @@ _TUN_TABLE = 100
 _TUN_QUEUE_PACKETS = 10_000
 """Packets that may wait while the link process has no CPU. A full queue loses packets, which are counted."""
 _NAT_RULES = 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname "wan" masquerade; }; }'
-
 _SILENCE = 'table ip filter { chain in { type filter hook input priority filter; iifname "wan" ct state new drop; }; }'
+_SETTINGS = (
+    "net/ipv4/ip_forward=1",
+    "net/ipv4/conf/all/rp_filter=0",
+    "net/ipv4/conf/default/rp_filter=0",
+    "net/ipv4/conf/all/send_redirects=0",
+    "net/ipv4/conf/default/send_redirects=0",
+    "net/ipv6/conf/all/disable_ipv6=1",
+    "net/ipv6/conf/default/disable_ipv6=1",
+)
+"""A new namespace routes, speaks IPv4 only, and takes packets from any source."""
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,25 +91,11 @@ def steps(topology: Topology, path_of: Callable[[str], str]) -> tuple[Step, ...]
     """Everything to run, in order. `path_of` gives the file that stands for a namespace."""
     hosts, tun_up = range(len(topology.hosts)), f"link set {TUN} txqueuelen {_TUN_QUEUE_PACKETS} mtu 1500 up"
     return (
-        *(_start(name) for name in namespaces(topology)),
+        *(Step(namespace=name, tool="sysctl", lines=_SETTINGS) for name in namespaces(topology)),
         _ip(CORE, "link set lo up", tun_up, f"route add default dev {TUN} table {_TUN_TABLE}"),
         *(step for index in range(len(topology.borders)) for step in _border(topology, index, path_of)),
         *(step for index in hosts for step in _host(topology, index, path_of)),
     )
-
-
-def _start(name: str) -> Step:
-    """Settings of a new namespace: it routes, speaks IPv4 only, and takes packets from any source."""
-    settings = (
-        "net/ipv4/ip_forward=1",
-        "net/ipv4/conf/all/rp_filter=0",
-        "net/ipv4/conf/default/rp_filter=0",
-        "net/ipv4/conf/all/send_redirects=0",
-        "net/ipv4/conf/default/send_redirects=0",
-        "net/ipv6/conf/all/disable_ipv6=1",
-        "net/ipv6/conf/default/disable_ipv6=1",
-    )
-    return Step(namespace=name, tool="sysctl", lines=settings)
 
 
 def _ip(namespace: str, *lines: str) -> Step:
@@ -107,13 +103,11 @@ def _ip(namespace: str, *lines: str) -> Step:
 
 
 def _border(topology: Topology, index: int, path_of: Callable[[str], str]) -> Iterator[Step]:
-    router, border = router_name(index), topology.borders[index]
-    core_address, router_address = f"10.78.{index}.1", f"10.78.{index}.2"
-    yield _pair(CORE, border_link(index), "border", path_of(router), f"{core_address}/30")
-    yield _delayed(border_link(index))
-    yield _far_end(router, "border", f"{router_address}/30", core_address)
-    yield _shape(topology, CORE, border_link(index), border.rate_bps)
-    yield _shape(topology, router, "border", border.rate_bps)
+    router, link, rate_bps = router_name(index), border_link(index), topology.borders[index].rate_bps
+    yield from _link(CORE, link, router, "border", IPv4Network(f"10.78.{index}.0/30"), path_of)
+    yield _delayed(link)
+    yield _shape(topology, CORE, link, rate_bps)
+    yield _shape(topology, router, "border", rate_bps)
 
 
 def _host(topology: Topology, index: int, path_of: Callable[[str], str]) -> Iterator[Step]:
@@ -121,33 +115,30 @@ def _host(topology: Topology, index: int, path_of: Callable[[str], str]) -> Iter
     router = router_of(topology, index)
     # Where the link with the host's rate ends: at the host, or at the router it hides behind.
     edge, device = (nat_name(index), "wan") if host.nat else (host_name(index), "eth0")
-    gateway = str(host_gateway(index))
-    yield _pair(router, host_link(index), device, path_of(edge), f"{gateway}/24")
+    yield from _link(router, host_link(index), edge, device, host_network(index), path_of)
     if border is None:
         yield _delayed(host_link(index))
     else:
         yield _ip(CORE, f"route add {host_network(index)} via 10.78.{border}.2")
-    yield _far_end(edge, device, f"{host_outer(index)}/24", gateway)
     yield _shape(topology, router, host_link(index), host.down_bps or host.rate_bps)
     yield _shape(topology, edge, device, host.rate_bps)
     if host.nat:
-        inside = host_name(index)
-        yield _pair(edge, "lan", "eth0", path_of(inside), f"{NAT_NETWORK[1]}/24")
-        yield _far_end(inside, "eth0", f"{host_inner(index, nat=True)}/24", str(NAT_NETWORK[1]))
+        yield from _link(edge, "lan", host_name(index), "eth0", NAT_NETWORK, path_of)
         yield Step(namespace=edge, tool="nft", lines=(_NAT_RULES, _SILENCE) if host.silent else (_NAT_RULES,))
 
 
-def _pair(namespace: str, near: str, far: str, far_namespace: str, address: str) -> Step:
-    """A link, its near end with an address; no address of a link comes twice."""
-    return _ip(namespace, f"link add {near} type veth peer name {far} netns {far_namespace}", *_up(near, address))
-
-
-def _far_end(namespace: str, device: str, address: str, gateway: str) -> Step:
-    return _ip(namespace, "link set lo up", *_up(device, address), f"route add default via {gateway}")
-
-
-def _up(device: str, address: str) -> tuple[str, str]:
-    return f"address add {address} dev {device}", f"link set {device} up"
+def _link(
+    near: str, near_device: str, far: str, far_device: str, network: IPv4Network, path_of: Callable[[str], str]
+) -> Iterator[Step]:
+    """Joins two namespaces. The near one gets the network's first address, and is the far one's gateway."""
+    yield _ip(
+        near,
+        f"link add {near_device} type veth peer name {far_device} netns {path_of(far)}",
+        f"address add {network[1]}/{network.prefixlen} dev {near_device}",
+        f"link set {near_device} up",
+    )
+    address = f"address add {network[2]}/{network.prefixlen} dev {far_device}"
+    yield _ip(far, "link set lo up", address, f"link set {far_device} up", f"route add default via {network[1]}")
 
 
 def _delayed(device: str) -> Step:

@@ -83,13 +83,10 @@ def _receive(listener: socket.socket, seconds: float) -> float:
         connection.settimeout(_PATIENCE_S)
         while count := connection.recv_into(buffer):
             last_s = process_s()
-            if last_s < first_s:
-                continue
-            if counted_bytes == 0:  # the clock starts after this block, which is therefore not counted
-                first_s = last_s
-                counted_bytes = 1
-                continue
-            counted_bytes += count
+            if counted_bytes:
+                counted_bytes += count
+            elif last_s >= first_s:  # the clock starts after this block, which is therefore not counted
+                first_s, counted_bytes = last_s, 1
     return counted_bytes * _BITS / (last_s - first_s) if last_s > first_s else 0.0
 
 
@@ -138,15 +135,12 @@ class Links(msgspec.Struct, frozen=True, kw_only=True):
     """CPU seconds of the link process per second of the crowd; the kernel uses most of them for forwarding and TCP."""
     core_drops: int
 
-
-def to_text(found: Sequence[Links]) -> str:
-    """A line for each."""
-    return "\n".join(
-        f"{one.name:<16} round trip {one.round_trip_s * 1e3:.1f} ms of {one.set_round_trip_s * 1e3:.0f} set, "
-        f"one flow {one.one_share:.1%} of the rate, crowd {one.crowd_bps / 1e6:.0f} Mbit/s, {one.crowd_share:.1%}, "
-        f"{one.link_cores:.2f} cores, {one.core_drops} dropped"
-        for one in found
-    )
+    def __str__(self) -> str:
+        return (
+            f"{self.name:<16} round trip {self.round_trip_s * 1e3:.1f} ms of {self.set_round_trip_s * 1e3:.0f} set, "
+            f"one flow {self.one_share:.1%} of the rate, crowd {self.crowd_bps / 1e6:.0f} Mbit/s, "
+            f"{self.crowd_share:.1%}, {self.link_cores:.2f} cores, {self.core_drops} dropped"
+        )
 
 
 def measure(scenario: AnyScenario, say: Say) -> Links:

@@ -15,19 +15,9 @@ from benchmarks.wan.scenarios import AnyScenario, Scenario, StateScenario
 from benchmarks.wan.state_measure import StateResult, StateRoundsResult, measure_joins, measure_rounds
 
 _SATURATED = "* the machine's CPUs were saturated: the figure is theirs, not the link's"
-_OF_ROUNDS = ("scenario", "peers", "MB", "form s", "data s", "ideal s", "of ideal", "border MB", "CPU s/peer", "CPUs")
-_OF_STATES = (
-    "scenario",
-    "MB",
-    "seconds",
-    "ideal s",
-    "of ideal",
-    "of its link",
-    "ready s",
-    "usual round s",
-    "slower",
-    "CPUs",
-)
+_TIMES = ("ideal s", "of ideal")
+_OF_ROUNDS = ("scenario", "peers", "MB", "form s", "data s", *_TIMES, "border MB", "CPU s/peer", "CPUs")
+_OF_STATES = ("scenario", "MB", "seconds", *_TIMES, "of its link", "ready s", "usual round s", "slower", "CPUs")
 
 AnyResult = Result | StateResult | StateRoundsResult
 

@@ -14,8 +14,6 @@ from swarm.errors import UsageError
 
 STATE_MB = 400
 _MBIT, _BITS = 1_000_000, 8
-_ONE_REGION = "DE"
-_TWO_REGIONS = ("DE", "JP")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,50 +84,39 @@ def best_split_s(*, encoded_bytes: int, rates_bps: Sequence[float]) -> float:
     return max(slowest, all_together) * encoded_bytes * _BITS
 
 
-def _hosts(*rates_mbit: int, region: str = _ONE_REGION) -> tuple[Host, ...]:
+def _hosts(*rates_mbit: int, region: str = "DE") -> tuple[Host, ...]:
     return tuple(Host(rate_bps=rate * _MBIT, region=region) for rate in rates_mbit)
 
 
-def _two_regions(*, border_mbit: int) -> Topology:
-    return Topology(
-        hosts=tuple(host for region in _TWO_REGIONS for host in _hosts(200, 200, 200, region=region)),
-        borders=tuple(Border(region=region, rate_bps=border_mbit * _MBIT) for region in _TWO_REGIONS),
-        round_trip_s=0.04,
-    )
+def _flat(name: str, rates_mbit: Sequence[int]) -> Scenario:
+    *others, last = map(str, rates_mbit)
+    rates = last if set(others) == {last} else f"{', '.join(others)} and {last}"
+    topology = Topology(hosts=_hosts(*rates_mbit), round_trip_s=0.04)
+    return Scenario(name=name, about=f"{len(rates_mbit)} hosts, {rates} Mbit/s, 40 ms round trip", topology=topology)
 
 
-def _even(rate_mbit: int, peers: int) -> Scenario:
-    topology = Topology(hosts=_hosts(*[rate_mbit] * peers), round_trip_s=0.04)
-    return Scenario(
-        name=f"even-{rate_mbit}", about=f"{peers} hosts, {rate_mbit} Mbit/s, 40 ms round trip", topology=topology
-    )
-
-
+_TWO_REGIONS = Topology(
+    hosts=_hosts(200, 200, 200, region="DE") + _hosts(200, 200, 200, region="JP"),
+    borders=(Border(region="DE", rate_bps=50 * _MBIT), Border(region="JP", rate_bps=50 * _MBIT)),
+    round_trip_s=0.04,
+)
 _DONORS_AND_NEWCOMER = Topology(hosts=_hosts(100, 100, 100, 300), round_trip_s=0.04)
 ALL = (
-    _even(100, peers=4),
-    _even(50, peers=8),
-    _even(20, peers=4),
-    Scenario(
-        name="unequal-60",
-        about="4 hosts, 100, 100, 60 and 60 Mbit/s, 40 ms round trip",
-        topology=Topology(hosts=_hosts(100, 100, 60, 60), round_trip_s=0.04),
-    ),
-    Scenario(
-        name="unequal-20",
-        about="4 hosts, 100, 100, 100 and 20 Mbit/s, 40 ms round trip",
-        topology=Topology(hosts=_hosts(100, 100, 100, 20), round_trip_s=0.04),
-    ),
+    _flat("even-100", [100] * 4),
+    _flat("even-50", [50] * 8),
+    _flat("even-20", [20] * 4),
+    _flat("unequal-60", [100, 100, 60, 60]),
+    _flat("unequal-20", [100, 100, 100, 20]),
     Scenario(
         name="regions",
         about="2 regions of 3 hosts, 200 Mbit/s inside, one border of 50 Mbit/s and 40 ms; regions first",
-        topology=_two_regions(border_mbit=50),
+        topology=_TWO_REGIONS,
         min_contributors=3,
     ),
     Scenario(
         name="regions-flat",
         about="the same links, every peer with every other",
-        topology=_two_regions(border_mbit=50),
+        topology=_TWO_REGIONS,
         levels=1,
     ),
     Scenario(
@@ -177,11 +164,6 @@ def slower(scenario: AnyScenario, divisor: int) -> AnyScenario:
         return scenario
     about = f"{scenario.about}; every rate divided by {divisor}"
     return replace(scenario, about=about, topology=scenario.topology.slower(divisor))
-
-
-def to_text(scenarios: Sequence[AnyScenario]) -> str:
-    """A line for each."""
-    return "\n".join(f"{scenario.name:<16} {scenario.about}" for scenario in scenarios)
 
 
 def listed(scenarios: Sequence[AnyScenario]) -> list[dict[str, object]]:

@@ -12,7 +12,7 @@ import threading
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Literal
+from typing import Literal, cast
 
 import torch
 import uvloop
@@ -55,25 +55,23 @@ async def _serve(plan: Plan, rank: int, folder: Path, connection: Connection) ->
     while True:
         # In a thread: the engine's own tasks (a transport answering its peers) go on between commands.
         command, round_index = await asyncio.to_thread(connection.recv)
-        connection.send(await _obey(command, round_index, worker, seat))
+        reply: object = None
+        match cast(Command, command):
+            case "prepare":
+                sample.fill(seat.vector, round_index=0, rank=rank)  # touches every page before memory is read
+                await worker.prepare(seat)
+            case "fill":
+                await asyncio.to_thread(sample.fill, seat.vector, round_index=round_index, rank=rank)
+            case "go":
+                reply = await worker.round()
+            case "check":
+                await worker.collect()
+                reply = sample.rms_error(seat.vector, round_index=round_index, world=seat.world)
+            case "close":
+                await worker.close()
+        connection.send(reply)
         if command == "close":
             return
-
-
-async def _obey(command: Command, round_index: int, worker: Worker, seat: Seat) -> object:
-    match command:
-        case "prepare":
-            sample.fill(seat.vector, round_index=0, rank=seat.rank)  # touches every page before memory is read
-            return await worker.prepare(seat)
-        case "fill":
-            return await asyncio.to_thread(sample.fill, seat.vector, round_index=round_index, rank=seat.rank)
-        case "go":
-            return await worker.round()
-        case "check":
-            await worker.collect()
-            return sample.rms_error(seat.vector, round_index=round_index, world=seat.world)
-        case "close":
-            return await worker.close()
 
 
 def _die_with_parent() -> None:
