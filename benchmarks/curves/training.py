@@ -7,13 +7,14 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.curves.setup import Fault, Point, Setup, Variant, Way
+from benchmarks.curves.setup import Point, Setup, Variant, Way
 from benchmarks.home.charters import draft
 from benchmarks.scaling.training import Batch, Trainers, replicas_of
 from peers.data.batches import ByteSampler
@@ -66,12 +67,8 @@ class _Peers:
         self._trainers = Trainers(build(setup.size.config_json, seed), setup.training, count)
         self.replicas = replicas_of(self._trainers, [1.0] * count)
         self.base_N = self.replicas[0].weights()
-        self.samplers = [
-            ByteSampler(
-                [texts.train[index % len(texts.train)]], setup.batch_size, setup.sequence_length, seed * count + index
-            )
-            for index in range(count)
-        ]
+        sizes, files = (setup.batch_size, setup.sequence_length), cycle(texts.train)
+        self.samplers = [ByteSampler([next(files)], *sizes, seed * count + index) for index in range(count)]
 
     def of_run(self, batch: Callable[[int, int], Batch], lr: Callable[[int], float], **tables: Any) -> dict[str, Any]:
         """The arguments of `DiLoCo`, for a charter with these tables. `batch` gets peer and round, `lr` the round."""
@@ -103,7 +100,15 @@ def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: in
             x_F = super().offer(number, replica, where_F)
             if variant.is_nudged and number == 1 and replica is peers.replicas[0]:
                 x_F = np.nextafter(x_F, np.float32(np.inf))
-            return _broken(x_F, variant.fault, random) if replica is peers.replicas[-1] else x_F
+            match variant.fault if replica is peers.replicas[-1] else "":
+                case "" | "absent":
+                    return x_F
+                case "loud":
+                    return np.float32(100) * x_F
+                case "negated":
+                    return -x_F
+                case "noise":
+                    return random.standard_normal(x_F.size, np.float32) * np.sqrt(np.mean(np.square(x_F)))
 
     arguments = peers.of_run(
         lambda peer, round_number: next(batches[peer](round_number)),
@@ -141,17 +146,3 @@ def train_paced(setup: Setup, texts: Texts, way: Way, *, seed: int, phases: int)
         run.round(round_number, run.replicas)
     run.outer_step()
     return peers.bits_per_byte()
-
-
-def _broken(x_N: Vector, fault: Fault, random: np.random.Generator) -> Vector:
-    """The peer's update with this fault."""
-    match fault:
-        case "" | "absent":
-            return x_N
-        case "loud":
-            return np.float32(100) * x_N
-        case "negated":
-            return -x_N
-        case "noise":
-            rms = np.sqrt(np.mean(np.square(x_N)))
-            return random.standard_normal(x_N.size, np.float32) * rms

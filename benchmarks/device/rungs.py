@@ -11,21 +11,14 @@ import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import psutil
 import torch
 from msgspec.structs import replace
 
-from benchmarks.device.stepping import (
-    BOUNDARY,
-    documents,
-    limit_memory,
-    reset_peak,
-    seconds_of,
-    without_copies,
-    without_pinning,
-)
+from benchmarks.device.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of, without_copies
 from benchmarks.harness import Say, available_memory_bytes
 from benchmarks.workers import process_group
 from peers.machine.accelerator import Device, Rung
@@ -45,6 +38,7 @@ MEASURED_S = 1.0
 _COMPARED_STEPS = 3
 _PIECE_ELEMENTS = 2**22
 _WATCH_S = 0.02
+_REFUSED = "this measurement refuses pinned memory"
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +47,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     training: Training
     rung: Rung
     refuses_pinning: bool = False
+    """As WSL and some containers do."""
 
 
 class RungFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,11 +93,11 @@ def measure_apart(job: Job, say: Say) -> RungFacts:
 
 def measure(job: Job, device: Device) -> RungFacts:
     needs = _predicted(job, device)
-    held_bytes = _host_bytes()
-    if needs.trainer_bytes > held_bytes + available_memory_bytes():
+    if needs.trainer_bytes > _host_bytes() + available_memory_bytes():
         return _failed(job, f"it needs about {needs.trainer_bytes / 1e9:.1f} GB of the machine's memory")
+    no_pinning = patch.object(torch.Tensor, "pin_memory", side_effect=RuntimeError(_REFUSED))
     try:
-        with _watching_host() as seen_bytes, without_pinning() if job.refuses_pinning else nullcontext():
+        with _watching_host() as seen_bytes, no_pinning if job.refuses_pinning else nullcontext():
             facts = _steps(job, device)
     except NoMemoryError as error:
         return _failed(job, f"no memory for {error.what}")

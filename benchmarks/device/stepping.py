@@ -110,10 +110,3 @@ def without_copies() -> Generator[None]:
 
     with patch.object(Copies, "upload", upload), patch.object(Copies, "download", download):
         yield
-
-
-@contextmanager
-def without_pinning() -> Generator[None]:
-    """Refuses pinned memory, as WSL and some containers do."""
-    with patch.object(Tensor, "pin_memory", side_effect=RuntimeError("this measurement refuses pinned memory")):
-        yield

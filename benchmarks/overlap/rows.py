@@ -50,11 +50,11 @@ class Row:
     phases: int
     """Counted phases of `inner_steps` each, after one phase to warm up."""
 
-    def played(self, parameters: int = PARAMETERS) -> Played:
+    def played(self) -> Played:
         """The same run with fewer parameters, in a tenth of the time."""
-        smaller = self.parameters / parameters
+        smaller = self.parameters / PARAMETERS
         return Played(
-            parameters=parameters,
+            parameters=PARAMETERS,
             step_s=self.step_s / FASTER,
             inner_steps=self.inner_steps,
             link_bps=round(self.link_mbit_s * _MBIT * FASTER / smaller),

@@ -6,11 +6,12 @@ would have waited. The time inside `SwarmOptimizer.step`, where updates and base
 Run by `worker.py` as `python -m benchmarks.overlap.steps CONTROL_FD VECTORS_FD CLOCK_FD PARAMETERS STEP_S`.
 """
 
+import ctypes
 import mmap
 import socket
 import sys
+from contextlib import suppress
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -25,51 +26,19 @@ _MOVED = 1e-3
 _NOISE_ELEMENTS = 2**20
 
 
-class StepClock:
+class StepClock(ctypes.Structure):
     """A trainer's seconds by use, in memory that its node's process reads."""
 
-    BYTES = 24
-
-    def __init__(self, fd: int) -> None:
-        """`fd` is a file of `BYTES`."""
-        self._seconds = np.frombuffer(mmap.mmap(fd, self.BYTES), np.float64)
-        """Seconds inside finished steps; when the current step began, 0 between two; seconds without a processor."""
-
-    def begin(self, now_s: float) -> None:
-        self._seconds[1] = now_s
-
-    def end(self, step_s: float) -> None:
-        self._seconds[1] = 0
-        self._seconds[0] += step_s
-
-    def add_waited(self, seconds: float) -> None:
-        """Adds seconds in which the trainer had work and no processor."""
-        self._seconds[2] += seconds
-
-    @property
-    def waited_s(self) -> float:
-        """Seconds in which the trainer had work and no processor."""
-        return float(self._seconds[2])
+    _fields_ = (
+        ("finished_s", ctypes.c_double),  # inside finished steps
+        ("began_s", ctypes.c_double),  # when the current step began; 0 between two
+        ("waited_s", ctypes.c_double),  # with work and without a processor
+    )
 
     def computed_s(self, step_s: float) -> float:
         """Seconds inside steps until now, the current step included."""
-        before_s, began_s, _ = self._seconds
-        return float(before_s + (min(max(0.0, process_s() - began_s), step_s) if began_s else 0.0))
-
-
-class StandIn(nn.Module):
-    """A module with parameters and nothing to compute."""
-
-    def __init__(self, parameters: int) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(torch.zeros(parameters))
-
-    @torch.no_grad()
-    def move(self) -> None:
-        """Changes the weights about as a round's steps would, all at once."""
-        noise_n = torch.randn(_NOISE_ELEMENTS) * _MOVED
-        for part_n in self.weight.split(_NOISE_ELEMENTS):
-            part_n.add_(noise_n[: part_n.numel()])
+        finished_s, began_s = self.finished_s, self.began_s
+        return finished_s + (min(max(0.0, process_s() - began_s), step_s) if began_s else 0.0)
 
 
 def main() -> None:
@@ -79,20 +48,24 @@ def main() -> None:
     torch.set_num_threads(1)
     end = TrainerEnd(socket.socket(fileno=control_fd))
     charter = files.decode_toml(end.await_charter()).charter
-    model, clock = StandIn(parameters), StepClock(clock_fd)
+    model, clock = nn.Module(), StepClock.from_buffer(mmap.mmap(clock_fd, 0))
+    model.weight = weight_N = nn.Parameter(torch.zeros(parameters))
     inner = torch.optim.SGD(model.parameters(), lr=1.0)  # without gradients it leaves the weights alone
     vectors = SharedVectors(vectors_fd)
     optimizer = SwarmOptimizer(model, inner, end, vectors, charter.training, charter.reduce.chunk_elements)
     began_s = process_s()
     while not optimizer.is_finished:
-        clock.begin(began_s)
-        if optimizer.steps == 1:
-            model.move()
+        clock.began_s = began_s
+        if optimizer.steps == 1:  # the weights change about as a round's steps would change them, all at once
+            noise_n = torch.randn(_NOISE_ELEMENTS) * _MOVED
+            for part_n in weight_N.detach().split(_NOISE_ELEMENTS):
+                part_n.add_(noise_n[: part_n.numel()])
         pause_s(max(0.0, began_s + step_s - process_s()))
-        clock.end(step_s)
+        clock.began_s = 0.0
+        clock.finished_s += step_s
         ended_s, waited_s = process_s(), _without_processor_s()
         optimizer.step()
-        clock.add_waited(max(0.0, _without_processor_s() - waited_s))  # two clocks, apart by microseconds
+        clock.waited_s += max(0.0, _without_processor_s() - waited_s)  # two clocks, apart by microseconds
         began_s += step_s + process_s() - ended_s
 
 
@@ -102,7 +75,5 @@ def _without_processor_s() -> float:
 
 
 if __name__ == "__main__":
-    try:
+    with suppress(NetworkError):  # the node is gone, and with it the bench
         main()
-    except NetworkError:
-        sys.exit(0)  # the node is gone, and with it the bench

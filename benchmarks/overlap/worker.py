@@ -1,6 +1,8 @@
 """One peer of `tapestry bench overlap`: a real engine with a stand-in trainer, which gets no vectors from the bench."""
 
 import asyncio
+import ctypes
+import mmap
 import os
 import socket
 import subprocess
@@ -52,9 +54,9 @@ class OverlapWorker(Worker):
         played, run = self._played, self._footing.run
         ours, theirs = socket.socketpair()
         vectors_fd, clock_fd = make_shared_fd(), make_shared_fd()
-        os.ftruncate(clock_fd, steps.StepClock.BYTES)
+        os.ftruncate(clock_fd, ctypes.sizeof(steps.StepClock))
         shared = SharedVectors.lay_out(vectors_fd, run.fragments)
-        self._clock = steps.StepClock(clock_fd)
+        self._clock = steps.StepClock.from_buffer(mmap.mmap(clock_fd, 0))
         fds = (theirs.fileno(), vectors_fd, clock_fd)
         self._trainer = subprocess.Popen(  # noqa: ASYNC220 - nothing else is on this loop yet
             [sys.executable, "-P", "-m", steps.__name__, *map(str, (*fds, played.parameters, played.step_s))],

@@ -12,7 +12,7 @@ from rich.table import Table
 from benchmarks import report
 from benchmarks.harness import Say
 from benchmarks.quantise import measure
-from benchmarks.quantise.contestants import Entry, OurCodec
+from benchmarks.quantise.contestants import OurCodec
 from benchmarks.quantise.measure import Document, gaussian, speeds, student_t3
 
 BLOCK_ELEMENTS = {
@@ -31,11 +31,8 @@ class Blocks(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(mb: int, say: Say) -> Blocks:
-    entries = [
-        Entry(f"{name} {block}", partial(OurCodec, name, block))
-        for name, blocks in BLOCK_ELEMENTS.items()
-        for block in blocks
-    ]
+    sizes = [(name, block) for name, blocks in BLOCK_ELEMENTS.items() for block in blocks]
+    entries = {f"{name} {block}": partial(OurCodec, name, block) for name, block in sizes}
     return Blocks(
         gaussian=measure.run(mb, say, entries, draw=gaussian),
         student_t3=measure.run(mb, say, entries, repetitions=1, draw=student_t3),
@@ -44,15 +41,10 @@ def run(mb: int, say: Say) -> Blocks:
 
 def table(blocks: Blocks) -> Table:
     """One row per block size. Fits 100 characters."""
-    rows = (
-        (
-            one.codec,
-            f"{one.bytes_per_element:.4f}",
-            *(f"{100 * each.rms_error:.3f}" for each in (one, t3)),
-            *speeds(one),
-        )
-        for one, t3 in zip(blocks.gaussian.results, blocks.student_t3.results, strict=True)
-    )
+    rows: list[tuple[str, ...]] = []
+    for one, t3 in zip(blocks.gaussian.results, blocks.student_t3.results, strict=True):
+        errors = f"{100 * one.rms_error:.3f}", f"{100 * t3.rms_error:.3f}"
+        rows.append((one.codec, f"{one.bytes_per_element:.4f}", *errors, *speeds(one)))
     return report.table(
         ("codec and block", "B/elem", "% error, Gaussian", "% error, Student t3", "quantise GB/s", "dequantise GB/s"),
         rows,

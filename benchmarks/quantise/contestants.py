@@ -6,8 +6,7 @@ nothing.
 
 import os
 import warnings
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Protocol
 
@@ -35,12 +34,8 @@ class Contestant(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """A contestant that is not loaded yet."""
-
-    codec: str
-    load: Callable[[], Contestant]
+Entries = Mapping[str, Callable[[], Contestant]]
+"""The loader of each contestant, by its name."""
 
 
 class OurCodec:
@@ -102,14 +97,14 @@ class BitsandbytesCodec:
         return codes.nbytes + state.absmax.nbytes
 
 
-def entries() -> tuple[Entry, ...]:
+def entries() -> Entries:
     """All contestants, ours first."""
     usual = Reduce().block_elements
-    return (
-        *(Entry(name, partial(OurCodec, name, usual)) for name in ("float32", "bfloat16", "int8")),
-        *(Entry(name, partial(OurCodec, name, BLOCK_ELEMENTS[name])) for name in ("int4", "int3", "int2")),
-        Entry("hivemind uniform", partial(HivemindCodec, "Uniform8BitQuantization")),
-        Entry("hivemind quantile", partial(HivemindCodec, "Quantile8BitQuantization")),
-        Entry("hivemind blockwise", partial(HivemindCodec, "BlockwiseQuantization")),
-        Entry("bitsandbytes", BitsandbytesCodec),
-    )
+    return {
+        **{name: partial(OurCodec, name, usual) for name in ("float32", "bfloat16", "int8")},
+        **{name: partial(OurCodec, name, BLOCK_ELEMENTS[name]) for name in ("int4", "int3", "int2")},
+        "hivemind uniform": partial(HivemindCodec, "Uniform8BitQuantization"),
+        "hivemind quantile": partial(HivemindCodec, "Quantile8BitQuantization"),
+        "hivemind blockwise": partial(HivemindCodec, "BlockwiseQuantization"),
+        "bitsandbytes": BitsandbytesCodec,
+    }

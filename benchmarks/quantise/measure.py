@@ -7,8 +7,7 @@ memory pools and gives error and size.
 
 import math
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable
 
 import msgspec
 import numpy as np
@@ -17,9 +16,9 @@ from rich.table import Table
 
 from benchmarks import report
 from benchmarks.harness import ELEMENTS_PER_MB, Machine, Sample, Say, Spread, fingerprint, spread, summary
-from benchmarks.quantise.contestants import CHUNK_ELEMENTS, Contestant, Entry, entries
+from benchmarks.quantise.contestants import CHUNK_ELEMENTS, Contestant, Entries, entries
 from swarm.clock import process_s
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Vector
 
 REPETITIONS = 7
 _SEED = 0
@@ -71,18 +70,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     absent: tuple[Absent, ...]
 
 
-@dataclass(slots=True)
-class _Trial:
-    """One contestant with its measurements."""
-
-    codec: str
-    contestant: Contestant
-    quality: Sample
-    speeds: list[Sample] = field(default_factory=list[Sample])
-
-
 def run(
-    mb: int, say: Say, contestants: Sequence[Entry] | None = None, repetitions: int = REPETITIONS, draw: Draw = gaussian
+    mb: int, say: Say, contestants: Entries | None = None, repetitions: int = REPETITIONS, draw: Draw = gaussian
 ) -> Document:
     """Measures every contestant on `mb` x 10^6 bytes of float32; `say` gets progress lines."""
     machine = fingerprint()
@@ -91,42 +80,36 @@ def run(
     os.environ["OMP_NUM_THREADS"] = "1"
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
+    loaded, quality, absent = dict[str, Contestant](), dict[str, Sample](), list[Absent]()
     try:
-        trials, absent = _first_turn(entries() if contestants is None else contestants, vector_N, say)
+        for codec, load in (entries() if contestants is None else contestants).items():
+            say(f"loading {codec}")
+            try:
+                loaded[codec] = load()
+                quality[codec] = _error_and_size(loaded[codec], vector_N)
+            except _COMPETITOR_ERRORS as error:
+                cause = f"{type(error).__name__}: {error}".splitlines()[0]
+                say(f"{codec} is absent: {cause}")
+                absent.append(Absent(codec=codec, cause=cause))
+        turns = {codec: list[Sample]() for codec in quality}
         for repetition in range(repetitions):
             say(f"repetition {repetition + 1} of {repetitions}")
-            for trial in trials:
-                _turn(trial, vector_N)
+            for codec, samples in turns.items():
+                samples.append(_turn(loaded[codec], vector_N))
     finally:
         torch.set_num_threads(threads)
+    results = (summary(Result, its, codec=codec, spread=spread(its), **quality[codec]) for codec, its in turns.items())
     return Document(
         machine=machine,
         mb=mb,
         chunk_elements=CHUNK_ELEMENTS,
         repetitions=repetitions,
-        results=tuple(
-            summary(Result, one.speeds, codec=one.codec, spread=spread(one.speeds), **one.quality) for one in trials
-        ),
+        results=tuple(results),
         absent=tuple(absent),
     )
 
 
-def _first_turn(contestants: Sequence[Entry], vector_N: Vector, say: Say) -> tuple[list[_Trial], list[Absent]]:
-    """Loads every contestant and takes its error and size. A contestant that fails here is absent from then on."""
-    trials: list[_Trial] = []
-    absent: list[Absent] = []
-    for entry in contestants:
-        say(f"loading {entry.codec}")
-        try:
-            trials.append(_judged(entry.codec, entry.load(), vector_N))
-        except _COMPETITOR_ERRORS as error:
-            cause = f"{type(error).__name__}: {error}".splitlines()[0]
-            say(f"{entry.codec} is absent: {cause}")
-            absent.append(Absent(codec=entry.codec, cause=cause))
-    return trials, absent
-
-
-def _judged(codec: str, contestant: Contestant, vector_N: Vector) -> _Trial:
+def _error_and_size(contestant: Contestant, vector_N: Vector) -> Sample:
     error_square = sent_bytes = 0.0
     for chunk_n in _chunks(vector_N):
         encoded = contestant.quantise(chunk_n)
@@ -134,26 +117,25 @@ def _judged(codec: str, contestant: Contestant, vector_N: Vector) -> _Trial:
         error_n = contestant.dequantise(encoded, chunk_n.size) - chunk_n
         error_square += float(np.dot(error_n, error_n))
     rms_error = math.sqrt(error_square / float(np.dot(vector_N, vector_N)))
-    return _Trial(codec, contestant, {"rms_error": rms_error, "bytes_per_element": sent_bytes / vector_N.size})
+    return {"rms_error": rms_error, "bytes_per_element": sent_bytes / vector_N.size}
 
 
-def _turn(trial: _Trial, vector_N: Vector) -> None:
+def _turn(contestant: Contestant, vector_N: Vector) -> Sample:
     """Quantises and dequantises chunk by chunk, as a peer does: no encoding outlives its chunk."""
     quantise_s = dequantise_s = 0.0
     for chunk_n in _chunks(vector_N):
         started_s = process_s()
-        encoded = trial.contestant.quantise(chunk_n)
+        encoded = contestant.quantise(chunk_n)
         quantised_s = process_s()
-        trial.contestant.dequantise(encoded, chunk_n.size)
+        contestant.dequantise(encoded, chunk_n.size)
         quantise_s += quantised_s - started_s
         dequantise_s += process_s() - quantised_s
     gigabytes = vector_N.nbytes / 1e9
-    trial.speeds.append({"quantise_gb_s": gigabytes / quantise_s, "dequantise_gb_s": gigabytes / dequantise_s})
+    return {"quantise_gb_s": gigabytes / quantise_s, "dequantise_gb_s": gigabytes / dequantise_s}
 
 
 def _chunks(vector_N: Vector) -> list[Vector]:
-    grid = Grid(vector_N.size, CHUNK_ELEMENTS)
-    return [vector_N[grid.bounds(chunk)] for chunk in range(grid.chunks)]
+    return [vector_N[first : first + CHUNK_ELEMENTS] for first in range(0, vector_N.size, CHUNK_ELEMENTS)]
 
 
 def table(document: Document) -> Table:

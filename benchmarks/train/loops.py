@@ -14,6 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from benchmarks.harness import Say
+from peers.data.shards.layout import ShardWriter, token_type
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import DTYPES, wait_for
 from peers.models.loss import Loss
@@ -36,6 +38,7 @@ from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
 
 _FROM_TRAINER = msgspec.json.Decoder(FromTrainer)
+_MADE_UP_TOKENS = 2**22
 _TURN = 3
 """Steps of one loop before the other's turn."""
 
@@ -66,52 +69,54 @@ class Pair:
         return (self.ours.steps / self.ours.cpu_s) / (self.bare.steps / self.bare.cpu_s)
 
 
-class Loops:
-    """Both loops over one model and the same tokens."""
+def take_turns(
+    step: InnerStep, folder: Path, count: int, pause_s: float, say: Say
+) -> tuple[str, list[Pair], dict[str, float]]:
+    """Plays a round to warm up, a round for each of `count` pairs, and one that is watched, all on random tokens.
 
-    def __init__(self, step: InnerStep, folder: Path, shard: Path, pause_s: float) -> None:
-        """`pause_s` is the least time between two saves of the trainer's inner state."""
-        self._step, self._folder, self._pause_s = step, folder, pause_s
-        sizes = step.training.batch_size, step.training.sequence_length
-        self._sampler = PackedSampler([shard], *sizes, seed=0)
-        self._bare = _Bare(step, PackedSampler([shard], *sizes, seed=0))
+    Returns the trainer's report on compiling, the pairs, and the watched round's shares of time.
+    `pause_s` is the least time between two saves of the trainer's inner state.
+    """
+    model, watched, pairs = step.model, _Watched(step), list[Pair]()
+    shard, vocabulary = folder / "shard", len(model.get_input_embeddings().weight)
+    writer = ShardWriter(shard, token_type(vocabulary))
+    writer.add(np.random.default_rng(0).integers(0, vocabulary, _MADE_UP_TOKENS), ends_document=True)
+    writer.close()
+    sizes = step.training.batch_size, step.training.sequence_length
+    sampler, bare = PackedSampler([shard], *sizes, seed=0), _Bare(step, PackedSampler([shard], *sizes, seed=0))
+    say("compiling: a minute or more")
+    compiling = step.compile()
+    bare.make_steps(_TURN, Spent())  # compiles that loop
+    say(compiling)
+    held_out = HeldOutText(sampler.held_out(), step)
+    kept = InnerState(folder, model, step.inner, "", pause_s=pause_s)
+    with _stand_in_node(model, count + 2) as (link, shared), Feed(sampler.batches(), step.device) as feed:
+        optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
+        turns = _Turns(step, feed, bare)
 
-    def compile(self) -> str:
-        """Compiles both loops; returns the built-in trainer's report."""
-        said = self._step.compile()
-        self._bare.make_steps(_TURN, Spent())
-        return said
+        def score() -> None:
+            if (nats := optimizer.of_base(held_out.loss_of)) is not None:
+                float(nats)
 
-    def run(self, pairs: int, on_pair: Callable[[Pair], None]) -> dict[str, float]:
-        """Plays a round to warm up, a round for each pair, and one that is watched. Returns its shares of time."""
-        step, model, watched = self._step, self._step.model, _Watched(self._step)
-        held_out = HeldOutText(self._sampler.held_out(), step)
-        kept = InnerState(self._folder, model, step.inner, "", pause_s=self._pause_s)
-        with _stand_in_node(model, pairs + 2) as (link, shared), Feed(self._sampler.batches(), step.device) as feed:
-            optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
-            turns = _Turns(step, feed, self._bare)
+        def at_base() -> None:
+            pair = turns.end_pair()
+            if optimizer.round > 2:
+                pairs.append(pair)
+                shares = f"{pair.share:.1%} of the bare loop, {pair.share_by_cpu:.1%} by CPU time"
+                say(f"pair {len(pairs)} of {count}: {shares}")
+            turns.begin_pair()
+            if optimizer.round < count + 2:
+                score()
+                return
+            turns.are_taken = False
+            watched.begin()
+            step.accumulator.backward = watched.part("gradients", step.accumulator.backward)
+            step.updater.step = watched.part("optimizer", step.updater.step)
+            feed.take = watched.part("tokens", feed.take)
+            watched.part("held-out loss", score)()
 
-            def score() -> None:
-                if (nats := optimizer.of_base(held_out.loss_of)) is not None:
-                    float(nats)
-
-            def at_base() -> None:
-                pair = turns.end_pair()
-                if optimizer.round > 2:
-                    on_pair(pair)
-                turns.begin_pair()
-                if optimizer.round < pairs + 2:
-                    score()
-                    return
-                turns.are_taken = False
-                watched.begin()
-                step.accumulator.backward = watched.part("gradients", step.accumulator.backward)
-                step.updater.step = watched.part("optimizer", step.updater.step)
-                feed.take = watched.part("tokens", feed.take)
-                watched.part("held-out loss", score)()
-
-            train_plainly(optimizer, step, turns, link, kept, at_base)
-            return watched.shares()
+        train_plainly(optimizer, step, turns, link, kept, at_base)
+        return compiling, pairs, watched.shares()
 
 
 class _Bare:

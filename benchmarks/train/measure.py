@@ -13,7 +13,6 @@ from statistics import median
 from typing import Any, Literal
 
 import msgspec
-import numpy as np
 import torch
 from msgspec.structs import replace
 
@@ -21,8 +20,7 @@ from benchmarks.device.measure import charter_model
 from benchmarks.harness import Machine, Say, fingerprint
 from benchmarks.home.charters import of_found
 from benchmarks.report import with_quartiles
-from benchmarks.train.loops import Loops, Pair, Spent
-from peers.data.shards.layout import ShardWriter, token_type
+from benchmarks.train.loops import Spent, take_turns
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import Choice, Device
 from peers.machine.device import DTYPES, wait_for
@@ -35,7 +33,6 @@ from swarm.storage import write_budget
 
 _NAMES = {"tapestry": "built-in trainer", "plain": "bare loop"}
 _MATMUL = 2048
-_MADE_UP_TOKENS = 2**22
 
 
 class TrainFigures(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,19 +97,9 @@ def run(charter: Path | None, choice: Choice, steps: int, count: int, say: Say) 
     training = replace(training, inner_steps=steps, fragments=1, mode="diloco", target_tokens=0, waits=False)
     step, peak_flops = InnerStep(model, training, device), _peak_flops(device)
     say(f"{device.kind}: {device.name}, {source} model, {parameters:,} parameters, {steps} steps a round")
-    pairs: list[Pair] = []
-
-    def on_pair(pair: Pair) -> None:
-        pairs.append(pair)
-        say(f"pair {len(pairs)} of {count}: {pair.share:.1%} of the bare loop, {pair.share_by_cpu:.1%} by CPU time")
-
+    pause_s = write_budget.pause_s(founded, 4 * parameters)
     with tempfile.TemporaryDirectory() as folder:
-        shard = _made_up(Path(folder), int(model.get_input_embeddings().weight.shape[0]))
-        loops = Loops(step, Path(folder), shard, write_budget.pause_s(founded, 4 * parameters))
-        say("compiling: a minute or more")
-        compiling = loops.compile()
-        say(compiling)
-        time = loops.run(count, on_pair)
+        compiling, pairs, time = take_turns(step, Path(folder), count, pause_s, say)
 
     def figures(engine: Literal["tapestry", "plain"], spent: list[Spent]) -> TrainFigures:
         step_tokens = training.batch_size * training.sequence_length
@@ -160,26 +147,16 @@ def _peak_flops(device: Device) -> float:
     return 2 * _MATMUL**3 / best_s
 
 
-def _made_up(folder: Path, vocabulary: int) -> Path:
-    writer = ShardWriter(folder / "shard", token_type(vocabulary))
-    writer.add(np.random.default_rng(0).integers(0, vocabulary, _MADE_UP_TOKENS), ends_document=True)
-    writer.close()
-    return folder / "shard"
-
-
 def lines(document: Document) -> list[str]:
     return [
         f"{document.device}, {document.precision}; {document.model} model: {document.parameters:,} parameters, "
         f"batches of {document.batch_size} x {document.sequence_length} tokens, {document.optimizer}",
-        *map(_line, document.results),
+        *(
+            f"{_NAMES[one.engine]}: {one.tokens_per_s:,.0f} tokens/s, {one.mfu:.0%} of what large matrices "
+            f"reach here, {one.waiting_share:.1%} of the time waiting for tokens"
+            for one in document.results
+        ),
         f"the built-in trainer reaches {with_quartiles(document.shares)} of the compiled bare loop",
         f"by CPU time it reaches {with_quartiles(document.shares_by_cpu)}",
         "its time goes to " + ", ".join(f"{name} {share:.1%}" for name, share in document.time.items()),
     ]
-
-
-def _line(figures: TrainFigures) -> str:
-    return (
-        f"{_NAMES[figures.engine]}: {figures.tokens_per_s:,.0f} tokens/s, {figures.mfu:.0%} of what large matrices "
-        f"reach here, {figures.waiting_share:.1%} of the time waiting for tokens"
-    )

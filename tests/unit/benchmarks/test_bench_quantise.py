@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from benchmarks.cli import app
 from benchmarks.quantise import contestants
 from benchmarks.quantise import measure as quantise
-from benchmarks.quantise.contestants import Entry, OurCodec
+from benchmarks.quantise.contestants import OurCodec
 from swarm.vector.grid import Vector
 from tests.long import LAB
 
@@ -39,7 +39,7 @@ def _missing() -> Halver:
 
 
 def _document() -> quantise.Document:
-    entries = (Entry("halver", Halver), Entry("missing", _missing), Entry("int8", lambda: OurCodec("int8", 128)))
+    entries = {"halver": Halver, "missing": _missing, "int8": lambda: OurCodec("int8", 128)}
     return quantise.run(2, lambda line: None, entries, repetitions=3)
 
 
@@ -57,7 +57,7 @@ def test_figures_follow_from_the_codec() -> None:
 
 def test_a_missing_competitor_is_named_with_its_cause() -> None:
     said: list[str] = []
-    document = quantise.run(1, said.append, (Entry("missing", _missing),), repetitions=1)
+    document = quantise.run(1, said.append, {"missing": _missing}, repetitions=1)
     assert document.results == ()
     assert [(one.codec, one.cause) for one in document.absent] == [
         ("missing", "ImportError: No module named 'imaginary'")
@@ -77,13 +77,13 @@ def test_the_table_fits_a_terminal() -> None:
 
 
 def test_our_codecs_and_all_competitors_take_part() -> None:
-    codecs = [entry.codec for entry in contestants.entries()]
+    codecs = list(contestants.entries())
     assert codecs[: len(OURS)] == OURS
     assert codecs[len(OURS) :] == ["hivemind uniform", "hivemind quantile", "hivemind blockwise", "bitsandbytes"]
 
 
 def test_json_has_the_names_of_the_contract(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quantise, "entries", lambda: contestants.entries()[: len(OURS)])
+    monkeypatch.setattr(quantise, "entries", lambda: {name: contestants.entries()[name] for name in OURS})
     done = CliRunner().invoke(app, ["quantise", "--mb", "1", "--json"])
     assert done.exit_code == 0, done.output
     parsed = json.loads(done.stdout)
