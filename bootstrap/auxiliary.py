@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from multiaddr import Multiaddr
@@ -27,47 +26,38 @@ def serve(
     config: NodeConfig, corpora: Sequence[CorpusFolder], announce: Announce, sink: Callable[[events.AnyEvent], None]
 ) -> None:
     """Serves until it is told to stop. A second signal cuts the hand-over off. Raises as `Node.run`."""
-    announced: list[Entrance] = []
-
-    def announce_once(entrance: Entrance) -> None:
-        if not announced:  # `--json` prints one document
-            announced.append(entrance)
-            announce(entrance)
-
-    outlast_full_disk(config, partial(_serve, corpora, announce_once, sink), sink)
-
-
-async def _serve(
-    corpora: Sequence[CorpusFolder],
-    announce: Announce,
-    sink: Callable[[events.AnyEvent], None],
-    config: NodeConfig,
-    on_stop: Callable[[], None],
-) -> None:
-    asked_s: float | None = None
+    is_announced = False
 
     def opened(own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
+        nonlocal is_announced
         assert config.charter and config.identity and config.run_id, "a bootstrap node has its papers"
         _remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
-        offered = offered_by(Identity.load(Path(config.identity)).peer_id, own, outside)
-        has_zero = 0 in snapshot_rounds(Path(config.state))
-        announce(Entrance(run_id=config.run_id, offered=offered, serves_state_0=has_zero, is_witness=False))
+        if not is_announced:  # `--json` prints one document, also if the node starts again after a full disk
+            is_announced = True
+            offered = offered_by(Identity.load(Path(config.identity)).peer_id, own, outside)
+            has_zero = 0 in snapshot_rounds(Path(config.state))
+            announce(Entrance(run_id=config.run_id, offered=offered, serves_state_0=has_zero, is_witness=False))
 
-    def stop() -> None:
-        nonlocal asked_s
-        if asked_s is None:
-            asked_s = process_s()
-            on_stop()
-            node.stopping.ask()
-        elif process_s() - asked_s > AGAIN_AFTER_S and node.stopping.is_handing_over:
-            sink(CUT_OFF)
-            running.cancel()
+    async def run(config: NodeConfig, on_stop: Callable[[], None]) -> None:
+        asked_s: float | None = None
 
-    node = Node(config, lambda _, event: sink(event), Hosting(corpora, opened))
-    running = asyncio.create_task(node.run())
-    stop_in_loop(stop)
-    with suppress(asyncio.CancelledError):
-        await running
+        def stop() -> None:
+            nonlocal asked_s
+            if asked_s is None:
+                asked_s = process_s()
+                on_stop()
+                node.stopping.ask()
+            elif process_s() - asked_s > AGAIN_AFTER_S and node.stopping.is_handing_over:
+                sink(CUT_OFF)
+                running.cancel()
+
+        node = Node(config, lambda _, event: sink(event), Hosting(corpora, opened))
+        running = asyncio.create_task(node.run())
+        stop_in_loop(stop)
+        with suppress(asyncio.CancelledError):
+            await running
+
+    outlast_full_disk(config, run, sink)
 
 
 def _remove_opening_key(key: Path, sink: Callable[[events.AnyEvent], None]) -> None:

@@ -8,12 +8,13 @@ In a run that `tapestry found` makes, the node is an auxiliary peer instead, if 
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 
 from multiaddr import Multiaddr
 
-from bootstrap.opening import LOOK_EVERY_S, Opening, tell
+from bootstrap.opening import LOOK_EVERY_S, Opening
 from swarm import events
 from swarm.chain.position import carried_documents
 from swarm.chain.restarts import next_term, read_restarts
@@ -130,11 +131,12 @@ class BootstrapNode:
         """Checks peers' ledgers. Exists once the node listens."""
         self._donor = Donor(self._run, self._store, free_upload())
         of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
-        self._folders: list[CorpusFolder] = [] if of_model is None else [of_model]
-        if of_model is not None and self._run.charter.model.is_adapter:
-            self._folders.append(frozen.folder_in(state, self._run.charter.model.adapter))
-        self._giver: Giver | None = None
-        """Gives shards to peers. Exists once the node listens."""
+        self._gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.least_members)
+        self._giver = Giver(self._gate, free_upload(), self._say)
+        if of_model is not None:
+            self.serve(of_model)
+            if self._run.charter.model.is_adapter:
+                self.serve(frozen.folder_in(state, self._run.charter.model.adapter))
         self._relay = Relay()
         self._witness = Witness(self._run, self._identity, Acceptor(self._store), StoredChain(self._run, self._store))
         witnesses = self._run.charter.genesis.witnesses
@@ -148,8 +150,8 @@ class BootstrapNode:
         check_not_expired(self._run_now.charter, unix_s())
 
     def serve(self, corpus: CorpusFolder) -> None:
-        """Gives a corpus to peers as long as the charter names it. Call this before `run`."""
-        self._folders.append(corpus)
+        """Gives a corpus to peers as long as the charter names it."""
+        self._giver.offer(corpus)
 
     async def run(self, announce: Announce) -> None:
         """Serves until Ctrl+C, SIGTERM or a closed terminal."""
@@ -168,14 +170,10 @@ class BootstrapNode:
                 sink=self._sink,
                 wall_clock=unix_s,
             )
-            gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.least_members)
-            self._giver = Giver(gate, free_upload(), self._say)
-            for corpus in self._folders:
-                self._giver.offer(corpus)
-            audited = AuditedTransport(transport, ledger, gate.standing, least_release(self._run.charter))
+            audited = AuditedTransport(transport, ledger, self._gate.standing, least_release(self._run.charter))
             observatory = Observatory(
                 run=self._run,
-                gate=gate,
+                gate=self._gate,
                 head=lambda: self._witness.chain.mark.round,
                 load_record=self._witness.chain.record,
                 portrait=None,
@@ -197,11 +195,13 @@ class BootstrapNode:
             await audited.serve(server.handle)
             self._dht = await network.join_dht(lambda: self._run_now, ())
             if self._opening is not None:
-                keeping = self._opening.keep(self._present, lambda peer, told: tell(self._caller(audited), peer, told))
+                keeping = self._opening.keep(self._present, partial(self._tell, audited))
                 stack.callback(asyncio.create_task(keeping).cancel)
                 if self._issued or self._run.charter.admits_volunteers:
                     stack.callback(asyncio.create_task(self._keep_records(audited, self._opening)).cancel)
-            announce(self._entrance(await transport.addresses(), network.outside))
+            ways = offered_by(self._identity.peer_id, await transport.addresses(), network.outside)
+            has_zero = self._leaves is not None
+            announce(Entrance(run_id=self._run.id, offered=ways, serves_state_0=has_zero, is_witness=self._is_witness))
             await network.daemon.during(stopping.wait())
 
     def _caller(self, door: AuditedTransport) -> Caller:
@@ -212,6 +212,11 @@ class BootstrapNode:
             passports.volunteer(self._identity, run.charter, code, now_s + _PASSPORT_S, now_s, run=run.id)
         )
         return Caller(door, wire.Hello(run.id, passport))
+
+    async def _tell(self, door: AuditedTransport, peer: PeerId, documents: tuple[bytes, ...]) -> None:
+        """Hands a restart to a peer. A peer that misses it gets it again soon."""
+        request = wire.PushRestarts(documents)
+        await self._caller(door).try_ask(peer, request, wire.Missing, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
 
     async def _keep_records(self, door: AuditedTransport, opening: Opening) -> None:
         """Asks the peers in turn for their records. A witness gets them from leaders instead."""
@@ -232,14 +237,6 @@ class BootstrapNode:
                 if chain.mark.round:
                     opening.end()
 
-    def _entrance(self, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> Entrance:
-        return Entrance(
-            run_id=self._run.id,
-            offered=offered_by(self._identity.peer_id, own, outside),
-            serves_state_0=self._leaves is not None,
-            is_witness=self._is_witness,
-        )
-
     async def _answer(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
         match request:
             case wire.Park() | wire.RelayTo() | wire.ForwardTo():
@@ -258,7 +255,7 @@ class BootstrapNode:
                 await stream.send(wire.RestartsAre(documents) if documents else not_yet)
             case wire.GetState(round=0) if self._leaves is not None:
                 await self._donor.give_vectors(stream, request, self._zero, self._leaves)
-            case wire.GetCorpus() | wire.GetCorpusPieces() if self._giver is not None:
+            case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self._giver.answer(stream, request, self._run_now.charter.shared)
             case wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():
                 await stream.send(wire.Missing())

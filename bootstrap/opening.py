@@ -24,7 +24,6 @@ from swarm.compat.charters import first_final_round
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.calls import Caller
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import encode_restarts, load_restarts
@@ -36,7 +35,6 @@ ARRIVING_S = 60.0
 AWAY_S = 600.0
 """After a longer absence, the node does not let its run begin anew."""
 LOOK_EVERY_S = 5.0
-_TELL_LIMIT_S = 5.0
 
 Present = Sequence[wire.Announcement]
 """Announcements of the peers in the DHT."""
@@ -129,11 +127,6 @@ class Opening:
         if any(peer in phases for peer in named):
             return all(phases.get(peer, "leaving") == "leaving" for peer in named)
         return monotonic_s() - self._named_s > ARRIVING_S
-
-
-async def tell(caller: Caller, peer: PeerId, documents: tuple[bytes, ...]) -> None:
-    """Hands a restart to a peer. A peer that misses it gets it again soon."""
-    await caller.try_ask(peer, wire.PushRestarts(documents), wire.Missing, wire.MAX_REQUEST_BYTES, _TELL_LIMIT_S)
 
 
 def _is_young(present: Present) -> bool:
