@@ -93,7 +93,7 @@ def of_file(path: Path) -> Charter:
     return charter
 
 
-def with_our_keys(charter: Charter, seed: int) -> Charter:
+def with_our_keys(charter: Charter, seed: int, servers: int = 1) -> Charter:
     """The same rules with the simulation's people and dates. Beside a server without a seat, the first PC begins."""
     ours, server = draft(charter.model.parameters), identity(0, seed).peer_id
     members = ours.members[: len(charter.members)]
@@ -102,7 +102,7 @@ def with_our_keys(charter: Charter, seed: int) -> Charter:
     made = replace(charter, members=members, genesis=genesis)
     if server in seated_servers(made):  # as `tapestry bootstrap` chooses its role
         return without_older_peers(stated(made))
-    return stated(replace(made, genesis=replace(genesis, peers=(identity(1, seed).peer_id,))))
+    return stated(replace(made, genesis=replace(genesis, peers=(identity(servers, seed).peer_id,))))
 
 
 def draft(parameters: int) -> Charter:

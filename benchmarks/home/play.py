@@ -39,7 +39,8 @@ def play(
 ) -> Document:
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
     computer, began_s = fingerprint(), thread_cpu_s()
-    scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers, _chunks_a_round(charter, setup))
+    ours = charters.with_our_keys(charter, setup.seed, setup.servers)
+    scale = Scale(ours, setup.peers, _chunks_a_round(charter, setup))
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
     links = {
         identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts or day.hosts(setup), strict=True)
