@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from peers.data.digests import read_limited
 from swarm.charter.checks import check_name
 from swarm.charter.countries import all_codes, code_of
 from swarm.charter.manifest import Region
@@ -155,13 +156,7 @@ def compact_json(path: Path, option: str) -> str:
     """
     existing_file(path, option)
     try:
-        with path.open("rb") as file:
-            data = file.read(MAX_CONFIG_BYTES + 1)
-        if len(data) > MAX_CONFIG_BYTES:
-            raise ModelError(f"{path} is longer than {MAX_CONFIG_BYTES} bytes")
-        text = as_text(data).removesuffix("\n")
-    except OSError as error:
-        raise ModelError(f"cannot read {path}: {error.strerror}") from None
+        text = as_text(read_limited(path, MAX_CONFIG_BYTES, ModelError)).removesuffix("\n")
     except NotTextError as error:
         raise ModelError(f"{path}, {error}: save it as UTF-8") from None
     try:
@@ -195,8 +190,12 @@ def region(text: str) -> Region:
 
 def member_in(text: str, option: str) -> tuple[str, str]:
     """Parses `NAME=COUNTRY`. Raises TapestryError."""
-    name, country = named(text, option)
+    name, place = named(text, option)
     check_name(f"{option}: the name", name)
-    if (code := code_of(country, option)) not in all_codes():
-        raise UsageError(f"{option}: {country!r} is no country: type a name or an ISO 3166 code")
-    return name, code
+    return name, country(place, option)
+
+
+def country(text: str, option: str = "country") -> str:
+    if (code := code_of(text, option)) not in all_codes():
+        raise UsageError(f"{option}: {text!r} is no country: type a name or an ISO 3166 code")
+    return code

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -21,8 +21,6 @@ from swarm.sovereignty.uses import Privacy
 if TYPE_CHECKING:
     from peers.data.chat_census import Census
     from peers.data.choice import Choice
-    from peers.data.formats.remarks import Remarks
-    from peers.data.gather import DataFile
     from swarm.sovereignty.files.labelling import LabelledFile
 
 app = typer.Typer(help="See what a peer would train on, before it does.")
@@ -64,12 +62,14 @@ def show_data(
     from peers.data.chat import ChatTemplate
     from peers.data.chat_census import Census
     from peers.data.choice import choose
-    from peers.data.policy_help import require_policy
+    from peers.data.policy_help import unlabelled
     from peers.models.locate import resolve
+    from swarm.sovereignty.policy import POLICY_NAME
 
     if sequence_length is not None and tokenizer is None:
         raise UsageError("--sequence-length counts tokens: name the run's model with --tokenizer")
-    require_policy(folder, policy)
+    if policy is None and folder.is_dir() and not (folder / POLICY_NAME).exists():
+        raise unlabelled(folder, None)
     choice = choose(folder, policy)
     _require_use_somewhere(choice)
     accounting = choice.for_peer()
@@ -88,18 +88,13 @@ def _as_document(choice: "Choice", census: "Census", *, with_text: bool) -> dict
 
     from peers.data.progress import shown_progress
 
-    accounting = census.accounting
+    accounting, trained, held_out = census.accounting, list[dict[str, Any]](), list[dict[str, Any]]()
     total = choice.size_bytes + sum(file.size_bytes for file in choice.held_out)
     with shown_progress(Console(stderr=True), "reading the data", total) as progress:
-
-        def described(files: "Sequence[LabelledFile]") -> list[dict[str, Any]]:
-            found: list[dict[str, Any]] = []
+        for files, described in ((choice.trained, trained), (choice.held_out, held_out)):
             for file in files:
-                found.append(_describe(file, census, with_text=with_text))
+                described.append(census.describe(file, with_text=with_text))
                 progress(file.size_bytes)
-            return found
-
-        trained, held_out = described(choice.trained), described(choice.held_out)
     if not any(file["text_bytes"] or file.get("conversations") for file in trained):
         raise _no_text(choice.trained, census)
     said = accounting.document
@@ -171,64 +166,25 @@ def _no_text(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
     return DataError("; ".join([lack, *census.accounting.tally.lines]))
 
 
-def _describe(file: "LabelledFile", census: "Census", *, with_text: bool) -> dict[str, Any]:
-    from peers.data.accounting import below
-    from peers.data.formats.rows import described
-    from peers.data.gather import DataFile
-
-    source = DataFile.of(file)
-    counts = census.of(source, with_text=with_text) or _of_text(source, census.accounting.remarks, with_text=with_text)
-    with file.path.open("rb") as opened:
-        form = described(opened, source.name, source.encoding)
-    return {
-        "path": below(census.accounting.folder, file.path),
-        "dataset": file.dataset.name,
-        "label": file.dataset.label.value,
-        "format": form,
-        "bytes": file.size_bytes,
-    } | counts
-
-
-def _of_text(source: "DataFile", remarks: "Remarks", *, with_text: bool) -> dict[str, Any]:
-    from peers.data.gather import parts_of
-
-    documents = text_bytes = 0
-    kept: list[bytes] = []
-    for part, ends_document in parts_of(source, remarks=remarks):
-        documents += ends_document
-        text_bytes += len(part)
-        if with_text:
-            kept.append(part)
-    counts = {"documents": documents, "skipped_rows": remarks.skipped_in(source.name), "text_bytes": text_bytes}
-    return counts | ({"text": b"".join(kept).decode()} if with_text else {})
-
-
 def _as_lines(document: dict[str, Any]) -> str:
     lines: list[str] = []
     for title, files in (("a peer trains on", document["files"]), ("and scores on", document["held_out"])):
-        if files:
-            lines += [title, *(_as_line(file) for file in files)]
-    if document["left_out"]:
-        lines += ["it leaves out", *_left_out_lines(document)]
+        lines += [title] if files else []
+        for file in files:
+            size = f"{in_bytes(file['bytes'])}, {_documents(file)}"
+            lines.append(f"  {file['path']}: {file['dataset']}, {file['label']}, {file['format']}, {size}")
+    lines += ["it leaves out"] if document["left_out"] else []
+    seen: Counter[str] = Counter()
+    for each in document["left_out"]:
+        seen[each["why"]] += 1
+        if seen[each["why"]] <= _MOST_LISTED:
+            lines.append(f"  {each['path']}: {each['why']}")
+    lines += [f"  and {count - _MOST_LISTED:,} more: {why}" for why, count in seen.items() if count > _MOST_LISTED]
     total = document["total"]
     counts = f"{counted(total['files'], 'file')}, {_documents(total)}"
     size = f", {in_bytes(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens
     lines += [*document["hints"], counts + size]
     return "\n".join(map(printable, lines))
-
-
-def _left_out_lines(document: dict[str, Any]) -> Iterator[str]:
-    seen: Counter[str] = Counter()
-    for each in document["left_out"]:
-        seen[each["why"]] += 1
-        if seen[each["why"]] <= _MOST_LISTED:
-            yield f"  {each['path']}: {each['why']}"
-    yield from (f"  and {count - _MOST_LISTED:,} more: {why}" for why, count in seen.items() if count > _MOST_LISTED)
-
-
-def _as_line(file: dict[str, Any]) -> str:
-    size = f"{in_bytes(file['bytes'])}, {_documents(file)}"
-    return f"  {file['path']}: {file['dataset']}, {file['label']}, {file['format']}, {size}"
 
 
 def _documents(counts: dict[str, Any]) -> str:

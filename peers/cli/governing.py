@@ -6,12 +6,13 @@ from typing import Annotated
 
 import typer
 
+from peers.cli.arguments import existing_file
 from swarm.charter import epochs, files
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES, Rules, SignedDocument
 from swarm.charter.holdings import Equivocation, Rejected, Taken, judge, newest_of
 from swarm.charter.signing import SignedCharter, check_not_expired, verify_charter
-from swarm.errors import CharterError, UsageError
+from swarm.errors import CharterError
 
 DocumentsOption = Annotated[
     list[Path] | None,
@@ -43,7 +44,10 @@ def governed(charter: Path, documents: list[Path] | None, now_s: float) -> Gover
     """
     founding = files.read(charter)
     genesis = Rules.genesis(verify_charter(founding))
-    held = _held(genesis, [data for path in documents or [] for data in _read(path)])
+    paths: list[Path] = []
+    for path in documents or []:
+        paths += sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [existing_file(path, "--documents")]
+    held = _held(genesis, [read_document(path, MAX_DOCUMENT_BYTES, CharterError) for path in paths])
     rules = newest_of(genesis, held)
     check_not_expired(rules.charter, now_s)
     return Governed(founding, rules, held)
@@ -52,13 +56,6 @@ def governed(charter: Path, documents: list[Path] | None, now_s: float) -> Gover
 def document_in(path: Path) -> SignedDocument:
     """One governance document, without checking it. Raises UsageError or CharterError."""
     return epochs.decode(read_document(path, MAX_DOCUMENT_BYTES, CharterError))
-
-
-def _read(path: Path) -> list[bytes]:
-    if not path.exists():
-        raise UsageError(f"--documents: {path} does not exist")
-    found = sorted(entry for entry in path.iterdir() if entry.is_file()) if path.is_dir() else [path]
-    return [read_document(entry, MAX_DOCUMENT_BYTES, CharterError) for entry in found]
 
 
 def _held(genesis: Rules, waiting: list[bytes]) -> tuple[bytes, ...]:

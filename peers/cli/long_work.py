@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn
 
 from swarm.events import RunEnded
 
@@ -54,11 +53,8 @@ class Doing:
 def ended_by_signals() -> Generator[None]:
     """Lets a command clean up as after Ctrl+C when it is told to end, or its terminal is closed."""
 
-    def stop(*_: object) -> NoReturn:
-        raise KeyboardInterrupt
-
     heard = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is not signal.SIG_IGN]  # nohup
-    before = {number: signal.signal(number, stop) for number in heard}
+    before = {number: signal.signal(number, signal.default_int_handler) for number in heard}
     try:
         yield
     finally:

@@ -131,10 +131,7 @@ def _with_home(word: str) -> str:
 
 def show(document: Mapping[str, Any], text: str, *, as_json: bool) -> None:
     """Prints a command's result: the document for programs, or the text for people."""
-    if as_json:
-        print(msgspec.json.encode(document).decode(), flush=True)
-    else:
-        print(text, flush=True)
+    print(msgspec.json.encode(document).decode() if as_json else text, flush=True)
 
 
 def say(text: str) -> None:

@@ -67,7 +67,9 @@ def revoke(
     if file.exists():
         if peer or passport or member or reason:
             raise UsageError(f"{file} exists: to sign it give --identity only, to make another one another name")
-        signed = _read(file)
+        signed = document_in(file)
+        if not isinstance(signed, SignedRevocation):
+            raise CharterError(f"{file} is an amendment, not a revocation")
     else:
         arguments.new_file(file)
         signed = SignedRevocation(revocation=_made(rules.run_id, signer, peer, passport, member, reason))
@@ -105,13 +107,6 @@ def _made(
     key = signer.peer_id if member is None else arguments.peer_id(member, "--member")
     whose = PeerId("") if peer is None else arguments.peer_id(peer, "--peer")
     return Revocation(run_id=run, key=key, peer=whose, reason=reason)
-
-
-def _read(file: Path) -> SignedRevocation:
-    document = document_in(file)
-    if not isinstance(document, SignedRevocation):
-        raise CharterError(f"{file} is an amendment, not a revocation")
-    return document
 
 
 @app.command("issue")

@@ -30,14 +30,10 @@ def byte_tokenizer() -> "Tokenizer":
 
 
 def byte_vocabulary() -> dict[str, int]:
-    return {SPECIAL.get(byte, stand_in): byte for byte, stand_in in enumerate(_stand_ins())}
-
-
-def _stand_ins() -> list[str]:
-    """The printable character that byte-level tokenizers write for each byte, by the byte's value.
+    """Each byte's value, under the printable character that byte-level tokenizers write for it.
 
     Printable Latin-1 characters stand for themselves. The other bytes take the characters from U+0100 on, in order.
     """
     printable = {*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)}
     others = iter(range(0x100, 0x200))
-    return [chr(byte if byte in printable else next(others)) for byte in range(256)]
+    return {SPECIAL.get(byte, chr(byte if byte in printable else next(others))): byte for byte in range(256)}

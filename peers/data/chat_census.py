@@ -1,4 +1,4 @@
-"""Counts the conversations in a data file as a peer would take them, for `tapestry data show`."""
+"""Counts the documents and conversations in a data file as a peer would take them, for `tapestry data show`."""
 
 import json
 from collections.abc import Iterator
@@ -8,16 +8,17 @@ from typing import Any
 
 import msgspec
 
-from peers.data.accounting import Accounting
+from peers.data.accounting import Accounting, below
 from peers.data.chat import ChatTemplate, Conversation
 from peers.data.chat.layouts import MESSAGES
-from peers.data.formats.rows import TEXT_FIELD
-from peers.data.gather import DataFile, read_from
+from peers.data.formats.rows import TEXT_FIELD, described
+from peers.data.gather import DataFile, parts_of, read_from
 from peers.data.shards.chat_files import MOST_TOKENS, conversations_in, has_conversations
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_path
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
+from swarm.sovereignty.files.labelling import LabelledFile
 
 
 @dataclass(frozen=True)
@@ -29,12 +30,33 @@ class Census:
     """Without it, only rows without a conversation are known to be skipped."""
     sequence_length: int | None = None
 
-    def of(self, file: DataFile, *, with_text: bool) -> dict[str, Any] | None:
-        """The counts of a file of conversations or of a packed shard of them; None for any other file."""
-        if file.name.endswith(TOKENS_SUFFIX):
-            return _of_shard(Path(file.name))
-        if not has_conversations(file):
-            return None
+    def describe(self, labelled: LabelledFile, *, with_text: bool) -> dict[str, Any]:
+        """A file's entry in the document of `--json`."""
+        file = DataFile.of(labelled)
+        counts = _of_shard(Path(file.name)) if file.name.endswith(TOKENS_SUFFIX) else None
+        counts = counts or (self._of_chats if has_conversations(file) else self._of_text)(file, with_text=with_text)
+        with labelled.path.open("rb") as opened:
+            form = described(opened, file.name, file.encoding)
+        return {
+            "path": below(self.accounting.folder, labelled.path),
+            "dataset": file.dataset,
+            "label": labelled.dataset.label.value,
+            "format": form,
+            "bytes": labelled.size_bytes,
+        } | counts
+
+    def _of_text(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
+        remarks, documents, text_bytes = self.accounting.remarks, 0, 0
+        kept: list[bytes] = []
+        for part, ends_document in parts_of(file, remarks=remarks):
+            documents += ends_document
+            text_bytes += len(part)
+            if with_text:
+                kept.append(part)
+        counts = {"documents": documents, "skipped_rows": remarks.skipped_in(file.name), "text_bytes": text_bytes}
+        return counts | ({"text": b"".join(kept).decode()} if with_text else {})
+
+    def _of_chats(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
         tally = self.accounting.tally
         before, found = tally.skipped, {"conversations": 0, "text_bytes": 0}
         kept: list[str] = []

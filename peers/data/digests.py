@@ -1,16 +1,31 @@
-"""Digests folders of weights, and refuses pickle files in them. Reads files as bytes only."""
+"""Digests folders of weights, refuses pickle files in them, and reads small files up to a limit. Parses nothing."""
 
+import hashlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn, cast
 
 import blake3
 import msgspec
 
-from swarm.errors import ModelError
+from swarm.errors import ModelError, TapestryError, UsageError
 
 _PICKLE_SUFFIXES = frozenset({".bin", ".pt", ".pth", ".pkl", ".pickle", ".ckpt"})
+
+
+def read_limited(path: Path, max_bytes: int, error_type: type[TapestryError]) -> bytes:
+    """Raises UsageError if the file is missing, and `error_type` if it is unreadable or too long."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(max_bytes + 1)
+    except FileNotFoundError:
+        raise UsageError(f"{path} does not exist") from None
+    except OSError as error:
+        raise error_type(f"cannot read {path}: {error.strerror}") from None
+    if len(data) > max_bytes:
+        raise error_type(f"{path} is longer than {max_bytes} bytes")
+    return data
 
 
 def weights_digest(folder: Path) -> str:
@@ -27,20 +42,14 @@ def weights_digest(folder: Path) -> str:
 
 def files_digest(paths: Iterable[Path]) -> str:
     """Hex BLAKE3 over names and contents of files, in this order. Raises ModelError if a file cannot be read."""
+    content: list[tuple[str, str]] = []
     try:
-        content = [(path.name, _digest_of(path)) for path in paths]
+        for path in paths:
+            with path.open("rb") as file:  # read in pieces: a mapped file would count as the process's memory
+                content.append((path.name, hashlib.file_digest(file, cast(Any, blake3.blake3)).hexdigest()))
     except OSError as error:
         raise ModelError(f"{error.filename} cannot be read: {error.strerror}") from None
     return blake3.blake3(msgspec.json.encode(content)).hexdigest()
-
-
-def _digest_of(path: Path) -> str:
-    """Reads in pieces: a mapped file would count as the process's memory."""
-    hasher = blake3.blake3()
-    with path.open("rb") as file:
-        while piece := file.read(2**20):
-            hasher.update(piece)
-    return hasher.hexdigest()
 
 
 def is_whole(folder: Path, digest: str) -> bool:

@@ -43,7 +43,10 @@ def data_used(
         DataError: a file cannot be read; the message names it.
         StateError: the disk refuses.
     """
-    known = _read_cache(state / CACHE_NAME)
+    try:
+        known = msgspec.json.decode((state / CACHE_NAME).read_bytes(), type=dict[str, _Known])
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        known = {}  # files can be hashed again
     by_set: dict[str, list[tuple[str, _Known]]] = {}
     datasets: dict[str, Dataset] = {}
     fresh: dict[str, _Known] = {}
@@ -59,18 +62,17 @@ def data_used(
         except OSError as error:
             raise StateError(f"cannot use the state folder {state}: {error.strerror}") from None
         replace_file(state / CACHE_NAME, [msgspec.json.encode(fresh)], mode=_OWNER_ONLY)
-    return tuple(_used(datasets[name], by_set[name]) for name in sorted(datasets))
+    used: list[DataUsed] = []
+    for name, files in sorted(by_set.items()):
+        digest = blake3.blake3(msgspec.json.encode([(path, each.digest) for path, each in sorted(files)])).hexdigest()
+        size_bytes = sum(each.size for _, each in files)
+        used.append(DataUsed.of(datasets[name], digest=digest, files=len(files), bytes=size_bytes))
+    return tuple(used)
 
 
 def digest_of(used: Sequence[DataUsed]) -> str:
     """One digest over the names and digests of all data sets."""
     return blake3.blake3(msgspec.json.encode([(each.name, each.digest) for each in used])).hexdigest()
-
-
-def _used(dataset: Dataset, files: Sequence[tuple[str, _Known]]) -> DataUsed:
-    content = msgspec.json.encode([(name, known.digest) for name, known in sorted(files)])
-    digest = blake3.blake3(content).hexdigest()
-    return DataUsed.of(dataset, digest=digest, files=len(files), bytes=sum(known.size for _, known in files))
 
 
 def _fingerprint(path: Path, known: _Known | None, progress: Callable[[int], None]) -> _Known:
@@ -88,11 +90,3 @@ def _fingerprint(path: Path, known: _Known | None, progress: Callable[[int], Non
 def _spelt(path: Path) -> str:
     """A path as text, also if its bytes are not UTF-8."""
     return os.fsencode(path).decode("utf-8", "backslashreplace")
-
-
-def _read_cache(path: Path) -> dict[str, _Known]:
-    """The digests of earlier runs; none if the file is unreadable, since files can be hashed again."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=dict[str, _Known])
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
-        return {}

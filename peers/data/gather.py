@@ -7,6 +7,7 @@ later changes to them do not harm the trainer. Large files of plain UTF-8 text a
 
 import codecs
 import os
+import re
 import tempfile
 from array import array
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -14,11 +15,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
+import blake3
 import msgspec
 import numpy as np
 
+from peers.data.formats.lines import text_parts
 from peers.data.formats.remarks import Remarks
-from peers.data.formats.rows import as_text, documents
+from peers.data.formats.rows import documents
 from peers.data.text import OpenFile, Text, open_piece, read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Format, Kind, format_of
@@ -33,6 +36,7 @@ _MOST_IN_PLACE = 256
 _CHUNK_BYTES = 2**20
 _MOST_SCORED = 256
 """Limit on held-out files used for scores; a larger number is thinned out evenly."""
+_TEXT_COPY = re.compile(r"[0-9a-f]{64}\.(txt|part)")
 T = TypeVar("T")
 
 
@@ -122,48 +126,46 @@ def read_from(
 ) -> Iterator[T]:
     """Opens a file, and yields what `read` finds in it. `progress` is as in `parts_of`. Raises DataError."""
     form = format_of(file.name)
+    # Parquet's reader starts with the last bytes, so its place in the file tells nothing.
+    goes_forward, told = form is not None and form.kind is not Kind.PARQUET, 0
     with read_errors(file.name):
         descriptor = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             with open(descriptor, "rb", closefd=False) as source:  # closefd: a reader may close the file
-                parts = read(source)
-                if progress is None:
-                    yield from parts
-                else:
-                    yield from _told_of(parts, descriptor, progress, goes_forward=_goes_forward(form))
+                for part in read(source):
+                    yield part
+                    if progress is not None and goes_forward and (at := os.lseek(descriptor, 0, os.SEEK_CUR)) > told:
+                        progress(at - told)
+                        told = at
+            if progress is not None:
+                progress(max(0, os.fstat(descriptor).st_size - told))
         finally:
             os.close(descriptor)
 
 
 def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[tuple[bytes, bool]]:
     """`parts_of` for a file that is open already. Raises DataError."""
-    form = format_of(file.name)
-    read = documents(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
-    return _one_document(read) if form is not None and form.kind is Kind.TEXT else _rows(read)
+    form, read = format_of(file.name), _documents(source, file, remarks)
+    if form is not None and form.kind is Kind.TEXT:
+        return _one_document(read)
+    return ((_encoded(row if row.endswith("\n") else row + "\n"), True) for row in read if row)
 
 
-def _goes_forward(form: Format | None) -> bool:
-    """Whether a file is read from beginning to end. Parquet is not: its reader starts with the last bytes."""
-    return form is not None and form.kind is not Kind.PARQUET
-
-
-def _told_of(
-    parts: Iterator[T], descriptor: int, progress: Callable[[int], None], *, goes_forward: bool
-) -> Iterator[T]:
-    """The same parts, with reports on how far the file was read."""
-    told = 0
-    for part in parts:
-        yield part
-        if goes_forward and (at := os.lseek(descriptor, 0, os.SEEK_CUR)) > told:
-            progress(at - told)
-            told = at
-    progress(max(0, os.fstat(descriptor).st_size - told))
+def _documents(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[str]:
+    return documents(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
 
 
 def beginnings(files: Sequence[DataFile], limit_bytes: int) -> bytes:
     """The beginnings of the files' texts, equally long, within the limit together. Raises DataError."""
-    chosen = thinned(files)
-    return b"\n".join(_beginning(file, limit_bytes // len(chosen)) for file in chosen)
+    chosen, found = thinned(files), list[bytes]()
+    for file in chosen:
+        text, size = b"", limit_bytes // len(chosen)
+        for part, _ in parts_of(file):
+            text += part
+            if len(text) >= size:
+                break
+        found.append(text[:size])
+    return b"\n".join(found)
 
 
 def thinned(files: Sequence[DataFile]) -> Sequence[DataFile]:
@@ -181,23 +183,8 @@ def _one_document(parts: Iterator[str]) -> Iterator[tuple[bytes, bool]]:
         yield b"" if last.endswith("\n") else b"\n", True
 
 
-def _rows(documents: Iterator[str]) -> Iterator[tuple[bytes, bool]]:
-    for document in documents:
-        if document:
-            yield _encoded(document if document.endswith("\n") else document + "\n"), True
-
-
 def _encoded(text: str) -> bytes:
     return text.encode("utf-8", "replace")  # JSON can hold half a character
-
-
-def _beginning(file: DataFile, size: int) -> bytes:
-    found = b""
-    for part, _ in parts_of(file):
-        found += part
-        if len(found) >= size:
-            break
-    return found[:size]
 
 
 def _in_place(file: DataFile) -> OpenFile | None:
@@ -231,7 +218,54 @@ def keeping_copy(scratch: Path | None) -> Generator[None]:
 
 
 def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | None = None) -> list[Path]:
-    """Each file as plain text: the file itself, or a copy below `scratch`. Raises DataError."""
-    fields, encodings = {file.name: file.field for file in files}, {file.name: file.encoding for file in files}
-    quotings: dict[str, Quoting] = {file.name: file.quoting for file in files}
-    return as_text([Path(file.name) for file in files], fields, scratch, encodings, quotings, remarks)
+    """Each file as plain text: the file itself, or a copy below `scratch`. Copies of files that are gone are removed.
+
+    `remarks` gets the rows that are skipped in new copies. Raises DataError, which names the place.
+    """
+    folder = scratch / "texts"
+    copies = {file: folder / _name_of_copy(file) for file in files if not _is_plain(file)}
+    for old in set(folder.glob("*")) - set(copies.values()):
+        if _TEXT_COPY.fullmatch(old.name):
+            old.unlink()
+    for file, copy in copies.items():
+        if not copy.exists():
+            _write_copy(file, copy, remarks)
+    return [copies.get(file, Path(file.name)) for file in files]
+
+
+def _is_plain(file: DataFile) -> bool:
+    """Whether the file is UTF-8 text without a mark, which is used in place. Raises DataError if it is no text."""
+    path = Path(file.name)
+    if format_of(path.name) not in (Format(Kind.TEXT), None) or file.encoding:
+        return False
+    with read_errors(path), path.open("rb") as source:
+        if mark_of(source.read(4))[1]:
+            return False
+        source.seek(0)
+        for _ in text_parts(source, file.name, "", ""):
+            pass  # text that is not UTF-8 would be learnt as garbage
+    return True
+
+
+def _name_of_copy(file: DataFile) -> str:
+    """It changes with the file, and with the way the file is read."""
+    with read_errors(file.name):
+        status = Path(file.name).stat()
+    known_by = [file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
+    return blake3.blake3(msgspec.json.encode(known_by)).hexdigest() + ".txt"
+
+
+def _write_copy(file: DataFile, copy: Path, remarks: Remarks | None) -> None:
+    """Writes the file's text, with a line end behind each document."""
+    form, part = format_of(file.name), copy.with_suffix(".part")
+    separator = b"" if form is None or form.kind is Kind.TEXT else b"\n"
+    try:
+        copy.parent.mkdir(exist_ok=True)
+        with part.open("wb") as text:
+            for document in read_from(file, lambda source: _documents(source, file, remarks), None):
+                text.write(_encoded(document) + separator)
+            text.flush()
+            os.fsync(text.fileno())  # a text with this name is trusted, also after a power cut
+        part.replace(copy)
+    except OSError as error:
+        raise DataError(f"{copy} cannot be written: {error.strerror}") from None

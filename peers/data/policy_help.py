@@ -60,12 +60,6 @@ def _examples(globs: Sequence[str], residency: str) -> dict[str, str]:
     }
 
 
-def require_policy(folder: Path, policy: Path | None) -> None:
-    """Refuses a data folder without a policy file. The error has a policy to save in its notes."""
-    if policy is None and folder.is_dir() and not (folder / POLICY_NAME).exists():
-        raise unlabelled(folder, None)
-
-
 def unlabelled(folder: Path, jurisdiction: str | None) -> TapestryError:
     """The refusal of a data folder without a policy file, with a policy to save in its notes."""
     try:

@@ -126,7 +126,7 @@ def _warn_unless_open(source: "Source") -> None:
 @app.command("verify")
 def verify(folder: _Folder, json: JsonFlag = False) -> None:
     """Check every shard against the manifest's digests. Exit 1 with the first one that differs."""
-    from peers.data.shards.verify import verify_corpus
+    from peers.data.shards.manifest import verify_corpus
 
     _show(folder, verify_corpus(folder), as_json=json)
 

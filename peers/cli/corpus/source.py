@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-import msgspec
 import tomli_w
 import typer
+from msgspec import structs
 
 from peers.cli import arguments
 from peers.cli.output import say
@@ -26,7 +26,7 @@ from peers.data.shards.pack import files_of_choice
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.sharing import is_licence
 from swarm.charter.checks import MAX_NAME_CHARACTERS
-from swarm.charter.countries import all_codes, code_of
+from swarm.charter.countries import all_codes
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import StateError, UnlabelledDataError, UsageError
 from swarm.printable import is_printable
@@ -69,7 +69,7 @@ def source_of(typed: Path, policy: Path | None, licence: str | None, field: str 
     else:
         choice = choose_labelled(typed, policy, licence)
         if field is not None:
-            trained = [replace(file, dataset=_with_field(file.dataset, field)) for file in choice.trained]
+            trained = [replace(file, dataset=structs.replace(file.dataset, field=field)) for file in choice.trained]
             choice = replace(choice, trained=tuple(trained))
         source = Source(typed.absolute().name, files_of_choice(choice), choice.rules, choice.for_corpus())
     for line in source.accounting.lines:
@@ -82,21 +82,16 @@ def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | N
 
     if policy is not None and licence is not None:
         raise UsageError("--policy and --licence both label the data set: leave one out")
-    rules = None if policy is None else _policy_of_one(policy)
+    rules = None if policy is None else read_policy(find_policy(Path(), policy))
+    if rules is not None and (len(rules.datasets) != 1 or Use.SHARED_BASE not in rules.datasets[0].uses):
+        raise UsageError(f"--policy: to label a data set of the hub, {policy} needs one [[dataset]], for shared-base")
     licence = None if licence is None else open_licence(licence)
     text = find(typed)
     rules = rules or Policy(version=POLICY_VERSION, datasets=(_by_card(text, licence),))
     (labels,), origin = rules.datasets, f"{text.dataset.repo}@{text.dataset.revision}"
     say(f"streaming {origin}, labelled as {labels.label}, licence {labels.licence}")
-    files = text.files(labels if field is None else _with_field(labels, field))
+    files = text.files(labels if field is None else structs.replace(labels, field=field))
     return Source(text.dataset.repo.partition("/")[2], files, rules, text.accounting, origin)
-
-
-def _policy_of_one(path: Path) -> Policy:
-    rules = read_policy(find_policy(Path(), path))
-    if len(rules.datasets) != 1 or Use.SHARED_BASE not in rules.datasets[0].uses:
-        raise UsageError(f"--policy: to label a data set of the hub, {path} needs one [[dataset]], for shared-base")
-    return rules
 
 
 def _by_card(text: "HubText", licence: str | None) -> Dataset:
@@ -127,10 +122,6 @@ def _by_card(text: "HubText", licence: str | None) -> Dataset:
     )
 
 
-def _with_field(dataset: Dataset, field: str) -> Dataset:
-    return msgspec.structs.replace(dataset, field=field)
-
-
 def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> Choice:
     """The files to pack, under the existing policy or else under a new one.
 
@@ -142,11 +133,20 @@ def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> C
     licence = None if licence is None else open_licence(licence)
     if policy is not None or not folder.is_dir() or os.path.lexists(folder / POLICY_NAME):
         choice = choose(folder, policy)
-        if licence is not None:
-            _require_agreement(choice, licence)
+        for dataset in (file.dataset for file in choice.trained):
+            if licence and (dataset.label is not Label.OPEN or dataset.licence.casefold() != licence.casefold()):
+                raise UsageError(
+                    f"--licence means open text under {licence}, but {choice.rules.origin} labels {dataset.name} as "
+                    f"{dataset.label} under {dataset.licence}: change that file, or leave --licence out"
+                )
         return choice
-    if licence is None:
-        _require_terminal(folder)
+    if licence is None and not has_terminal():
+        error = UnlabelledDataError(
+            f"{folder} has no {POLICY_NAME}: data without a label is refused; give --licence ID if it is open text, or "
+            "save the text above there, once it is true"
+        )
+        error.add_note(suggested_policy(folder, None))
+        raise error
     dataset = _new_dataset(folder, licence)
     choice = choose_by(folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME)))
     try:
@@ -169,15 +169,6 @@ def has_terminal() -> bool:
     return bool(sys.stdin and sys.stdin.isatty() and sys.stderr.isatty())
 
 
-def _require_agreement(choice: Choice, licence: str) -> None:
-    for dataset in (file.dataset for file in choice.trained):
-        if dataset.label is not Label.OPEN or dataset.licence.casefold() != licence.casefold():
-            raise UsageError(
-                f"--licence means open text under {licence}, but {choice.rules.origin} labels {dataset.name} as "
-                f"{dataset.label} under {dataset.licence}: change that file, or leave --licence out"
-            )
-
-
 def _new_dataset(folder: Path, licence: str | None, country: str | None = None) -> Dataset:
     patterns = data_patterns(folder)
     label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
@@ -187,7 +178,8 @@ def _new_dataset(folder: Path, licence: str | None, country: str | None = None) 
         typer.echo(_LABELS, err=True)
         label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
         if label is not Label.OPEN:
-            residency = _ask("Country whose law applies, such as DE", country or _country_of_locale(), _country)
+            usual = country or _country_of_locale()
+            residency = _ask("Country whose law applies, such as DE", usual, arguments.country)
         language = _ask("Language, such as de (und leaves it unnamed)", language, lambda text: _line(text, "language"))
     name = "".join(filter(is_printable, folder.resolve().name))[:MAX_NAME_CHARACTERS].strip()
     return Dataset(
@@ -199,16 +191,6 @@ def _new_dataset(folder: Path, licence: str | None, country: str | None = None) 
         language=language,
         uses=(Use.SHARED_BASE,),
     )
-
-
-def _require_terminal(folder: Path) -> None:
-    if not has_terminal():
-        error = UnlabelledDataError(
-            f"{folder} has no {POLICY_NAME}: data without a label is refused; give --licence ID if it is open text, or "
-            "save the text above there, once it is true"
-        )
-        error.add_note(suggested_policy(folder, None))
-        raise error
 
 
 def _save(dataset: Dataset, folder: Path) -> str:
@@ -254,13 +236,6 @@ def spelt_licence(text: str) -> str:
 
 def _label(text: str) -> Label:
     return Label(arguments.one_of(text.strip().lower(), list(Label), "label"))
-
-
-def _country(text: str) -> str:
-    code = code_of(text, "country")
-    if code not in all_codes():
-        raise UsageError(f"country: {text!r} is no country: type a name or an ISO 3166 code")
-    return code
 
 
 def _country_of_locale() -> str | None:

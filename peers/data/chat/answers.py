@@ -93,10 +93,6 @@ _BY_DIGEST = {
 """By the beginning of the template's SHA-256, with its name in TRL 1.16. TRL, too, knows only the exact text."""
 
 
-def convention_of(template: str) -> Convention | None:
-    return _BY_DIGEST.get(hashlib.sha256(template.encode("utf-8", "replace")).hexdigest()[:16])
-
-
 @dataclass(frozen=True)
 class _Answer:
     """An answer in the text that it is the last turn of."""
@@ -114,7 +110,7 @@ class Answers:
         """`added` matches the tokenizer's added tokens. Raises ModelError if the template fails on plain turns."""
         self.renderer = renderer
         self._added = added
-        self._convention = convention_of(renderer.source)
+        self._convention = _BY_DIGEST.get(hashlib.sha256(renderer.source.encode("utf-8", "replace")).hexdigest()[:16])
         try:
             last = renderer.render([_ASKED, _ANSWERED]).text
             earlier = renderer.render([_ASKED, _ANSWERED, _ASKED]).text
@@ -148,7 +144,10 @@ class Answers:
             if self._convention.as_written:
                 text = "".join(piece for piece, _ in self._by_prefixes(turns, spoken, tools))
             elif hidden := self._convention.hidden:
-                masked = [_with_content(turn, hidden, _STAND_IN) for turn in turns]
+                masked = [
+                    {**turn, "content": turn["content"] and turn["content"].replace(hidden, _STAND_IN)}
+                    for turn in turns
+                ]
                 text = self._ended(masked, tools).replace(_STAND_IN, hidden)
             else:
                 text = self._ended(turns, tools)
@@ -218,10 +217,6 @@ class Answers:
         if not ends:
             raise RefusedError("it rewrites earlier answers, and nothing ends them")
         return max(ends)
-
-
-def _with_content(turn: Turn, old: str, new: str) -> Turn:
-    return {**turn, "content": turn["content"] and turn["content"].replace(old, new)}
 
 
 def _shared(one: str, other: str) -> int:

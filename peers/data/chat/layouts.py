@@ -55,7 +55,7 @@ def holds_conversations(
     """
 
     row = _first(file, name, (field,), encoding, quoting)
-    value = row[field] if row and field in row else value_at(row or {}, field)
+    value = value_at(row or {}, field)
     if isinstance(value, str) or (is_null(value) and field != MESSAGES):
         return False
     if are_turns(value) or field not in (TEXT_FIELD, MESSAGES):
@@ -134,7 +134,7 @@ def conversation_of(row: Row, where: str, field: str = "") -> Conversation | Cau
         DataError: the row has no layout, or a field or a turn is malformed.
     """
     fields = by_lower_name(row)
-    named = row[field] if field in row else value_at(row, field)
+    named = value_at(row, field)
     if are_turns(named):
         return _made(turns_in(named, field, where), "turns", fields, where)
     layouts = [keys for keys in _LAYOUTS if set(keys) <= fields.keys()]

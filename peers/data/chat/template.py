@@ -8,10 +8,10 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, byte_tokenizer, byte_vocabulary
 from peers.data.chat.answers import Answers
@@ -47,15 +47,12 @@ class Calling:
     """Whether the arguments are JSON in a text."""
 
     def spelled(self, turns: Sequence[Turn]) -> list[Turn]:
-        return [self._turn(turn) if "tool_calls" in turn else turn for turn in turns]
-
-    def _turn(self, turn: Turn) -> Turn:
-        calls = [self._call(call) for call in turn["tool_calls"]] if self.as_json else turn["tool_calls"]
-        return {**turn, "content": turn["content"] or self.no_content, "tool_calls": calls}
-
-    def _call(self, call: dict[str, Any]) -> dict[str, Any]:
-        arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
-        return {**call, "function": {**call["function"], "arguments": arguments}}
+        made = [dict(turn) for turn in turns]
+        for turn in (each for each in made if "tool_calls" in each):
+            turn.update(content=turn["content"] or self.no_content, tool_calls=deepcopy(turn["tool_calls"]))
+            for call in turn["tool_calls"] if self.as_json else ():
+                call["function"]["arguments"] = json.dumps(call["function"]["arguments"], ensure_ascii=False)
+        return list(made)
 
 
 def calling_of(renderer: Renderer) -> Calling | None:
@@ -83,8 +80,13 @@ class ChatTemplate:
 
     def __init__(self, folder: Path | None) -> None:
         """Reads a tokenizer's folder; None where tokens are bytes. Raises ModelError."""
-        self._source = Source(CHAT_TEMPLATE, {"eos_token": END}) if folder is None else read_source(folder)
-        self._words, self._end = _bytes() if folder is None else read_vocabulary(folder)
+        if folder is None:
+            self._source = Source(CHAT_TEMPLATE, {"eos_token": END})
+            self._words, self._end = TextTokenizer(byte_tokenizer()), byte_vocabulary()[END]
+            self._words.tokenizer.encode_special_tokens = True
+        else:
+            self._source = read_source(folder)
+            self._words, self._end = read_vocabulary(folder)
         self._controls = Controls(self._words, self._source.named_tokens.values())
         self._special = pattern_of(self._controls.special)
         self._bos = [] if self._words.bos is None else [self._words.bos]
@@ -107,7 +109,8 @@ class ChatTemplate:
         answers = conversation.answers[:MOST_ANSWERS]
         kept = replace(conversation, turns=conversation.turns[: answers[-1] + 1], answers=answers)
         try:
-            if not self._lacks_tools(kept):
+            has_calls = any("tool_calls" in turn for turn in kept.turns)
+            if not has_calls or self._for(kept).calling is not None:  # else the template would drop the calls
                 tokens, cause = _fitted(*self._encoded(kept, longest * _CHARACTERS_A_TOKEN), longest)
                 cause = cause or (None if answers == conversation.answers else Cause.CUT_BEHIND)
         except RefusedError as error:
@@ -155,10 +158,6 @@ class ChatTemplate:
     def _for(self, conversation: Conversation) -> _Compiled:
         return self._with_tools if conversation.tools else self._usual
 
-    def _lacks_tools(self, conversation: Conversation) -> bool:
-        """Whether the template would drop the conversation's tool calls."""
-        return any("tool_calls" in turn for turn in conversation.turns) and self._for(conversation).calling is None
-
     def _encoded(self, conversation: Conversation, most_characters: int) -> tuple[list[int], list[int], bool]:
         """The tokens, each one's answer, and whether they are the whole conversation."""
         if conversation.form == "plain":
@@ -192,12 +191,6 @@ class ChatTemplate:
             same = next((at for at, pair in enumerate(zip(ids, alone, strict=False)) if pair[0] != pair[1]), len(alone))
             answers = [int(at >= same) for at in range(len(ids))]
         return ids, answers, is_whole
-
-
-def _bytes() -> tuple[TextTokenizer, int]:
-    tokenizer = byte_tokenizer()
-    tokenizer.encode_special_tokens = True
-    return TextTokenizer(tokenizer), byte_vocabulary()[END]
 
 
 def _escaped(turns: Sequence[Turn], compiled: _Compiled) -> list[Turn]:

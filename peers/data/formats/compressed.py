@@ -45,8 +45,7 @@ class _Library:
 def chunks(file: BinaryIO, packed: Packed) -> Iterator[bytes]:
     """The unpacked bytes in order. Raises PackedError after the last bytes that could be unpacked."""
     if not packed:
-        while chunk := file.read(_CHUNK_BYTES):
-            yield chunk
+        yield from iter(partial(file.read, _CHUNK_BYTES), b"")
         return
     found, size = bytearray(), 0
     try:

@@ -35,7 +35,9 @@ class FieldError(DataError):
 
 
 def value_at(row: Row, field: str) -> object:
-    """The value under a path such as "translation.de". A missing one is neither text nor None."""
+    """The value of a field, or under a path such as "translation.de". A missing one is neither text nor None."""
+    if field in row:
+        return row[field]
     value = cast(object, row)
     for key in field.split("."):
         if value is None:
@@ -46,7 +48,7 @@ def value_at(row: Row, field: str) -> object:
 
 def no_text_in(row: Row, field: str, where: str, *, is_first: bool = True) -> DataError:
     """The refusal of a row whose field is missing or holds no text, with a way on."""
-    value = row[field] if field in row else value_at(row, field)
+    value = value_at(row, field)
     if value is _ABSENT:
         lack = f"{where}: no field {field!r}, but {names_of(row)}"
     else:

@@ -5,15 +5,15 @@ never shows the content.
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
+from peers.data.formats.fields import Row
 from peers.data.formats.lines import MAX_CHARACTERS
 from swarm.errors import DataError
 
-Row = Mapping[str, Any]
 _KINDS: dict[type, str] = {list: "an array", str: "a text", bool: "a truth value", type(None): "null"}
 _LONGEST_WORD = len("-Infinity")
 
@@ -40,11 +40,9 @@ def json_values(parts: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
         window.skip()
     is_first = True
     while sign := window.next_sign():
-        if is_array and sign == "]" and is_first:
+        if is_array and sign == "]":
             break
         if is_array and not is_first:
-            if sign == "]":
-                break
             if sign != ",":
                 raise DataError(f"{window.where}: no comma between two objects of the array")
             window.skip()

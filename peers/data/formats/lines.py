@@ -30,15 +30,12 @@ def text_parts(file: BinaryIO, name: str, packed: Packed, encoding: str) -> Iter
     except PackedError as error:
         raise DataError(f"{name}, line {line}: {error}") from None
     except NotTextError as error:
-        raise DataError(f"{name}, {error}{_remedy(error.likely)}") from None
+        remedy = f': save it as UTF-8, or set encoding = "{error.likely}" for it in the policy' if error.likely else ""
+        if error.likely == "utf-8":
+            remedy = ": label it in a data set without `encoding`"
+        raise DataError(f"{name}, {error}{remedy}") from None
     except OSError as error:
         raise DataError(f"{name} cannot be read: {error.strerror or error}") from None
-
-
-def _remedy(likely: str) -> str:
-    if likely == "utf-8":
-        return ": label it in a data set without `encoding`"
-    return f': save it as UTF-8, or set encoding = "{likely}" for it in the policy' if likely else ""
 
 
 def lines_of(parts: Iterator[str], name: str) -> Iterator[str]:

@@ -32,9 +32,8 @@ class Remarks:
     def nameless_lines(self) -> list[str]:
         """The same for a trainer, whose warnings pass the node: names of files are private."""
         said = [f"rows skipped, since their text is null or empty: {self.skipped_rows:,}"] if self._skipped else []
-        said += (
-            [f"tables whose quotation marks can be read in two ways: {len(self._guesses):,}"] if self._guesses else []
-        )
+        if self._guesses:
+            said.append(f"tables whose quotation marks can be read in two ways: {len(self._guesses):,}")
         return [f"{line} (`tapestry data show` names the files)" for line in said]
 
     @property

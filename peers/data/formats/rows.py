@@ -1,42 +1,29 @@
 """Reads data files of any format in `swarm.sovereignty.files.formats`, as documents of text or as rows.
 
 An unreadable row is an error that names its place, never its content. Only rows without text are skipped.
-
-A Sovereign Build keeps the text in its own folder, one document after another (`as_text`). The text's name depends on
-the original file's size and time of change. Plain UTF-8 text is used in place.
 """
 
 import math
-import os
-import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator
 from itertools import chain
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 from xml.sax.saxutils import unescape
 
-import blake3
-import msgspec
-
-from peers.data.formats.columns import arrow_rows, parquet_rows
+from peers.data.formats.columns import column_rows
 from peers.data.formats.fields import Row, no_text_in, value_at
 from peers.data.formats.json_rows import json_lines, json_values
 from peers.data.formats.lines import MAX_CHARACTERS, lines_of, text_parts
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.tables import csv_rows
-from peers.data.text import read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, Format, Kind, format_of
 from swarm.sovereignty.policy import Quoting
-from swarm.written import LFS_POINTER, mark_of, pointed_bytes
+from swarm.written import LFS_POINTER, pointed_bytes
 
 _OPENS = "<doc "
 _CLOSES = "</doc>"
 TEXT_FIELD = "text"
-_FOLDER = "texts"
-_SEPARATOR = b"\n"
-_OURS = re.compile(r"[0-9a-f]{64}\.(txt|part)")
-_NONE: Mapping[str, Any] = {}
 
 
 def wiki_rows(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
@@ -148,7 +135,7 @@ def documents(
     remarks = remarks or Remarks()
     skipped, is_first = 0, True
     for where, row in rows(file, name, (field,), encoding=encoding, quoting=quoting, remarks=remarks):
-        text = row[field] if field in row else value_at(row, field)
+        text = value_at(row, field)
         is_null = text is None or (isinstance(text, float) and math.isnan(text))  # pandas has NaN for missing text
         if is_null or text == "":
             skipped += 1
@@ -168,7 +155,7 @@ def rows(
     encoding: str = "",
     quoting: Quoting = "auto",
     remarks: Remarks | None = None,
-) -> Iterator[tuple[str, Mapping[str, Any]]]:
+) -> Iterator[tuple[str, Row]]:
     """The rows in an open file, each with its place for messages.
 
     Args:
@@ -178,10 +165,8 @@ def rows(
         DataError: the file or one of its rows cannot be read, or it is plain text.
     """
     form = _format(name)
-    if form.kind is Kind.PARQUET:
-        return parquet_rows(file, name, form.packed, wanted)
-    if form.kind is Kind.ARROW:
-        return arrow_rows(file, name, form.packed, wanted)
+    if form.kind in (Kind.PARQUET, Kind.ARROW):
+        return column_rows(file, name, form, wanted)
     parts = text_parts(file, name, form.packed, encoding)
     match form.kind:
         case Kind.JSON_LINES:
@@ -212,94 +197,3 @@ def _format(name: str) -> Format:
     if form is None:
         raise DataError(f"{name}: no data file; their names end in {', '.join(DATA_SUFFIXES)}")
     return form
-
-
-def as_text(
-    paths: Sequence[Path],
-    fields: Mapping[str, str],
-    scratch: Path,
-    encodings: Mapping[str, str] = _NONE,
-    quotings: Mapping[str, Quoting] = _NONE,
-    remarks: Remarks | None = None,
-) -> list[Path]:
-    """Each file as plain text: the file itself, or a copy below `scratch`. Copies of files that are gone are removed.
-
-    Args:
-        fields: by path, the field with the text, if it is not "text".
-        encodings: by path, the code page, if it is not UTF-8.
-        quotings: by path, the meaning of quotation marks in a table.
-        remarks: gets the rows that are skipped in new copies.
-
-    Raises:
-        DataError: a file or a row cannot be read, or a row has no text under its field; the message names the place.
-    """
-    folder = scratch / _FOLDER
-    read = [_Source(path, fields, encodings, quotings) for path in paths]
-    made = {source.path: folder / source.text_name() for source in read if not source.is_plain()}
-    if folder.is_dir():
-        for old in set(folder.iterdir()) - set(made.values()):
-            if _OURS.fullmatch(old.name):
-                old.unlink()
-    for source in read:
-        text = made.get(source.path)
-        if text is not None and not text.exists():
-            _write(text, source, remarks)
-    return [made.get(path, path) for path in paths]
-
-
-class _Source:
-    """A data file that is needed as plain text."""
-
-    def __init__(
-        self, path: Path, fields: Mapping[str, str], encodings: Mapping[str, str], quotings: Mapping[str, Quoting]
-    ) -> None:
-        self.path = path
-        self._field = fields.get(str(path), TEXT_FIELD)
-        self._encoding = encodings.get(str(path), "")
-        self._quoting: Quoting = quotings.get(str(path), "auto")
-
-    def is_plain(self) -> bool:
-        """Whether the file is UTF-8 text without a mark, which is used in place. Raises DataError if it is no text."""
-        if format_of(self.path.name) not in (Format(Kind.TEXT), None) or self._encoding:
-            return False
-        with read_errors(self.path), self.path.open("rb") as file:
-            if mark_of(file.read(4))[1]:
-                return False
-            file.seek(0)
-            for _ in text_parts(file, str(self.path), "", ""):
-                pass  # text that is not UTF-8 would be learnt as garbage
-        return True
-
-    def text_name(self) -> str:
-        """The name of the file's copy as text. It changes with the file, and with the way the file is read."""
-        with read_errors(self.path):
-            status = self.path.stat()
-        read_as = (self._field, self._encoding, self._quoting)
-        known_by = msgspec.json.encode([str(self.path), status.st_size, status.st_mtime_ns, *read_as])
-        return blake3.blake3(known_by).hexdigest() + ".txt"
-
-    def copy_to(self, text: BinaryIO, remarks: Remarks | None) -> None:
-        """Writes the file's text, with a line end behind each document."""
-        form = format_of(self.path.name)
-        separator = b"" if form is None or form.kind is Kind.TEXT else _SEPARATOR
-        with read_errors(self.path):
-            file = self.path.open("rb")
-        with file:
-            for document in documents(
-                file, str(self.path), field=self._field, encoding=self._encoding, quoting=self._quoting, remarks=remarks
-            ):
-                text.write(document.encode("utf-8", "replace"))
-                text.write(separator)
-
-
-def _write(text: Path, source: _Source, remarks: Remarks | None) -> None:
-    part = text.with_suffix(".part")
-    try:
-        text.parent.mkdir(exist_ok=True)
-        with part.open("wb") as file:
-            source.copy_to(file, remarks)
-            file.flush()
-            os.fsync(file.fileno())  # a text with this name is trusted, also after a power cut
-        part.replace(text)
-    except OSError as error:
-        raise DataError(f"{text} cannot be written: {error.strerror}") from None

@@ -7,12 +7,11 @@ its texts was cut at an unknown place. `quoting.py` splits the lines into cells.
 
 import csv
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any
 
-from peers.data.formats.fields import FieldError, names_of
+from peers.data.formats.fields import FieldError, Row, names_of
 from peers.data.formats.lines import MAX_CHARACTERS
 from peers.data.formats.quoting import Layout, Splitter
 from peers.data.formats.remarks import Remarks
@@ -20,7 +19,6 @@ from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.policy import Quoting
 
-Row = Mapping[str, Any]
 _DELIMITERS = ",;\t|"
 _NOWHERE = "\x1f"
 """Separator for a table with one column, where commas are text."""
@@ -110,20 +108,16 @@ def _header(above: Sequence[str], where: str, wanted: Collection[str]) -> _Heade
 
 def _header_by(delimiter: str, above: Sequence[str], skipped: int, wanted: Collection[str]) -> _Header | None:
     """The header, if this delimiter separates the cells."""
+    spelt = {column.lower(): column for column in reversed([*wanted])}  # people write "Text" above a column
     rows = csv.reader(above[skipped:], delimiter=delimiter)
     for row in rows:
-        cells = [_as_wanted(cell.strip(), wanted) for cell in row]
+        cells = [spelt.get(cell.lower(), cell) for cell in map(str.strip, row)]
         if not set(cells).isdisjoint(wanted):
             is_spaced = len(row) > 1 and all(cell.startswith(" ") for cell in row[1:])
             return _Header(delimiter if len(cells) > 1 else _NOWHERE, cells, rows.line_num + skipped, is_spaced)
         if sum(map(bool, cells)) > 1:
             break
     return None
-
-
-def _as_wanted(cell: str, wanted: Collection[str]) -> str:
-    """The spelling in `wanted` of a column's name: people write "Text" above a column."""
-    return next((column for column in wanted if column.lower() == cell.lower()), cell)
 
 
 def _no_header(above: Sequence[str], where: str, wanted: Collection[str]) -> DataError:

@@ -50,11 +50,10 @@ class ConversationsError(UsageError):
 def pieces_or_rows(text: TextFile, separator: str, progress: Told, remarks: Remarks) -> Iterator[DocumentPart | Row]:
     """`pieces_of` a file of text, or the rows of a file of conversations. Raises DataError."""
     try:
-        yield from (
-            text.rows(progress, remarks)
-            if isinstance(text, ChatFile)
-            else pieces_of(text, separator, progress, remarks)
-        )
+        if isinstance(text, ChatFile):
+            yield from text.rows(progress, remarks)
+        else:
+            yield from pieces_of(text, separator, progress, remarks)
     except ConversationsError as found:  # a file of the hub tells its kind only when it is read
         yield from found.rows(progress, remarks)
 

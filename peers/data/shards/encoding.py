@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
-from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,12 +41,9 @@ def lost_bytes(words: TextTokenizer, texts: Sequence[bytes]) -> float:
     ]
     known = [[token for token in found if token != words.unknown] for found in words.encode_all(windows)]
     decoded = words.tokenizer.decode_batch(known, skip_special_tokens=False)
-    lost = sum(_missing_bytes(window, back) for window, back in zip(windows, decoded, strict=True) if window != back)
+    missing = (Counter(window) - Counter(back) for window, back in zip(windows, decoded, strict=True) if window != back)
+    lost = sum(len(character.encode()) * count for each in missing for character, count in each.items())
     return lost / max(1, len("".join(windows).encode())) * int(sizes.sum())
-
-
-def _missing_bytes(text: str, back: str) -> int:
-    return sum(len(character.encode()) * count for character, count in (Counter(text) - Counter(back)).items())
 
 
 @dataclass(frozen=True)
@@ -60,44 +56,15 @@ class Encoded:
     lost_bytes: float = 0.0
 
 
-class Encoding(Protocol):
-    """The kind of tokens that a corpus is packed in."""
-
-    @property
-    def size(self) -> int:
-        """Number of different tokens."""
-        ...
-
-    @property
-    def boundary(self) -> int:
-        """The token after every document."""
-        ...
-
-    @property
-    def bos(self) -> int | None:
-        """The token before every document, if any."""
-        ...
-
-    @property
-    def separator(self) -> str:
-        """The string that ends a document in a plain text file; empty for none."""
-        ...
-
-    @property
-    def kind(self) -> TokenType: ...
-
-    def encode(self, pieces: Sequence[DocumentPart]) -> Encoded:
-        """Several threads may call this at once."""
-        ...
-
-
 @dataclass(frozen=True)
 class InWords:
-    """A tokenizer's tokens, encoded on all cores."""
+    """A tokenizer's tokens, encoded on all cores. Several threads may encode at once."""
 
     words: TextTokenizer
     boundary: int
+    """The token after every document."""
     bos: int | None = None
+    """The token before every document, if any."""
 
     @property
     def size(self) -> int:
@@ -109,6 +76,7 @@ class InWords:
 
     @property
     def separator(self) -> str:
+        """The string that ends a document in a plain text file; empty for none."""
         added = self.words.tokenizer.get_added_tokens_decoder().get(self.boundary)
         return added.content if added is not None and added.content.strip() else ""
 
@@ -139,3 +107,7 @@ class InBytes:
         texts = [piece.text for piece in pieces]
         tokens_T = np.frombuffer(b"".join(texts), np.uint8).astype(np.int32)
         return Encoded(tokens_T, np.fromiter(map(len, texts), np.int64, len(texts)))
+
+
+Encoding = InWords | InBytes
+"""The kind of tokens that a corpus is packed in."""

@@ -9,7 +9,9 @@ from pathlib import Path
 import blake3
 import msgspec
 
-from peers.data.shards.layout import TokenType, files_of
+from peers.data.masks import ids_of
+from peers.data.shards.layout import Shard, TokenType, files_of
+from peers.data.tokenizer import tokenizer_digest_of
 from swarm import growing
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.labels import Label
@@ -109,11 +111,6 @@ def read_manifest(folder: Path) -> Corpus:
         corpus = msgspec.json.decode(data, type=Corpus)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise DataError(f"{path}: {error}") from None
-    _check(corpus, path)
-    return corpus
-
-
-def _check(corpus: Corpus, path: Path) -> None:
     if corpus.version != 1:
         raise DataError(f"{path} is of version {corpus.version}: a later release made it")
     names = [shard.name for shard in corpus.shards]
@@ -123,3 +120,31 @@ def _check(corpus: Corpus, path: Path) -> None:
         raise DataError(f"{path}: a shard is of no data set")
     if not 0 <= corpus.boundary < corpus.vocabulary:
         raise DataError(f"{path}: token {corpus.boundary} ends documents, and there are {corpus.vocabulary}")
+    return corpus
+
+
+def verify_corpus(folder: Path) -> Corpus:
+    """Checks everything that the manifest says, and returns the manifest.
+
+    Raises:
+        UsageError: the folder is no corpus.
+        DataError: a file is missing, torn, or differs from the manifest (and which).
+    """
+    corpus = read_manifest(folder)
+    if tokenizer_digest_of(folder / TOKENIZER_FOLDER) != corpus.tokenizer:
+        raise DataError(f"{folder / TOKENIZER_FOLDER} is not the tokenizer that the corpus was packed with")
+    for entry in corpus.shards:
+        shard = Shard(folder / entry.name)
+        try:
+            digest = shard_digest(folder, entry.name)
+        except OSError as error:
+            raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
+        if digest != entry.digest:
+            raise DataError(f"{folder / entry.name} was changed after it was packed: take it from its source again")
+        counts = len(shard.tokens_T), len(shard.ends_D), shard.count_targets()
+        if counts != (entry.tokens, entry.documents, entry.targets):
+            raise DataError(f"{folder / entry.name} has not the tokens and documents that the manifest says")
+        ids_T = ids_of(shard.tokens_T) if shard.has_conversations else shard.tokens_T
+        if entry.tokens and not 0 <= int(ids_T.min()) <= int(ids_T.max()) < corpus.vocabulary:
+            raise DataError(f"{folder / entry.name} holds tokens that the tokenizer does not know")
+    return corpus

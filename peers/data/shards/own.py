@@ -81,7 +81,8 @@ def packed_text(
         ModelError: conversations need a chat template, and the tokenizer has none.
     """
     folder = place / _FOLDER_NAME
-    name = _name_of(given, tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}")
+    tokens = tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
+    name = blake3.blake3(f"{_FORM} {given.digest} {given.rules.digest} {tokens}".encode()).hexdigest()
     if _is_whole(folder, name):
         return folder
     try:
@@ -119,11 +120,6 @@ def erase(state: Path, dataset: str) -> tuple[Path, ...]:
             raise StateError(f"{place} cannot be removed: {error.strerror}") from None
         erased.append(place)
     return tuple(erased)
-
-
-def _name_of(given: Given, tokenizer: str) -> str:
-    """A name that changes with the text, its policy and the tokens."""
-    return blake3.blake3(f"{_FORM} {given.digest} {given.rules.digest} {tokenizer}".encode()).hexdigest()
 
 
 def _is_whole(folder: Path, name: str) -> bool:

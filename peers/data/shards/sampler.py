@@ -127,12 +127,10 @@ class PackedSampler:
         return places_B2
 
     def _sequence(self, place: int, first_cut: int) -> NDArray[np.int64]:
-        if place < self._of_text:
-            return self._text_from(first_cut + place * self._length)
-        return self._conversations.trained[place - self._of_text]
-
-    def _text_from(self, start: int) -> NDArray[np.int64]:
-        """L+1 tokens from a place on. A sequence may go over the end of a shard."""
+        """L+1 tokens. A sequence of plain text may go over the end of a shard."""
+        if place >= self._of_text:
+            return self._conversations.trained[place - self._of_text]
+        start = first_cut + place * self._length
         sequence_L = np.empty(self._length + 1, np.int64)
         filled = 0
         number = int(np.searchsorted(self._ends_S, start, side="right"))
@@ -146,9 +144,8 @@ class PackedSampler:
         return sequence_L
 
     def _read(self, path: Path, kind: np.dtype[Any], at: int, count: int) -> NDArray[np.int64]:
-        return np.frombuffer(self._piece_of(path).read(at * kind.itemsize, count * kind.itemsize), kind).astype(
-            np.int64
-        )
+        data = self._piece_of(path).read(at * kind.itemsize, count * kind.itemsize)
+        return np.frombuffer(data, kind).astype(np.int64)
 
 
 def held_out(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:

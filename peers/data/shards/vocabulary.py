@@ -52,7 +52,12 @@ def copy_vocabulary(given: Path, folder: Path) -> None:
 def read_vocabulary(folder: Path) -> tuple[TextTokenizer, int]:
     """A tokenizer, and its token that ends a document. Raises ModelError if it is unreadable or has no such token."""
     words = read_tokenizer(folder)
-    return words, _end_of_text(folder, words)
+    files = ("tokenizer_config.json", "special_tokens_map.json")
+    named = [token_text(json_object(folder / name).get("eos_token")) for name in files]
+    for text in (*named, *_KNOWN_ENDS):
+        if text is not None and (token := words.tokenizer.token_to_id(text)) is not None:
+            return words, token
+    raise ModelError("the tokenizer names no token that ends a text: set eos_token in its tokenizer_config.json")
 
 
 def train_vocabulary(
@@ -107,16 +112,6 @@ def _train(texts: Sequence[str], size: int, trained: Future[str]) -> None:
         trained.set_result(tokenizer.to_str(pretty=True))
     except BaseException as error:  # noqa: BLE001
         trained.set_exception(error)  # the waiting thread raises it
-
-
-def _end_of_text(folder: Path, words: TextTokenizer) -> int:
-    """The token that ends a text: named by the tokenizer's own files, or else one with a usual name."""
-    files = ("tokenizer_config.json", "special_tokens_map.json")
-    named = [token_text(json_object(folder / name).get("eos_token")) for name in files]
-    for text in (*named, *_KNOWN_ENDS):
-        if text is not None and (token := words.tokenizer.token_to_id(text)) is not None:
-            return token
-    raise ModelError("the tokenizer names no token that ends a text: set eos_token in its tokenizer_config.json")
 
 
 def sample_of_all(files: Sequence[TextFile], size_bytes: int, separator: str) -> Iterator[bytes]:

@@ -186,10 +186,8 @@ def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
         packed = mark.pieces if place == mark.file else 0
         rest = islice(pieces_or_rows(text, separator, progress, packing.remarks), packed, None)
         for number, piece in enumerate(rest, packed + 1):
-            belongs = (
-                sources[text.file.dataset],
-                packing.encoding.kind if isinstance(piece, DocumentPart) else CONVERSATIONS,
-            )
+            is_text = isinstance(piece, DocumentPart)
+            belongs = sources[text.file.dataset], packing.encoding.kind if is_text else CONVERSATIONS
             if pieces and belongs != (source, kind):
                 yield _Batch(pieces, source, kind, files_P, read)
                 pieces, files_P, size = [], [], 0

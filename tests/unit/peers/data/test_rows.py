@@ -10,10 +10,14 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from peers.data.formats.rows import as_text
+from peers.data.gather import DataFile, as_text_files
 from swarm.errors import DataError
 
 DOCUMENTS = ["the first", "zweites\nmit Umbruch", "三つ目", ""]
+
+
+def as_text(paths: list[Path], fields: dict[str, str], scratch: Path) -> list[Path]:
+    return as_text_files([DataFile(path=bytes(path), field=fields.get(str(path), "text")) for path in paths], scratch)
 
 
 def write(path: Path, field: str = "text", documents: list = DOCUMENTS) -> Path:
@@ -95,8 +99,8 @@ def test_a_bad_table_is_named(tmp_path: Path) -> None:
 def test_datasets_is_imported_for_parquet_and_for_nothing_else(tmp_path: Path) -> None:
     rows = write(tmp_path / "rows.jsonl")
     code = (
-        "import sys, pathlib; from peers.data.formats.rows import as_text; "
-        f"as_text([pathlib.Path({str(rows)!r})], {{}}, pathlib.Path({str(tmp_path)!r})); "
+        "import sys, pathlib; from peers.data.gather import DataFile, as_text_files; "
+        f"as_text_files([DataFile(path={bytes(rows)!r})], pathlib.Path({str(tmp_path)!r})); "
         "sys.exit(sorted({'datasets', 'pyarrow', 'torch'} & set(sys.modules)) or 0)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
