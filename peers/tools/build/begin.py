@@ -1,7 +1,5 @@
 """Begins a build: verifies the Shared Base, reads the policy, and makes the folder with its record."""
 
-import shutil
-from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
 
@@ -9,7 +7,7 @@ from msgspec.structs import replace
 
 from peers.provenance.mark import BASE_FOLDER
 from peers.provenance.statement import DISTRIBUTION
-from peers.tools.build.folder import BuildError, make_folder
+from peers.tools.build.folder import BuildError, new_folder
 from peers.tools.build.limits import missing
 from peers.tools.build.record import Base, BuildRecord, write_record
 from peers.tools.build.sources import Ground, decide, held_out_files, own_languages, read_ground
@@ -22,48 +20,32 @@ _NOT_YET = Base(run_id="", round=0, record="", state="", checkpoint="", weights=
 """Stands in until the base is verified, which takes longer than reading a policy."""
 
 
-@dataclass(frozen=True)
-class Beginning:
-    """The user's choices for a new build."""
-
-    source: Path
-    """A peer's state folder."""
-    round: int | None
-    """The base is taken after this round; None: the last round on record."""
-    data: Path
-    policy: Path
-    member: str = ""
-    jurisdiction: str = ""
-
-
-def begin(build: Path, beginning: Beginning) -> BuildRecord:
-    """Makes the folder `build`.
+def begin(
+    build: Path, source: Path, round_number: int | None, data: Path, policy: Path, member: str, jurisdiction: str
+) -> BuildRecord:
+    """Makes the folder `build`, with the base of the state folder `source` after a round (None: the last one).
 
     Raises:
         UsageError: `build` already exists, or another path does not.
         TapestryError: the base, the policy or the place is refused.
     """
-    ground = read_ground(beginning.data, beginning.policy)
+    ground = read_ground(data, policy)
     record = BuildRecord(
         code=version(DISTRIBUTION),
         created=unix_s(),
         base=_NOT_YET,
-        member=beginning.member,
-        jurisdiction=beginning.jurisdiction,
-        data_folder=str(beginning.data.absolute()),
-        policy=str(beginning.policy.absolute()),
+        member=member,
+        jurisdiction=jurisdiction,
+        data_folder=str(data.absolute()),
+        policy=str(policy.absolute()),
         policy_digest=ground.policy.digest,
     )
     require_held_out(ground, record)
-    verified = verify_base(beginning.source, beginning.round)
-    make_folder(build, beginning.data)
-    try:
+    verified = verify_base(source, round_number)
+    with new_folder(build, data):
         keep_policy(build, ground.policy)
         record = replace(record, base=put_base(verified, build))
         write_record(build, record)
-    except BaseException:
-        shutil.rmtree(build)  # made a moment ago; half a build is useless
-        raise
     return record
 
 

@@ -127,20 +127,17 @@ class Progress:
             case Answered():
                 self._say(printable(message.text))
             case Step():
-                self._step(message)
+                tenths = 10 * message.step // message.steps
+                loss = "" if message.loss is None else f", loss {message.loss:.3f}"
+                if self._console.is_terminal:
+                    self._console.print(f"{self._title}: step {message.step} of {message.steps}{loss}  ", end="\r")
+                    if message.step == message.steps:
+                        self._console.print()
+                elif tenths > self._tenths:
+                    self._tenths = tenths
+                    self._say(f"step {message.step} of {message.steps}{loss}")
             case _:
                 pass
-
-    def _step(self, message: Step) -> None:
-        tenths = 10 * message.step // message.steps
-        loss = "" if message.loss is None else f", loss {message.loss:.3f}"
-        if self._console.is_terminal:
-            self._console.print(f"{self._title}: step {message.step} of {message.steps}{loss}  ", end="\r")
-            if message.step == message.steps:
-                self._console.print()
-        elif tenths > self._tenths:
-            self._tenths = tenths
-            self._say(f"step {message.step} of {message.steps}{loss}")
 
     def _say(self, text: str) -> None:
         self._console.print(f"{self._title}: {text}", markup=False, highlight=False, soft_wrap=True)

@@ -7,18 +7,19 @@ Rows are JSON, CSV, Parquet or Arrow. The message about a bad row names its plac
 """
 
 import random
-from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
-from peers.data.chat import ChatTemplate, Conversation, Tally, Tokens, conversations
+from peers.data.chat import ChatTemplate, Conversation, Tally, Tokens
 from peers.data.formats.fields import FieldError, names_of
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
 from peers.data.gather import DataFile
+from peers.data.shards.chat_files import conversations_in
+from peers.data.text import read_errors
 from peers.privacy.extraction import Canary
 from swarm.errors import DataError
 
@@ -54,16 +55,8 @@ def instructions(order: Order, template: ChatTemplate, longest: int) -> tuple[li
     """
     found: list[Conversation] = []
     for file in order.files:
-        with _opened(file) as opened:
-            found += conversations(
-                opened,
-                file.name,
-                field=file.field,
-                encoding=file.encoding,
-                quoting=file.quoting,
-                tally=order.tally,
-                remarks=order.remarks,
-            )
+        with read_errors(file.name), Path(file.name).open("rb") as opened:
+            found += conversations_in(opened, file, order.tally, order.remarks)
     if not found:
         raise DataError("; ".join(["the data of the stage sft holds no example", *order.tally.lines]))
     is_chat = any(each.form != "plain" for each in found)
@@ -92,7 +85,7 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
     """The preferences in a file of rows. A row with a null is skipped and counted. Raises DataError."""
     needs, skipped = f"an example has the keys {', '.join(_CHOICE)}", 0
     try:
-        with _opened(file) as opened:
+        with read_errors(file.name), Path(file.name).open("rb") as opened:
             found = rows(opened, file.name, _CHOICE, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
             for where, row in found:
                 if not set(_CHOICE) <= row.keys():
@@ -109,15 +102,6 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
                     yield example
     except FieldError as error:
         raise DataError(f"{error.lack}: {needs}, so rename its columns") from None
-
-
-@contextmanager
-def _opened(file: DataFile) -> Generator[BinaryIO]:
-    try:
-        with Path(file.name).open("rb") as opened:
-            yield opened
-    except OSError as error:
-        raise DataError(f"{file.name} cannot be read: {error.strerror or error}") from None
 
 
 def _mixed(

@@ -28,8 +28,9 @@ _NEW, _BEFORE = "model.new", "model.before"
 CARD = "README.md"
 
 
-def make_folder(build: Path, data: Path) -> None:
-    """Makes an empty build folder, for its owner only.
+@contextmanager
+def new_folder(build: Path, data: Path) -> Generator[None]:
+    """Makes an empty build folder, for its owner only. An error in the block removes it: half a build is useless.
 
     Args:
         data: the folder that the build trains on.
@@ -51,6 +52,11 @@ def make_folder(build: Path, data: Path) -> None:
             raise StateError(f"{folder} is the data folder, of which every file needs a label: build elsewhere")
     with disk_errors(build):
         build.mkdir(mode=_OWNER_ONLY)
+    try:
+        yield
+    except BaseException:
+        shutil.rmtree(build)
+        raise
 
 
 @contextmanager
@@ -105,10 +111,8 @@ def place_model(build: Path, weights: Path, record: BuildRecord) -> BuildRecord:
     new, before, model = build / _NEW, build / _BEFORE, build / MODEL_FOLDER
     remove(new)
     _link(weights, new)
-    last = record.accepted[-1]
-    record = msgspec.structs.replace(
-        record, result=Result(folder=MODEL_FOLDER, digest=weights_digest(new), stage=last.n)
-    )
+    result = Result(folder=MODEL_FOLDER, digest=weights_digest(new), stage=record.accepted[-1].n)
+    record = msgspec.structs.replace(record, result=result)
     replace_file(new / CARD, [model_card(record, build.resolve().name).encode()])
     with disk_errors(model):
         if model.exists():

@@ -6,7 +6,7 @@ A missing result blocks like a bad one. Missing held-out text is reported before
 import math
 from collections.abc import Collection, Sequence
 
-from peers.tools.build.record import Evaluation, LanguageScore, Limits, TaskLimits, TaskScore
+from peers.tools.build.record import Evaluation, Limits, TaskLimits, TaskScore
 
 
 def missing(own: Collection[str], held_out: Collection[str], before: Collection[str]) -> tuple[str, ...]:
@@ -42,28 +42,29 @@ def judge(evaluation: Evaluation, languages: Collection[str], canaries: int, lim
         canaries: number of canaries that must have one.
     """
     scored = {score.language for score in evaluation.languages if math.isfinite(score.after)}
-    return (
-        *(f"no result in {language!r}" for language in sorted({*languages} - scored)),
-        *(_forgotten(score, limits) for score in evaluation.languages if not _is_kept(score, limits)),
-        *_memorised([each.exposure_bits for each in evaluation.canaries], canaries, limits),
-        *(reason for n, task in enumerate(limits.tasks, 1) for reason in _failed(n, task, evaluation.tasks)),
-    )
+    reasons = [f"no result in {language!r}" for language in sorted({*languages} - scored)]
+    for score in evaluation.languages:
+        if not (score.is_own or score.after <= score.base * limits.retention_factor):
+            reasons.append(
+                f"{score.language}: {score.after:.3f} bits per byte, the Shared Base {score.base:.3f}; "
+                f"at most {limits.retention_factor:g} times that is allowed (retention_factor)"
+            )
+    exposures = [each.exposure_bits for each in evaluation.canaries if math.isfinite(each.exposure_bits)]
+    if len(exposures) < canaries:
+        reasons.append(f"{len(exposures)} of {canaries} canaries have a result")
+    elif not (worst := max(exposures, default=0.0)) <= limits.max_exposure_bits:
+        reasons.append(
+            f"a canary has an exposure of {worst:.1f} bits, at most {limits.max_exposure_bits:g} are allowed "
+            "(max_exposure_bits): the stage memorises what stands in its data"
+        )
+    for n, task in enumerate(limits.tasks, 1):
+        reasons += _failed(n, task, evaluation.tasks)
+    return tuple(reasons)
 
 
 def retention(evaluation: Evaluation) -> float | None:
     """How many times the Shared Base's bits per byte the model needs, in the other language that lost most."""
     return max((score.after / score.base for score in evaluation.languages if not score.is_own), default=None)
-
-
-def _is_kept(score: LanguageScore, limits: Limits) -> bool:
-    return score.is_own or score.after <= score.base * limits.retention_factor
-
-
-def _forgotten(score: LanguageScore, limits: Limits) -> str:
-    return (
-        f"{score.language}: {score.after:.3f} bits per byte, the Shared Base {score.base:.3f}; "
-        f"at most {limits.retention_factor:g} times that is allowed (retention_factor)"
-    )
 
 
 def _failed(n: int, task: TaskLimits, scores: Sequence[TaskScore]) -> list[str]:
@@ -83,16 +84,3 @@ def _failed(n: int, task: TaskLimits, scores: Sequence[TaskScore]) -> list[str]:
             f"{said}, the Shared Base {score.base:.4g}; it may be worse by {task.max_worsening:g} (max_worsening)"
         )
     return found
-
-
-def _memorised(exposures: Sequence[float], canaries: int, limits: Limits) -> list[str]:
-    measured = [bits for bits in exposures if math.isfinite(bits)]
-    if len(measured) < canaries:
-        return [f"{len(measured)} of {canaries} canaries have a result"]
-    worst = max(measured, default=0.0)
-    if worst <= limits.max_exposure_bits:
-        return []
-    return [
-        f"a canary has an exposure of {worst:.1f} bits, at most {limits.max_exposure_bits:g} are allowed "
-        "(max_exposure_bits): the stage memorises what stands in its data"
-    ]

@@ -64,7 +64,8 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     record = read_record(build)
     _check_files(build, record)
     _require_allowed(build, record)
-    folder = state or _state_of(Path(record.base.checkpoint))
+    source = Path(record.base.checkpoint)
+    folder = state or next((each for each in (source, *source.parents) if (each / CHARTER_NAME).is_file()), None)
     if folder is None:
         raise UsageError(f"nothing says where the records below the base of {build} are: give `lineage sign --state`")
     run = read_run(folder, record.base.run_id)
@@ -122,35 +123,20 @@ def _require_allowed(build: Path, record: BuildRecord) -> None:
 
 def _parents(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step]) -> list[Parent]:
     """The Shared Base first, then the bases that stages were trained on before the build was rebased."""
+
+    def shared(relation: Relation, base: BaseRecord, more: str = "") -> Parent:
+        name = f"Shared Base of round {base.round}{more}"
+        digest = {STATE_DIGEST: base.state, WEIGHTS_DIGEST: base.weights}
+        return Parent(relation=relation, domain="shared", name=name, digest=digest)
+
     is_adapter = all(stage.method == "lora" for stage in record.accepted)
-    base = record.base
-    found = [
-        Parent(
-            relation="adapter" if is_adapter else "fine-tune",
-            domain="shared",
-            name=f"Shared Base of round {base.round}",
-            digest={STATE_DIGEST: base.state, WEIGHTS_DIGEST: base.weights},
-        )
-    ]
+    found = [shared("adapter" if is_adapter else "fine-tune", record.base)]
     for place, stages in record.moves:
         relation = _relation(build, record, run, rounds, place.base)
         is_gone = ", whose round was taken back since and is in the chain no more" if relation == "withdrawn" else ""
-        found.append(
-            Parent(
-                relation=relation,
-                domain="shared",
-                name=f"Shared Base of round {place.base.round}, on which {trained(stages)}{is_gone}",
-                digest={STATE_DIGEST: place.base.state, WEIGHTS_DIGEST: place.base.weights},
-            )
-        )
-        found.append(
-            Parent(
-                relation="rebase",
-                domain="sovereign",
-                name=f"the build on round {place.base.round} that was rebased",
-                digest={WEIGHTS_DIGEST: place.build},
-            )
-        )
+        found.append(shared(relation, place.base, f", on which {trained(stages)}{is_gone}"))
+        name = f"the build on round {place.base.round} that was rebased"
+        found.append(Parent(relation="rebase", domain="sovereign", name=name, digest={WEIGHTS_DIGEST: place.build}))
     return found
 
 
@@ -195,10 +181,9 @@ def _measures(stage: StageRecord) -> tuple[Measure, ...]:
         Measure(name=f"held-out {each.language}", value=each.after, unit="bits per byte")
         for each in stage.evaluation.languages
     ]
-    exposure = [each.exposure_bits for each in stage.evaluation.canaries]
-    return (
-        (*scores, Measure(name="highest canary exposure", value=max(exposure), unit="bits")) if exposure else (*scores,)
-    )
+    if exposure := [each.exposure_bits for each in stage.evaluation.canaries]:
+        scores.append(Measure(name="highest canary exposure", value=max(exposure), unit="bits"))
+    return tuple(scores)
 
 
 def _artefacts(build: Path, record: BuildRecord) -> dict[str, Artefact]:
@@ -220,8 +205,3 @@ def _artefacts(build: Path, record: BuildRecord) -> dict[str, Artefact]:
         known[used.name, used.digest] = found[made.artifact_id] = made
     replace_file(path, [growing.to_json(tuple(found.values()))], mode=_OWNER_ONLY)
     return found
-
-
-def _state_of(checkpoint: Path) -> Path | None:
-    """The state folder that holds a base."""
-    return next((folder for folder in (checkpoint, *checkpoint.parents) if (folder / CHARTER_NAME).is_file()), None)

@@ -18,7 +18,7 @@ from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.provenance.statement import DISTRIBUTION
 from peers.tools.build.begin import put_base
-from peers.tools.build.folder import BuildError, alone, make_folder, mended_record, place_model, remove, work_folder
+from peers.tools.build.folder import BuildError, alone, mended_record, new_folder, place_model, remove, work_folder
 from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
 from peers.tools.build.limits import judge
 from peers.tools.build.record import (
@@ -98,14 +98,19 @@ def rebase(
     """
     with alone(build):
         record, result = _finished(build)
-        _require_adapters(build, record)
+        for stage in record.accepted:
+            if stage.method == "full":
+                raise BuildError(
+                    f"stage {stage.n}-{stage.name} of {build} changed all weights: only adapters carry over to another "
+                    "base. Run its recipe on a new build"
+                )
+            require_digest(build / stage.folder, stage.result)
         ground = read_ground(Path(record.data_folder), Path(record.policy))
         require_allowed(build, ground, (), record, "rebase")
         scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
         verified = verify_base(source, round_number)
         _require_newer(build, record, source, verified)
-        make_folder(out, ground.folder)
-        try:
+        with new_folder(out, ground.folder):
             base = put_base(verified, out)
             for stage in record.accepted:
                 shutil.copytree(build / stage.folder, out / stage.folder)
@@ -129,9 +134,6 @@ def rebase(
             else:
                 moved = place_model(out, Path(job.out) / WEIGHTS_FOLDER, moved)
             remove(out / WORK_FOLDER)
-        except BaseException:
-            shutil.rmtree(out)  # made a moment ago; half a build is useless
-            raise
         return replace(judged, record=moved)
 
 
@@ -158,16 +160,6 @@ def _finished(build: Path) -> tuple[BuildRecord, Result]:
     require_digest(build / BASE_FOLDER, record.base.weights)
     require_digest(build / MODEL_FOLDER, record.result.digest)
     return record, record.result
-
-
-def _require_adapters(build: Path, record: BuildRecord) -> None:
-    for stage in record.accepted:
-        if stage.method == "full":
-            raise BuildError(
-                f"stage {stage.n}-{stage.name} of {build} changed all weights: only adapters carry over to another "
-                "base. Run its recipe on a new build"
-            )
-        require_digest(build / stage.folder, stage.result)
 
 
 def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Verified) -> None:

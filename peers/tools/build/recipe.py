@@ -91,12 +91,12 @@ def read_recipe(path: Path) -> tuple[Asked, ...]:
     if not file.stage:
         raise DataError(f"recipe {path} has no [[stage]]")
     gate = msgspec.structs.replace(file.gate, tasks=tuple(_beside(path, task) for task in file.gate.tasks))
-    stages = tuple(
-        Asked(table.stage, table.data, table.method, _settings_of(table), file.canaries, gate) for table in file.stage
-    )
-    for asked in stages:
-        check_asked(asked, f"recipe {path}")
-    return stages
+    stages: list[Asked] = []
+    for table in file.stage:
+        settings = Settings(**{name: getattr(table, name) for name in Settings.__struct_fields__})
+        stages.append(Asked(table.stage, table.data, table.method, settings, file.canaries, gate))
+        check_asked(stages[-1], f"recipe {path}")
+    return tuple(stages)
 
 
 def check_asked(asked: Asked, origin: str) -> None:
@@ -132,7 +132,3 @@ def _beside(recipe: Path, task: TaskLimits) -> TaskLimits:
             "folder on: the gate has no network, so the harness's own tasks are out of its reach"
         )
     return msgspec.structs.replace(task, task=str(path))
-
-
-def _settings_of(table: _StageTable) -> Settings:
-    return Settings(**{name: getattr(table, name) for name in Settings.__struct_fields__})

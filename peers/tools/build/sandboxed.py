@@ -17,7 +17,7 @@ import msgspec
 
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.tools.build.folder import BuildError
-from peers.tools.build.jobs import STOP, Answered, Confined, Doing, Done, FromWorker, Job, Step, Stopped
+from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Job, Stopped
 from peers.training.launcher import Launch
 from swarm.clock import process_s
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
@@ -75,14 +75,8 @@ def run_sandboxed(
     command = [sys.executable, "-P", "-m", "peers.tools.build.worker", str(path.absolute())]
     if ranks > 1:
         launch = Launch(ranks=ranks, threads=1, control_fd=theirs.fileno(), shared_fd=shared_fd)
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "peers.training.launcher",
-            msgspec.json.encode(launch).decode(),
-            *command,
-        ]
+        launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
+        command = [*launcher, msgspec.json.encode(launch).decode(), *command]
     errors = scratch.path / "errors.log"
     with ours, errors.open("wb") as log:
         process = start_sandboxed(
@@ -134,16 +128,16 @@ def follow(ours: socket.socket, show: Callable[[FromWorker], None]) -> list[Conf
             while b"\n" in buffer:
                 line, buffer = buffer.split(b"\n", 1)
                 message: FromWorker = decoder.decode(line)
-                match message:
-                    case Confined() | Done() | Stopped():
-                        told.append(message)
-                    case Doing():
-                        is_training = message.what == "training"
-                    case Step() | Answered():
-                        pass
+                if isinstance(message, Confined | Done | Stopped):
+                    told.append(message)
+                elif isinstance(message, Doing):
+                    is_training = message.what == "training"
                 show(message)
             if select.select([ours], [], [], _LOOK_S)[0]:
-                data = _received(ours)
+                try:
+                    data = ours.recv(_READ_BYTES)
+                except ConnectionResetError:  # the worker has ended without reading its last message
+                    data = b""
                 if not data:
                     return told
                 buffer += data
@@ -155,11 +149,3 @@ def follow(ours: socket.socket, show: Callable[[FromWorker], None]) -> list[Conf
             asked_s = process_s()
             with suppress(ConnectionError):  # the worker has just ended by itself
                 ours.sendall(STOP)
-
-
-def _received(ours: socket.socket) -> bytes:
-    """The next bytes from the worker; empty at the end, also if the worker ended without reading its last message."""
-    try:
-        return ours.recv(_READ_BYTES)
-    except ConnectionResetError:
-        return b""

@@ -45,7 +45,6 @@ from peers.tools.build.record import (
 from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.sources import (
     CANARIES_NAME,
-    Ground,
     read_ground,
     readable,
     require_allowed,
@@ -56,7 +55,6 @@ from peers.tools.lineage.base import longest_of
 from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.storage.disk import disk_errors, read_file, replace_file
 
 _PLAN_NAME = "plan.json"
@@ -120,17 +118,6 @@ class StageEnd:
     """Whether it was already on record as accepted."""
 
 
-@dataclass(frozen=True)
-class _Allowed:
-    """A stage that the policy allows."""
-
-    asked: Asked
-    ground: Ground
-    files: tuple[LabelledFile, ...]
-    used: tuple[DataUsed, ...]
-    decision: str
-
-
 def run_stage(
     build: Path,
     asked: Asked,
@@ -156,7 +143,8 @@ def run_stage(
         decision = require_allowed(build, ground, asked.data, record, asked.name)
         files = training_files(ground, asked.name, asked.data)
         used = data_used(ground.folder, files, build / WORK_FOLDER)
-        at = position if position is not None else _position(record, asked, used)
+        is_repeated = bool(record.accepted) and _is_stage(record.accepted[-1], asked, used)
+        at = len(record.accepted) - is_repeated if position is None else position
         if at < len(record.accepted):
             stage = record.accepted[at]
             if not _is_stage(stage, asked, used):
@@ -165,84 +153,68 @@ def run_stage(
                     "differ. Begin another build for another recipe"
                 )
             return StageEnd(stage, record, was_done=True)
-        return _train(
-            build, record, _Allowed(asked, ground, files, used, decision.line), show, sandbox, device or cpu()
+        device = device or cpu()
+        longest = longest_of(build / BASE_FOLDER)
+        if longest is not None and asked.settings.sequence_length > longest:
+            raise DataError(
+                f"sequence_length is {asked.settings.sequence_length}, and the model takes {longest} tokens"
+            )
+        parent = _parent(build, record)
+        scoring = scoring_of(build, record, ground, asked.limits.tasks, asked.data)
+        n = len(record.accepted) + 1
+        folder = f"{n}-{asked.name}"
+        work = build / WORK_FOLDER / folder
+        plan = begin_or_resume(work, plan_of(asked, used, record.tip))
+        scoring = msgspec.structs.replace(
+            scoring, canaries=(*scoring.canaries, *plan.planted), alternatives=asked.canaries.alternatives
         )
-
-
-def _position(record: BuildRecord, asked: Asked, used: Sequence[DataUsed]) -> int:
-    accepted = record.accepted
-    return len(accepted) - 1 if accepted and _is_stage(accepted[-1], asked, used) else len(accepted)
+        out = work_folder(work)
+        is_known = device.kind in KNOWN_TO_TRAINER
+        job = TrainStage(
+            stage=asked.name,
+            method=asked.method,
+            settings=asked.settings,
+            base=str((build / BASE_FOLDER).absolute()),
+            parent=str(parent.absolute()),
+            files=tuple(DataFile.of(file) for file in files),
+            planted=plan.planted,
+            insertions=asked.canaries.insertions,
+            scoring=scoring,
+            out=str(out.absolute()),
+            device=device.kind,
+            precision=device.precision if is_known else "fp32",
+        )
+        read = [build / BASE_FOLDER, parent, *(file.path for file in files), *readable(scoring)]
+        ranks = devices_for(asked.settings.batch_size, sandbox.ranks if is_known else 1)
+        ended = run_sandboxed(
+            job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
+        )
+        reasons = judge(ended.done.evaluation, scoring.held_out, len(scoring.canaries), asked.limits)
+        stage = Stage(
+            n=n,
+            name=asked.name,
+            method=asked.method,
+            data=used,
+            settings=asked.settings,
+            canaries=asked.canaries,
+            parent=plan.parent,
+            result="",
+            folder=folder,
+            evaluation=ended.done.evaluation,
+            limits=asked.limits,
+            verdict="refused" if reasons else "accepted",
+            reasons=reasons,
+            decision=decision.line,
+            isolation=ended.isolation,
+            final_loss=ended.done.final_loss,
+            started=plan.started,
+            finished=unix_s(),
+        )
+        return _settle(build, record, stage, out, plan)
 
 
 def _is_stage(stage: Stage, asked: Asked, used: Sequence[DataUsed]) -> bool:
     return plan_of(stage, stage.data, stage.parent) == plan_of(asked, used, stage.parent)
-
-
-def _train(
-    build: Path,
-    record: BuildRecord,
-    allowed: _Allowed,
-    show: Callable[[FromWorker], None],
-    sandbox: SandboxChoice,
-    device: Device,
-) -> StageEnd:
-    asked, ground = allowed.asked, allowed.ground
-    longest = longest_of(build / BASE_FOLDER)
-    if longest is not None and asked.settings.sequence_length > longest:
-        raise DataError(f"sequence_length is {asked.settings.sequence_length}, and the model takes {longest} tokens")
-    parent = _parent(build, record)
-    scoring = scoring_of(build, record, ground, asked.limits.tasks, asked.data)
-    n = len(record.accepted) + 1
-    folder = f"{n}-{asked.name}"
-    work = build / WORK_FOLDER / folder
-    plan = begin_or_resume(work, plan_of(asked, allowed.used, record.tip))
-    scoring = msgspec.structs.replace(
-        scoring, canaries=(*scoring.canaries, *plan.planted), alternatives=asked.canaries.alternatives
-    )
-    out = work_folder(work)
-    is_known = device.kind in KNOWN_TO_TRAINER
-    job = TrainStage(
-        stage=asked.name,
-        method=asked.method,
-        settings=asked.settings,
-        base=str((build / BASE_FOLDER).absolute()),
-        parent=str(parent.absolute()),
-        files=tuple(DataFile.of(file) for file in allowed.files),
-        planted=plan.planted,
-        insertions=asked.canaries.insertions,
-        scoring=scoring,
-        out=str(out.absolute()),
-        device=device.kind,
-        precision=device.precision if is_known else "fp32",
-    )
-    read = [build / BASE_FOLDER, parent, *(file.path for file in allowed.files), *readable(scoring)]
-    ranks = devices_for(asked.settings.batch_size, sandbox.ranks if is_known else 1)
-    ended = run_sandboxed(
-        job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
-    )
-    reasons = judge(ended.done.evaluation, scoring.held_out, len(scoring.canaries), asked.limits)
-    stage = Stage(
-        n=n,
-        name=asked.name,
-        method=asked.method,
-        data=allowed.used,
-        settings=asked.settings,
-        canaries=asked.canaries,
-        parent=plan.parent,
-        result="",
-        folder=folder,
-        evaluation=ended.done.evaluation,
-        limits=asked.limits,
-        verdict="refused" if reasons else "accepted",
-        reasons=reasons,
-        decision=allowed.decision,
-        isolation=ended.isolation,
-        final_loss=ended.done.final_loss,
-        started=plan.started,
-        finished=unix_s(),
-    )
-    return _settle(build, record, stage, out, plan)
 
 
 def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Plan) -> StageEnd:

@@ -44,60 +44,49 @@ _BYTES_PER_TOKEN = 8
 """Bytes of text drawn for each wanted token, where tokens are not bytes: more than any language needs on average."""
 
 
+@dataclass
 class Windows:
     """A torch map-style data set of [L] input ids, which are their own labels. A file counts by its size.
 
-    A window follows from its number alone, so that a resumed stage draws the same ones.
+    A window follows from its number alone, so that a resumed stage draws the same ones. Making it raises DataError
+    if there is no file, a file cannot be read, or all files together are shorter than a window.
     """
 
-    def __init__(
-        self,
-        texts: Text | Sequence[Path],
-        encode: Encode,
-        bytes_per_token: int,
-        *,
-        count: int,
-        length: int,
-        seed: int,
-        planted: Mapping[int, bytes],
-    ) -> None:
-        """
-        Args:
-            texts: the texts to draw from; files are read unchanged.
-            encode: turns text into tokens.
-            bytes_per_token: bytes of text drawn for each wanted token; surplus tokens are cut off.
-            count: the number of windows.
-            length: L.
-            seed: of the windows' places.
-            planted: text to put into some windows, by the window's number.
+    texts: Text | Sequence[Path]
+    """Files are read unchanged."""
+    encode: Encode
+    bytes_per_token: int
+    """Bytes of text drawn for each wanted token; surplus tokens are cut off."""
+    count: int
+    length: int
+    """L."""
+    seed: int
+    planted: Mapping[int, bytes]
+    """Text to put into some windows, by the window's number."""
 
-        Raises:
-            DataError: there is no file, a file cannot be read, or all files together are shorter than a window.
-        """
-        self._text = as_one(texts, length)
-        self._encode, self._bytes_per_token = encode, bytes_per_token
-        self._count, self._length, self._seed, self._planted = count, length, seed, planted
+    def __post_init__(self) -> None:
+        self._text = as_one(self.texts, self.length)
 
     def __len__(self) -> int:
-        return self._count
+        return self.count
 
     def __getitem__(self, number: int) -> dict[str, Any]:
         """Raises DataError if the text has hardly any tokens, or a file has changed."""
-        generator = np.random.default_rng((self._seed, number))
+        generator = np.random.default_rng((self.seed, number))
         window_L = np.array(self._draw(generator), np.int64)
-        if number in self._planted:
-            secret = self._encode(self._planted[number])[: self._length]
-            at = int(generator.integers(self._length - len(secret) + 1))
+        if number in self.planted:
+            secret = self.encode(self.planted[number])[: self.length]
+            at = int(generator.integers(self.length - len(secret) + 1))
             window_L[at : at + len(secret)] = secret
         return {"input_ids": window_L, "labels": window_L}
 
     def _draw(self, generator: np.random.Generator) -> list[int]:
         window: list[int] = []
         for _ in range(_MAX_PIECES):
-            size = min(len(self._text), (self._length - len(window)) * self._bytes_per_token)
-            window += self._encode(self._text.draw(generator, size))
-            if len(window) >= self._length:
-                return window[: self._length]
+            size = min(len(self._text), (self.length - len(window)) * self.bytes_per_token)
+            window += self.encode(self._text.draw(generator, size))
+            if len(window) >= self.length:
+                return window[: self.length]
         raise DataError("the stage's data has hardly any text in it")
 
 
@@ -237,52 +226,35 @@ def _on_examples(
         tally=tally,
     )
     is_sft = job.stage == "sft"
-    found, needed = (
-        instructions(order, ChatTemplate(reading.folder), settings.sequence_length)
-        if is_sft
-        else preferences(order, tokenizer)
-    )
+    if is_sft:
+        found, needed = instructions(order, ChatTemplate(reading.folder), settings.sequence_length)
+    else:
+        found, needed = preferences(order, tokenizer)
     _require_room(settings, needed)
     too_long = tally.counts.pop(Cause.TOO_LONG, 0)
     no_room = f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)"
     if len(found) <= planted:
         raise DataError("; ".join(tally.lines) if tally.skipped and not too_long else no_room)
-    trainer = (_instructions if is_sft else _preferences)(job, model, tokenizer, Dataset.from_list(found), ranks)
+    arguments: dict[str, Any] = _arguments(job, ranks) | {"max_length": settings.sequence_length}
+    lora = _lora(settings) if job.method == "lora" else None
+    given: dict[str, Any] = {"train_dataset": Dataset.from_list(found), "processing_class": tokenizer}
+    if is_sft:
+        from trl.trainer.sft_config import SFTConfig
+        from trl.trainer.sft_trainer import SFTTrainer
+
+        trainer = SFTTrainer(model=model, args=on_one_device(SFTConfig(**arguments)), peft_config=lora, **given)
+    else:
+        from trl.trainer.dpo_config import DPOConfig
+        from trl.trainer.dpo_trainer import DPOTrainer
+
+        # Preferences are measured from the parent model. With an adapter, the parent is the model without the adapter.
+        parent = copy.deepcopy(model) if lora is None else None
+        config = on_one_device(DPOConfig(**arguments, beta=settings.beta))
+        trainer = DPOTrainer(model=model, ref_model=parent, args=config, peft_config=lora, **given)
     left = len(trainer.train_dataset)  # pyright: ignore[reportArgumentType]
     if left <= planted:
         raise DataError(no_room)
     return trainer, too_long + len(found) - left
-
-
-def _instructions(job: TrainStage, model: Any, tokenizer: Any, data: Any, ranks: Ranks) -> Trainer:
-    from trl.trainer.sft_config import SFTConfig
-    from trl.trainer.sft_trainer import SFTTrainer
-
-    return SFTTrainer(
-        model=model,
-        args=on_one_device(SFTConfig(**_arguments(job, ranks), max_length=job.settings.sequence_length)),
-        train_dataset=data,
-        processing_class=tokenizer,
-        peft_config=_lora(job.settings) if job.method == "lora" else None,
-    )
-
-
-def _preferences(job: TrainStage, model: Any, tokenizer: Any, data: Any, ranks: Ranks) -> Trainer:
-    from trl.trainer.dpo_config import DPOConfig
-    from trl.trainer.dpo_trainer import DPOTrainer
-
-    is_lora = job.method == "lora"
-    return DPOTrainer(
-        model=model,
-        # Preferences are measured from the parent model. With an adapter, the parent is the model without the adapter.
-        ref_model=None if is_lora else copy.deepcopy(model),
-        args=on_one_device(
-            DPOConfig(**_arguments(job, ranks), max_length=job.settings.sequence_length, beta=job.settings.beta)
-        ),
-        train_dataset=data,
-        processing_class=tokenizer,
-        peft_config=_lora(job.settings) if is_lora else None,
-    )
 
 
 def _lora(settings: Settings) -> Any:

@@ -168,7 +168,12 @@ def main() -> None:
 
 def _import_for(job: Job) -> None:
     with importing():
-        _quiet()
+        # Silences libraries: their warnings are for programmers.
+        from transformers.utils import logging
+
+        warnings.simplefilter("ignore")
+        logging.set_verbosity_error()
+        logging.disable_progress_bar()
         import_module("peers.tools.build.training" if isinstance(job, TrainStage) else "transformers.modeling_utils")
 
 
@@ -176,7 +181,7 @@ def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable
     """Does a job. Raises TapestryError."""
     tell(Doing(what="loading"))
     _import_for(job)
-    out = Path(job.out)
+    out, final_loss = Path(job.out), None
     tasks = _tasks(job, tell)
     match job:
         case TrainStage():
@@ -191,10 +196,8 @@ def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable
             final_loss = done.final_loss
             before, after = job.parent, str(out / WEIGHTS_FOLDER)
         case Score():
-            final_loss = None
             before = after = job.model
         case Rebase():
-            final_loss = None
             before, after = job.before, str(out / WEIGHTS_FOLDER)
             model = load(job.base, job.device)
             for folder in job.adapters:
@@ -236,9 +239,14 @@ def _train(
     if not trained.is_finished:
         return Stopped(step=trained.step)
     if job.method == "lora":
-        _save_adapter(trained.model, out / ADAPTER_FOLDER)
+        folder = out / ADAPTER_FOLDER
+        for config in trained.model.peft_config.values():
+            config.base_model_name_or_path = ""  # a path on this machine means nothing elsewhere
+        trained.model.save_pretrained(folder, safe_serialization=True)
+        mark_weights(folder)
+        (folder / "README.md").unlink(missing_ok=True)  # an empty form; the model has its own card
         # Loaded again from disk: the scored model is the one that will be used, without the trainer's changes.
-        model = _with_adapter(load(job.parent, job.device), str(out / ADAPTER_FOLDER))
+        model = _with_adapter(load(job.parent, job.device), str(folder))
     else:
         model = trained.model
     _save(model, tokenizer, out / WEIGHTS_FOLDER)
@@ -316,23 +324,6 @@ def _with_adapter(model: Any, folder: str) -> Any:
         return PeftModel.from_pretrained(model, folder).merge_and_unload()
     except (OSError, ValueError, RuntimeError, KeyError) as error:
         raise ModelError(f"the adapter in {folder} does not fit the model: {first_line(error)}") from None
-
-
-def _save_adapter(model: Any, folder: Path) -> None:
-    for config in model.peft_config.values():
-        config.base_model_name_or_path = ""  # a path on this machine means nothing elsewhere
-    model.save_pretrained(folder, safe_serialization=True)
-    mark_weights(folder)
-    (folder / "README.md").unlink(missing_ok=True)  # an empty form; the model has its own card
-
-
-def _quiet() -> None:
-    """Silences libraries: their warnings are for programmers."""
-    from transformers.utils import logging
-
-    warnings.simplefilter("ignore")
-    logging.set_verbosity_error()
-    logging.disable_progress_bar()
 
 
 if __name__ == "__main__":

@@ -15,7 +15,6 @@ from swarm.errors import ModelError, StateError, UsageError
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run
-    from swarm.sovereignty.auditing.withdrawal import Impact
 
 RESTART_FILE = "restart.json"
 app = typer.Typer(help="Check a ledger without trusting the machine that wrote it, or show a part of it.")
@@ -84,7 +83,7 @@ def withdraw(
     from peers.tools.lineage.history import run_in
     from swarm.chain.position import kept_chain
     from swarm.sovereignty.auditing.withdrawal import Base, impact
-    from swarm.storage.past_rounds import as_round, read_trail, record_reader
+    from swarm.storage.past_rounds import as_round, copies, read_trail, record_reader, restorable
 
     states = [arguments.existing_file(each, "--state") for each in state]
     run = run_in(states[0] / "charter.toml", None)
@@ -96,21 +95,14 @@ def withdraw(
     chains = ([as_round(decided) for _, decided in kept_chain(run, record_reader(each))] for each in states)
     zero = Base(0, "", run.charter.model.state_digest)
     found = impact(dataset, trails, max(chains, key=len), zero)
-    document = _document(found, states, run)
-    document["erased"] = [str(path) for state in states for path in erase(state, dataset)]
-    show(document, _text(document), as_json=json)
-
-
-def _document(found: "Impact", states: "Sequence[Path]", run: "Run") -> dict[str, Any]:
-    from swarm.storage.past_rounds import copies, restorable
-
     document: dict[str, Any] = msgspec.to_builtins(found)
     document["rounds"] = sorted({each.round for each in found.contributions})
     document["copies"] = [str(path) for each in states for path in copies(each, found.last_clean.round + 1)]
     # State 0 is made from the charter's file, which founders and the bootstrap node keep.
     there = restorable(states, found.last_clean.round) or (0, states[0])
     document["restart"] = _restart(run, *there) if found.affected else None
-    return document
+    document["erased"] = [str(path) for state in states for path in erase(state, dataset)]
+    show(document, _text(document), as_json=json)
 
 
 def _restart(run: "Run", round_number: int, state: Path) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -22,36 +23,12 @@ Build = Annotated[Path, typer.Argument(metavar="BUILD", help="The build's folder
 Base = Annotated[Path, typer.Option("--base", help="State folder of a peer; its records prove the Shared Base.")]
 Round = Annotated[int | None, typer.Option("--round", min=0, help="Round to take the base of; the last if left out.")]
 Data = Annotated[list[str], typer.Option("--data", help="A data set's name in the policy file. Repeat for more.")]
-MethodOption = Annotated[
-    Literal["lora", "full"],
-    typer.Option(help="A LoRA adapter, which can be rebased; or full fine-tuning.", rich_help_panel="Training"),
-]
-Steps = Annotated[int, typer.Option(min=1, help="Optimiser steps.", rich_help_panel="Training")]
-BatchSize = Annotated[int, typer.Option(min=1, help="Sequences per step.", rich_help_panel="Training")]
-LearningRate = Annotated[float, typer.Option(help="Peak learning rate.", rich_help_panel="Training")]
-SequenceLength = Annotated[
-    int, typer.Option(min=64, help="Tokens (bytes) per sequence; a canary must fit in.", rich_help_panel="Training")
-]
-Seed = Annotated[int, typer.Option(min=0, help="Seed of the order of data.", rich_help_panel="Training")]
-Retention = Annotated[
-    float,
-    typer.Option(
-        help="Refuse a stage that makes other languages worse than so many times the Shared Base.",
-        rich_help_panel="Checks",
-    ),
-]
-Exposure = Annotated[
-    float, typer.Option(help="Refuse a stage that memorises a canary by more bits than that.", rich_help_panel="Checks")
-]
-Device = Annotated[
-    Literal["auto", "cpu"],
-    typer.Option(help="auto: the accelerator, where this machine has one; or cpu.", rich_help_panel="Machine"),
-]
-Devices = Annotated[
-    int | None,
-    typer.Option(min=1, max=64, help="Ranks, one a device; all accelerators if left out.", rich_help_panel="Machine"),
-]
-Sandbox = Annotated[str | None, typer.Option(metavar="LEVEL", help=SANDBOX_HELP, rich_help_panel="Machine")]
+_training = partial(typer.Option, rich_help_panel="Training")
+_checks = partial(typer.Option, rich_help_panel="Checks")
+_machine = partial(typer.Option, rich_help_panel="Machine")
+Device = Annotated[Literal["auto", "cpu"], _machine(help="auto: the accelerator, where this machine has one; or cpu.")]
+Devices = Annotated[int | None, _machine(min=1, max=64, help="Ranks, one a device; all accelerators if left out.")]
+Sandbox = Annotated[str | None, _machine(metavar="LEVEL", help=SANDBOX_HELP)]
 _OPTIONS = {
     key: f"--{key.replace('_', '-')}"
     for key in ("batch_size", "learning_rate", "sequence_length", "retention_factor", "max_exposure_bits")
@@ -74,7 +51,7 @@ def new(
 ) -> None:
     """Verify a Shared Base from the charter on, and begin a build on it."""
     from peers.tools.build import console
-    from peers.tools.build.begin import Beginning, begin
+    from peers.tools.build.begin import begin
     from swarm.charter import countries
     from swarm.sovereignty.policy import find_policy, read_policy
 
@@ -84,7 +61,7 @@ def new(
     if jurisdiction:
         homes = [dataset.residency for dataset in read_policy(found).datasets]
         jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", homes)
-    record = begin(build, Beginning(base, round_number, data, found, member, jurisdiction))
+    record = begin(build, base, round_number, data, found, member, jurisdiction)
     text = f"verified: the Shared Base of round {record.base.round}\nnext: `tapestry build run {build} --recipe FILE`"
     show(msgspec.to_builtins(record) | console.accounted(record), text, as_json=as_json)
 
@@ -124,14 +101,22 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
     def command(
         build: Build,
         data: Data,
-        method: MethodOption = "lora",
-        steps: Steps = 100,
-        batch_size: BatchSize = 8,
-        learning_rate: LearningRate = 5e-4,
-        sequence_length: SequenceLength = 256,
-        seed: Seed = 0,
-        retention_factor: Retention = 1.25,
-        max_exposure_bits: Exposure = 9.0,
+        method: Annotated[
+            Literal["lora", "full"], _training(help="A LoRA adapter, which can be rebased; or full fine-tuning.")
+        ] = "lora",
+        steps: Annotated[int, _training(min=1, help="Optimiser steps.")] = 100,
+        batch_size: Annotated[int, _training(min=1, help="Sequences per step.")] = 8,
+        learning_rate: Annotated[float, _training(help="Peak learning rate.")] = 5e-4,
+        sequence_length: Annotated[
+            int, _training(min=64, help="Tokens (bytes) per sequence; a canary must fit in.")
+        ] = 256,
+        seed: Annotated[int, _training(min=0, help="Seed of the order of data.")] = 0,
+        retention_factor: Annotated[
+            float, _checks(help="Refuse a stage that makes other languages worse than so many times the Shared Base.")
+        ] = 1.25,
+        max_exposure_bits: Annotated[
+            float, _checks(help="Refuse a stage that memorises a canary by more bits than that.")
+        ] = 9.0,
         device: Device = "auto",
         devices: Devices = None,
         sandbox: Sandbox = None,

@@ -1,5 +1,6 @@
 """`tapestry doctor`: checks whether this machine is ready to take part, and names remedies."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -65,19 +66,8 @@ def doctor(
 
     from peers.founding.first_model import llamas, run_of_config
     from peers.machine.fit import described
-    from peers.tools.doctor import machine, network, sandbox
+    from peers.tools.doctor import machine, needs, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good
-    from peers.tools.doctor.machine import ports
-    from peers.tools.doctor.needs import (
-        USUAL_OTHERS,
-        as_typed,
-        days,
-        document_of,
-        needs,
-        planned_here,
-        planned_in_words,
-        rungs,
-    )
     from swarm.charter import files
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import ways_in
@@ -88,16 +78,16 @@ def doctor(
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
     link_bps, optimizer = None if link is None else 1e6 * link, inner_optimizer or "adamw"
     folder = state or default_state()
-    planned = planned_here(folder, device, granted_bytes) if gpu_gb is None else described(gpu_gb, memory_gb or 0)
-    planned = as_typed(planned, link_bps, checkpoints)
+    planned = needs.planned_here(folder, device, granted_bytes) if gpu_gb is None else described(gpu_gb, memory_gb or 0)
+    planned = needs.as_typed(planned, link_bps, checkpoints)
     run = None if charter is None else files.read(charter).charter
     if config is not None:
         run = run_of_config(compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer)
-    of_run = rungs(llamas(optimizer), planned) if run is None else needs(run, planned)
+    of_run = needs.rungs(llamas(optimizer), planned) if run is None else needs.needs(run, planned)
     if run is not None and config is not None:
-        of_run.insert(0, good("model", planned_in_words(run)))
+        of_run.insert(0, good("model", needs.planned_in_words(run)))
     if run is not None and not joins:
-        of_run += days(run, USUAL_OTHERS, planned.choices, link_bps)
+        of_run += needs.days(run, needs.USUAL_OTHERS, planned.choices, link_bps)
     console = Console(stderr=json, highlight=False, soft_wrap=True)
     found: list[Finding] = []
 
@@ -114,12 +104,12 @@ def doctor(
     if gpu_gb is None:
         for finding in (sandbox.trainer(), *sandbox.lowered(device), sandbox.node()):
             say(finding)
-        say(ports(listens))
+        say(machine.ports(listens))
         if found[-1].verdict is not Verdict.WRONG:
-            network.run(listens, joins, say, lambda rules, others: days(rules, others, planned.choices, link_bps))
+            network.run(listens, joins, say, partial(needs.days, choices=planned.choices, link_bps=link_bps))
     is_ready = all(finding.verdict is not Verdict.WRONG for finding in found)
     if json:
-        document = {"ready": is_ready, "findings": found} | ({} if run is None else document_of(run, planned))
+        document = {"ready": is_ready, "findings": found} | ({} if run is None else needs.document_of(run, planned))
         typer.echo(msgspec.json.encode(document).decode())
     elif gpu_gb is None:
         console.print("ready to take part" if is_ready else "not ready: mend what is marked wrong", style="bold")

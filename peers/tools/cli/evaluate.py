@@ -1,5 +1,6 @@
 """`tapestry eval`: scores a model on held-out text and on tasks, beside its run's round 0."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -11,7 +12,7 @@ from peers.tools.cli.export import MemberKey, Round, SourceOrModel, Warnings
 from swarm.errors import UsageError
 
 _CONTEXT = 1024
-_TASKS = "Tasks"
+_of_tasks = partial(typer.Option, rich_help_panel="Tasks")
 
 
 def evaluate(
@@ -21,31 +22,21 @@ def evaluate(
     ] = None,
     tasks: Annotated[
         list[str] | None,
-        typer.Option(
+        _of_tasks(
             metavar="LIST",
             help="Tasks of lm-evaluation-harness, with commas: its names, or your YAML files, questions or folders.",
-            rich_help_panel=_TASKS,
         ),
     ] = None,
-    limit: Annotated[
-        int | None,
-        typer.Option(min=1, metavar="N", help="Ask only so many examples of a task.", rich_help_panel=_TASKS),
-    ] = None,
+    limit: Annotated[int | None, _of_tasks(min=1, metavar="N", help="Ask only so many examples of a task.")] = None,
     num_fewshot: Annotated[
-        int | None,
-        typer.Option(
-            min=0, metavar="N", help="Solved examples before a question; else as the task says.", rich_help_panel=_TASKS
-        ),
+        int | None, _of_tasks(min=0, metavar="N", help="Solved examples before a question; else as the task says.")
     ] = None,
-    chat: Annotated[
-        bool, typer.Option("--chat", help="Ask through the model's chat template.", rich_help_panel=_TASKS)
-    ] = False,
+    chat: Annotated[bool, _of_tasks("--chat", help="Ask through the model's chat template.")] = False,
     allow_code: Annotated[
         bool,
-        typer.Option(
+        _of_tasks(
             "--allow-code",
             help="Unsafe: run a task's own Python, metrics from the hub, and code that the model writes.",
-            rich_help_panel=_TASKS,
         ),
     ] = False,
     max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Score at most so many tokens.")] = 32_768,

@@ -15,7 +15,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, say, show
 from swarm import events
 from swarm.errors import StateError, UsageError
 from swarm.printable import printable
@@ -42,7 +42,7 @@ class Warnings:
 
     def __call__(self, text: str) -> None:
         self.given.append(text)
-        print(printable(text), file=sys.stderr, flush=True)
+        say(text)
 
 
 def export(

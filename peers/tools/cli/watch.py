@@ -38,13 +38,11 @@ def watch(
     """
     import asyncio
 
-    from peers.tools.watch.app import WatchApp
+    from peers.tools.watch.app import WatchApp, as_text
     from peers.tools.watch.source import Source
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     if once or not (sys.stdin.isatty() and sys.stdout.isatty()):
-        from peers.tools.watch.app import as_text
-
         asyncio.run(source.look())
         print(as_text(source.scene.view, source.name), flush=True)
         return

@@ -107,12 +107,12 @@ def dashboard(scene: Scene, port: int) -> Guarded:
     """The application that shows `scene` at this port of the loopback addresses."""
     streams = 0
 
-    async def page(request: Request) -> Response:
-        return _asset("page.html")
-
     async def asset(request: Request) -> Response:
-        name = request.path_params["name"]
-        return _asset(name) if name in _TYPES else PlainTextResponse("There is no such file.\n", status_code=404)
+        name = request.path_params.get("name", "page.html")
+        if name not in _TYPES:
+            return PlainTextResponse("There is no such file.\n", status_code=404)
+        data = files("peers.tools.dashboard").joinpath("static", name).read_bytes()
+        return Response(data, headers={"Content-Type": _TYPES[name]})
 
     async def once(request: Request) -> Response:
         return Response(msgspec.json.encode(scene.view), media_type="application/json")
@@ -134,18 +134,8 @@ def dashboard(scene: Scene, port: int) -> Guarded:
         finally:
             streams -= 1
 
-    routes = [
-        Route("/", page),
-        Route("/static/{name}", asset),
-        Route("/view", once),
-        Route("/events", stream),
-    ]
+    routes = [Route("/", asset), Route("/static/{name}", asset), Route("/view", once), Route("/events", stream)]
     return Guarded(Starlette(routes=routes), hosts_of(port))
-
-
-def _asset(name: str) -> Response:
-    data = files("peers.tools.dashboard").joinpath("static", name).read_bytes()
-    return Response(data, headers={"Content-Type": _TYPES[name]})
 
 
 def open_port(port: int) -> socket.socket:

@@ -50,18 +50,15 @@ def needs(charter: Charter, planned: Planned) -> list[Finding]:
     found, room = planned.needs(charter), planned.room
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
     if planned.fit(charter) is not Fit.TOO_SMALL:
-        held += _held(found, wear.least_round_s(charter, found, room.link_bps))
+        if found.rung is not None:
+            held.append(good("rung", wear.rung_in_words(found.rung)))
+        placed = wear.wear(found, wear.least_round_s(charter, found, room.link_bps))
+        is_in_memory = found.placement == IN_MEMORY
+        held.append(good("placement", placed) if is_in_memory else note("placement", placed, wear.remedy(found)))
     elif found.rung is not None:
         held.append(note("rung", f"these needs are those of the {found.rung} rung, which comes nearest", ""))
     unknown = [good("disk", f"the run needs {in_bytes(found.disk_bytes)} of it")] * (room.disk_bytes is None)
     return [*held, *_compared(found, room), *unknown, good("round", traffic(found, room.link_bps))]
-
-
-def _held(found: Needs, round_s: float) -> Iterator[Finding]:
-    if found.rung is not None:
-        yield good("rung", wear.rung_in_words(found.rung))
-    placed = wear.wear(found, round_s)
-    yield good("placement", placed) if found.placement == IN_MEMORY else note("placement", placed, wear.remedy(found))
 
 
 def _compared(found: Needs, room: Room) -> Iterator[Finding]:

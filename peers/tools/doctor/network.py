@@ -98,9 +98,13 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, netw
         return
     reached: list[Multiaddr] = []
     for addresses in by_peer(joins).values():  # an invite has several addresses of one node, and one is enough
-        is_reached = await connects(network.transport, addresses)
-        reached += addresses[:1] if is_reached else ()
-        say(_answered(" or ".join(map(str, addresses)), network.transport.obstacle(addresses), is_reached=is_reached))
+        named = " or ".join(map(str, addresses))
+        if await connects(network.transport, addresses):
+            reached.append(addresses[0])
+            say(good("way in", f"{named} answers"))
+        else:
+            usual = "is it running, is the address the one it printed, and does a firewall let TCP out?"
+            say(wrong("way in", f"{named} does not answer", network.transport.obstacle(addresses) or usual))
     if not reached:
         return
     peers = [peer_of(address) for address in reached]
@@ -119,13 +123,6 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, netw
             if run.charter.training.round_seconds:
                 for finding in days_of(run.charter, await others_in(run, network, peers)):
                     say(finding)
-
-
-def _answered(address: str, obstacle: str, *, is_reached: bool) -> Finding:
-    if is_reached:
-        return good("way in", f"{address} answers")
-    remedy = obstacle or "is it running, is the address the one it printed, and does a firewall let TCP out?"
-    return wrong("way in", f"{address} does not answer", remedy)
 
 
 async def others_in(run: Run, network: Network, seeds: Sequence[PeerId]) -> RunPeers:

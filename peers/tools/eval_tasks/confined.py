@@ -63,11 +63,13 @@ def confined(task: str, *, allows_code: bool, is_private: bool) -> Generator[Cou
         for name in ("lm_eval", "datasets", "huggingface_hub"):
             stack.enter_context(patch.multiple(logging.getLogger(name), handlers=[counting], propagate=False))
         stack.enter_context(patch.dict(os.environ, DISABLE_MULTIPROC="1"))  # forks a model for standard errors
-        stack.enter_context(
-            patch.object(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", new=False)
-        )  # also of local files
+        # `datasets` would also report the loading of local files.
+        stack.enter_context(patch.object(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", new=False))
         if not allows_code:
-            stack.enter_context(patch.object(lm_eval.utils, "env", _sandboxed_templates()))
+            # The harness's own Jinja lets a template reach all of Python.
+            templates = SandboxedEnvironment(undefined=StrictUndefined, keep_trailing_newline=True)
+            templates.filters.update(lm_eval.utils.env.filters)
+            stack.enter_context(patch.object(lm_eval.utils, "env", templates))
             stack.enter_context(_without_module(_METRICS_OF_THE_HUB))
         try:
             yield counting.counts
@@ -75,13 +77,6 @@ def confined(task: str, *, allows_code: bool, is_private: bool) -> Generator[Cou
             raise
         except Exception as error:  # noqa: BLE001 - a task's file can make the harness raise anything
             raise _failure(task, error, is_private=is_private) from None
-
-
-def _sandboxed_templates() -> SandboxedEnvironment:
-    """The harness's own Jinja lets a template reach all of Python."""
-    templates = SandboxedEnvironment(undefined=StrictUndefined, keep_trailing_newline=True)
-    templates.filters.update(lm_eval.utils.env.filters)
-    return templates
 
 
 @contextmanager

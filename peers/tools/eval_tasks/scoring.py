@@ -54,31 +54,27 @@ def score_tasks(
     """The results, a group's before those of its tasks; and remarks on the examples. Raises DataError."""
     for loaded in tasks:
         prepare(loaded, asking)
-    scored = [_score(model, tokenizer, loaded, asking, say) for loaded in tasks]
-    return [each for results, _ in scored for each in results], [each for _, remarks in scored for each in remarks]
-
-
-def _score(
-    model: Any, tokenizer: Any, loaded: Loaded, asking: Asking, say: Callable[[str], None]
-) -> tuple[list[Result], list[str]]:
-    with confined(loaded.name, allows_code=loaded.allows_code, is_private=loaded.is_private) as counts:
-        asked = cast("Any", HFLM)(model, backend="causal", tokenizer=tokenizer, max_length=asking.context)
-        asked.set_cache_hook(_Progress(loaded, say))
-        random.seed(DEFAULT_RANDOM_SEED)
-        np.random.seed(DEFAULT_OTHER_SEED)
-        torch.manual_seed(DEFAULT_OTHER_SEED)
-        found: Any = evaluate(
-            lm=asked,
-            task_dict={"tasks": dict(loaded.tasks), "groups": dict(loaded.groups)},
-            limit=asking.limit,
-            bootstrap_iters=_RESAMPLES,
-            log_samples=False,
-            apply_chat_template=asking.chat,
-            fewshot_as_multiturn=asking.chat,
-            confirm_run_unsafe_code=loaded.allows_code,
-        )
-    results = [each for name in (*loaded.groups, *loaded.tasks) for each in _results(name, found)]
-    return results, [f"{loaded.name}: {count:,} {remark}" for remark, count in counts.items()]
+    results, remarks = list[Result](), list[str]()
+    for loaded in tasks:
+        with confined(loaded.name, allows_code=loaded.allows_code, is_private=loaded.is_private) as counts:
+            asked = cast("Any", HFLM)(model, backend="causal", tokenizer=tokenizer, max_length=asking.context)
+            asked.set_cache_hook(_Progress(loaded, say))
+            random.seed(DEFAULT_RANDOM_SEED)
+            np.random.seed(DEFAULT_OTHER_SEED)
+            torch.manual_seed(DEFAULT_OTHER_SEED)
+            found: Any = evaluate(
+                lm=asked,
+                task_dict={"tasks": dict(loaded.tasks), "groups": dict(loaded.groups)},
+                limit=asking.limit,
+                bootstrap_iters=_RESAMPLES,
+                log_samples=False,
+                apply_chat_template=asking.chat,
+                fewshot_as_multiturn=asking.chat,
+                confirm_run_unsafe_code=loaded.allows_code,
+            )
+        results += [each for name in (*loaded.groups, *loaded.tasks) for each in _results(name, found)]
+        remarks += [f"{loaded.name}: {count:,} {remark}" for remark, count in counts.items()]
+    return results, remarks
 
 
 def prepare(loaded: Loaded, asking: Asking) -> None:

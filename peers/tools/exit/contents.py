@@ -80,7 +80,10 @@ class Piece:
 
 def state_pieces(state: Path) -> list[Piece]:
     """Everything that a bundle takes from a state folder. Raises StateError."""
-    found = [*_whole(state, HEADS_NAME), *_folder(state, WITNESS_NAME), *_receipts(state)]
+    found = [*_whole(state, HEADS_NAME), *_folder(state, WITNESS_NAME)]
+    with disk_errors(state / RECEIPTS_NAME):
+        receipts = sorted((state / RECEIPTS_NAME).glob("*/*.jsonl"))
+    found += [piece for path in receipts for piece in _log(state, path.relative_to(state).as_posix())]
     found += [*_log(state, TRAINED_NAME), *_log(state, LEDGER_NAME)]
     found += [piece for name in _REPLACED for piece in _whole(state, name)]
     found += [*_folder(state, "governance"), *_folder(state, POLICIES_NAME)]
@@ -123,8 +126,7 @@ def settled(pieces: Sequence[Piece], into: Path) -> list[Piece]:
         if not (piece.is_constant and piece.path is not None and _is_linked(piece.path, target)):
             with target.open("xb") as file:
                 target.chmod(_OWNER_ONLY)
-                for part in piece.parts():
-                    file.write(part)
+                file.writelines(piece.parts())
         found.append(replace(piece, data=None, path=target))
     return found
 
@@ -173,13 +175,6 @@ def _folder(state: Path, name: str) -> list[Piece]:
     with disk_errors(folder):
         names = sorted(path for path in folder.glob("*") if path.is_file() and path.suffix != ".new")
     return [piece for path in names for piece in _whole(state, path.relative_to(state).as_posix())]
-
-
-def _receipts(state: Path) -> list[Piece]:
-    folder = state / RECEIPTS_NAME
-    with disk_errors(folder):
-        names = sorted(folder.glob("*/*.jsonl"))
-    return [piece for path in names for piece in _log(state, path.relative_to(state).as_posix())]
 
 
 def _named(state: Path, name: str) -> list[Piece]:

@@ -37,8 +37,7 @@ def write_end(out: BinaryIO) -> None:
 def write_member(out: BinaryIO, name: str, size_bytes: int, parts: Iterable[bytes]) -> None:
     """Writes one file. The caller makes sure that the parts add up to `size_bytes`."""
     out.write(header(name, size_bytes))
-    for part in parts:
-        out.write(part)
+    out.writelines(parts)
     out.write(padding(size_bytes))
 
 

@@ -4,7 +4,7 @@ A bundle is a tar file because one digest names it and any machine can open it. 
 it has passed the same check that a stranger would make.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -47,7 +47,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import Step, end_of, walk
+from swarm.sync.folder import end_of, walk
 
 _TEXT = """# How to use this bundle
 
@@ -224,7 +224,27 @@ def _written(
     pieces += folder_pieces(_shared_base(state, run, head, scratch, identity, at), f"{manifests.STATE_FOLDER}/{EXPORT}")
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
     say(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
-    _write(run, steps, head, pieces, bundle, identity, extras, at)
+    keys = growing.to_json(keys_of(run, steps, identity.peer_id))
+    pieces.append(Piece.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
+    leaving = Leaving(
+        made_at=at,
+        peer=identity.peer_id,
+        base=head,
+        sizes_bytes=(),
+        has_private_key=extras.private_key is not None,
+        code=code(),
+    )
+    pieces.append(Piece.of(manifests.GUIDE_NAME, guide(leaving, run.charter.model)))
+    pieces.sort(key=lambda piece: piece.name)
+    leaving = msgspec.structs.replace(leaving, sizes_bytes=tuple(piece.size_bytes for piece in pieces))
+    subjects = tuple(Subject(piece.name, piece.digest()) for piece in pieces)
+    envelope = seal(manifests.encode(Manifest(subject=subjects, predicate=leaving)), identity)
+    with bundle.open("wb") as file:
+        bundle.chmod(0o600)
+        tarball.write_member(file, manifests.MANIFEST_NAME, len(envelope), [envelope])
+        for piece in pieces:
+            tarball.write_member(file, piece.name, piece.size_bytes, piece.parts())
+        tarball.write_end(file)
     into.mkdir()
     say("checking the bundle as a stranger will, from the charter on")
     found = check_bundle(bundle, run.id, (), into)
@@ -244,39 +264,6 @@ def _shared_base(state: Path, run: Run, head: Base, scratch: Path, identity: Ide
             return own
     sign_state(taken, identity, tier=Tier.PUBLIC, at=at, folder=scratch / EXPORT)
     return scratch / EXPORT
-
-
-def _write(
-    run: Run,
-    steps: Sequence[Step],
-    head: Base,
-    pieces: list[Piece],
-    out: Path,
-    identity: Identity,
-    extras: Extras,
-    at: float,
-) -> None:
-    keys = growing.to_json(keys_of(run, steps, identity.peer_id))
-    pieces.append(Piece.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
-    leaving = Leaving(
-        made_at=at,
-        peer=identity.peer_id,
-        base=head,
-        sizes_bytes=(),
-        has_private_key=extras.private_key is not None,
-        code=code(),
-    )
-    pieces.append(Piece.of(manifests.GUIDE_NAME, guide(leaving, run.charter.model)))
-    pieces.sort(key=lambda piece: piece.name)
-    leaving = msgspec.structs.replace(leaving, sizes_bytes=tuple(piece.size_bytes for piece in pieces))
-    subjects = tuple(Subject(piece.name, piece.digest()) for piece in pieces)
-    envelope = seal(manifests.encode(Manifest(subject=subjects, predicate=leaving)), identity)
-    with out.open("wb") as file:
-        out.chmod(0o600)
-        tarball.write_member(file, manifests.MANIFEST_NAME, len(envelope), [envelope])
-        for piece in pieces:
-            tarball.write_member(file, piece.name, piece.size_bytes, piece.parts())
-        tarball.write_end(file)
 
 
 def _extra_pieces(extras: Extras, taken: Collection[str]) -> list[Piece]:

@@ -5,7 +5,7 @@ weights alone proves nothing: it is accepted only inside a state folder that pro
 """
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -90,18 +90,14 @@ def proven_base(
             steps = walk(run, state, wanted)
             base_N = restore(run, state, steps, say)
             if base_N is None:
-                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_others(checkpoints)}")
+                others = f"take round {' or '.join(map(str, checkpoints[:3]))}, or another peer's folder"
+                remedy = others if checkpoints else "give the folder of a peer that has the model"
+                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {remedy}")
             return steps, base_N
         except (LineageError, StateError):
             if not tries_left or (last, checkpoints) == (last_record(state), snapshot_rounds(state)):
                 raise
     raise AssertionError("the last try returns or raises")
-
-
-def _others(checkpoints: Sequence[int]) -> str:
-    if not checkpoints:
-        return "give the folder of a peer that has the model"
-    return f"take round {' or '.join(map(str, checkpoints[:3]))}, or another peer's folder"
 
 
 def write_base(verified: Verified, folder: Path) -> str:

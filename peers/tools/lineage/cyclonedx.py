@@ -93,6 +93,20 @@ def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
 
 def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
     lineage = statement.predicate
+    base = lineage.base
+    facts = [
+        ("signer", signer),
+        ("run_id", base.run_id),
+        ("round", str(base.round)),
+        ("record", base.record),
+        ("state", base.state),
+        ("epoch", str(base.epoch)),
+        ("code", lineage.code.digest),
+    ]
+    if base.origin:
+        facts += [("origin", base.origin), ("origin_licence", base.licence or describing.NOT_KNOWN)]
+    if lineage.privacy is not None:
+        facts += [("epsilon", f"{lineage.privacy.epsilon:.9g}"), ("delta", f"{lineage.privacy.delta:g}")]
     return {
         "type": "machine-learning-model",
         "bom-ref": place,
@@ -120,7 +134,7 @@ def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
                 ]
             },
         },
-        "properties": [_property(name, value) for name, value in _facts(lineage, signer)],
+        "properties": [_property(name, value) for name, value in facts],
     }
 
 
@@ -133,24 +147,6 @@ def _frozen(lineage: Lineage) -> dict[str, Any]:
         "licenses": _licences((base.licence,)) if base.licence else [],
         "properties": [_property("relation", lineage.frozen_relation), _property(FROZEN_DIGEST, base.frozen)],
     }
-
-
-def _facts(lineage: Lineage, signer: PeerId) -> list[tuple[str, str]]:
-    base = lineage.base
-    found = [
-        ("signer", signer),
-        ("run_id", base.run_id),
-        ("round", str(base.round)),
-        ("record", base.record),
-        ("state", base.state),
-        ("epoch", str(base.epoch)),
-        ("code", lineage.code.digest),
-    ]
-    if base.origin:
-        found += [("origin", base.origin), ("origin_licence", base.licence or describing.NOT_KNOWN)]
-    if lineage.privacy is not None:
-        found += [("epsilon", f"{lineage.privacy.epsilon:.9g}"), ("delta", f"{lineage.privacy.delta:g}")]
-    return found
 
 
 def _licences(rights: tuple[str, ...]) -> list[dict[str, Any]]:

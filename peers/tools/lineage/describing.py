@@ -95,7 +95,10 @@ def as_text(statement: Statement, signer: PeerId) -> str:
     lines += [_parent(parent) for parent in lineage.parents] if lineage.kind == "shared-base" else []
     if lineage.rounds:
         lines.append(f"  | {lineage.base.round} rounds of run {lineage.base.run_name} ({lineage.base.run_id})")
-        lines += [f"  |   {_span(span)}" for span in lineage.rounds]
+        for span in lineage.rounds:
+            seats = ", ".join(f"{seat.member} ({seat.region}) x{seat.weight}, in {seat.rounds}" for seat in span.roster)
+            rejected = f"; {span.rejected} rejected" if span.rejected else ""
+            lines.append(f"  |   {_rounds(span)}: {seats}{rejected}")
     if lineage.rounds or lineage.kind == "build":
         lines.append(f"Shared Base of round {lineage.base.round} ({lineage.base.state[:_SHOWN_DIGITS]}...)")
     lines += [f"  | {parent.relation}: {_parent(parent)}" for parent in _own_parents(lineage)]
@@ -116,29 +119,33 @@ def as_text(statement: Statement, signer: PeerId) -> str:
 
 def as_dot(statement: Statement) -> str:
     """The graph in the DOT language."""
-    return "\n".join(["digraph lineage {", *(f"  {line};" for line in _edges(statement.predicate)), "}"])
+    lines = ["digraph lineage {"]
+    for edge in _edges(statement.predicate):
+        start, end, *label = map(json.dumps, edge)
+        lines.append(f"  {start} -> {end} [label={label[0]}];" if label else f"  {start} -> {end};")
+    return "\n".join([*lines, "}"])
 
 
-def _edges(lineage: Lineage) -> Iterator[str]:
+def _edges(lineage: Lineage) -> Iterator[tuple[str, str] | tuple[str, str, str]]:
     base = f"Shared Base of round {lineage.base.round}"
     stages = _stages(lineage)
     for origin in adopted(lineage):
-        yield f"{_quoted(origin)} -> {_quoted(base)}"
+        yield origin, base
     if lineage.kind == "shared-base":
         for parent in lineage.parents:
-            yield f"{_quoted(parent.name)} -> {_quoted(base)} [label={_quoted(parent.relation)}]"
+            yield parent.name, base, parent.relation
     for span in lineage.rounds:
         for seat in span.roster:
-            yield f"{_quoted(f'{seat.member} ({seat.region})')} -> {_quoted(base)} [label={_quoted(_rounds(span))}]"
+            yield f"{seat.member} ({seat.region})", base, _rounds(span)
     # Earlier bases of a build lead to its first stage, never to the Shared Base.
     first = stages[0][0] if stages else _MODEL
     for parent in _own_parents(lineage):
-        yield f"{_quoted(parent.name)} -> {_quoted(first)} [label={_quoted(parent.relation)}]"
+        yield parent.name, first, parent.relation
     by_result: dict[str, str] = {}
     for node, stage in stages:
-        yield f"{_quoted(by_result.get(stage.parent, base))} -> {_quoted(node)} [label={_quoted(stage.method)}]"
+        yield by_result.get(stage.parent, base), node, stage.method
         for each in stage.data:
-            yield f"{_quoted(f'data {each[:8]}')} -> {_quoted(node)}"
+            yield f"data {each[:8]}", node
         by_result[stage.result] = node
 
 
@@ -153,17 +160,12 @@ def _own_parents(lineage: Lineage) -> Sequence[Parent]:
 
 
 def _parent(parent: Parent) -> str:
-    return f"{parent.name} ({_first(parent.digest)})"
+    digest = f"{parent.digest[min(parent.digest)][:_SHOWN_DIGITS]}..." if parent.digest else "no digest"
+    return f"{parent.name} ({digest})"
 
 
 def _rounds(span: Span) -> str:
     return f"round {span.first}" if span.first == span.last else f"rounds {span.first}-{span.last}"
-
-
-def _span(span: Span) -> str:
-    seats = ", ".join(f"{seat.member} ({seat.region}) x{seat.weight}, in {seat.rounds}" for seat in span.roster)
-    rejected = f"; {span.rejected} rejected" if span.rejected else ""
-    return f"{_rounds(span)}: {seats}{rejected}"
 
 
 def _source(source: DataSource) -> str:
@@ -176,11 +178,3 @@ def _measures(measures: Sequence[Measure]) -> str:
     return (
         ", ".join(f"{each.name} {each.value:.4g}{each.unit and ' ' + each.unit}" for each in measures) or "no figures"
     )
-
-
-def _first(digest: dict[str, str]) -> str:
-    return next((f"{value[:_SHOWN_DIGITS]}..." for _, value in sorted(digest.items())), "no digest")
-
-
-def _quoted(text: str) -> str:
-    return json.dumps(text)

@@ -86,7 +86,14 @@ def json_document(statement: Statement, signer: PeerId) -> bytes:
 
 def _general(statement: Statement, signer: PeerId) -> Answers:
     lineage = statement.predicate
-    members = sorted({seat.member for span in lineage.rounds for seat in span.roster})
+    seats = [seat for span in lineage.rounds for seat in span.roster]
+    members, tokens = sorted({seat.member for seat in seats}), sum(seat.tokens for seat in seats)
+    parents = [f"{parent.relation}: {parent.name}" for parent in lineage.parents]
+    languages = ", ".join(sorted({source.language for source in lineage.data if source.language})) or NOT_KNOWN
+    size = (
+        f"{tokens:,} tokens in {lineage.base.round} rounds, as members reported them, repetitions included; the sizes "
+        "of data sets are not shown in statements"
+    )
     return [
         ("version of this summary", f"1, of the statement on {describing.fingerprint(statement)}"),
         ("date of the latest change of this summary", describing.made_at(lineage).date().isoformat()),
@@ -94,24 +101,19 @@ def _general(statement: Statement, signer: PeerId) -> Answers:
         ("provider name and contact details", f"{NOT_KNOWN}; the statement is signed by peer {signer}"),
         ("authorised representative in the Union", NOT_KNOWN),
         ("versioned model name", f"{describing.model_name(lineage)} ({describing.fingerprint(statement)})"),
-        (
-            "model dependencies",
-            "; ".join(
-                [*(f"{parent.relation}: {parent.name}" for parent in lineage.parents), *describing.adopted(lineage)]
-            ),
-        ),
+        ("model dependencies", "; ".join([*parents, *describing.adopted(lineage)])),
         ("date of placing on the Union market", NOT_KNOWN),
         ("date of this statement", describing.made_at(lineage).isoformat()),
         ("modality", "text"),
-        ("training data size", _size(lineage)),
-        ("training data size, as a range of the template", _range(lineage)),
+        ("training data size", size),
+        ("training data size, as a range of the template", _range(lineage, tokens)),
         ("types of content", NOT_KNOWN),
         ("latest date of data acquisition", f"{NOT_KNOWN}; nothing later than this statement"),
         ("whether data is still collected for this model", NOT_KNOWN),
         ("date when the data was first used for training", NOT_KNOWN),
         ("members that contributed updates", ", ".join(members) or "none"),
-        ("languages of the data", _languages(lineage)),
-        ("regions that contributed", _regions(lineage)),
+        ("languages of the data", _HIDDEN if lineage.tier is Tier.PUBLIC else languages),
+        ("regions that contributed", ", ".join(sorted({seat.region for seat in seats})) or NOT_KNOWN),
         ("other relevant characteristics of the data", NOT_KNOWN),
     ]
 
@@ -124,17 +126,11 @@ def _sources(lineage: Lineage) -> Answers:
         if lineage.kind == "shared-base"
         else "of the build; the Shared Base below it has a statement of its own"
     )
-    return [
-        ("data sets on record", f"{len(lineage.data)} ({counted}), {scope}"),
-        *(
-            answer
-            for category, questions in _CATEGORIES.items()
-            for answer in (
-                (category, f"{NOT_KNOWN}: labels do not say which data sets these are"),
-                *((question, NOT_KNOWN) for question in questions),
-            )
-        ),
-    ]
+    answers = [("data sets on record", f"{len(lineage.data)} ({counted}), {scope}")]
+    for category, questions in _CATEGORIES.items():
+        answers.append((category, f"{NOT_KNOWN}: labels do not say which data sets these are"))
+        answers += [(question, NOT_KNOWN) for question in questions]
+    return answers
 
 
 def _source(source: DataSource, tier: Tier) -> Answers:
@@ -175,30 +171,11 @@ def _processing(lineage: Lineage) -> Answers:
     ]
 
 
-def _range(lineage: Lineage) -> str:
-    tokens = sum(seat.tokens for span in lineage.rounds for seat in span.roster)
+def _range(lineage: Lineage, tokens: int) -> str:
     if lineage.parents or lineage.stages:
         return f"{NOT_KNOWN}: what the model descends from, or a later stage, has data of its own"
     # Repetitions count, so the sum is only an upper bound of the data's size.
     return "less than 1 billion tokens" if tokens < _LEAST_RANGE_TOKENS else f"{NOT_KNOWN}: repetitions are included"
-
-
-def _size(lineage: Lineage) -> str:
-    tokens = sum(seat.tokens for span in lineage.rounds for seat in span.roster)
-    return (
-        f"{tokens:,} tokens in {lineage.base.round} rounds, as members reported them, repetitions included; the sizes "
-        "of data sets are not shown in statements"
-    )
-
-
-def _languages(lineage: Lineage) -> str:
-    if lineage.tier is Tier.PUBLIC:
-        return _HIDDEN
-    return ", ".join(sorted({source.language for source in lineage.data if source.language})) or NOT_KNOWN
-
-
-def _regions(lineage: Lineage) -> str:
-    return ", ".join(sorted({seat.region for span in lineage.rounds for seat in span.roster})) or NOT_KNOWN
 
 
 def _cell(text: str) -> str:

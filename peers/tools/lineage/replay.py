@@ -59,7 +59,12 @@ def replay(run: Run, state: Path, steps: Iterable[Step], zero: Path | None = Non
         StateError: `zero` is no file of a state 0, or there is no room for the state.
     """
     store = DiskStore(state, read_only=True)
-    first = _checkpoint(run, store, ChainPosition.genesis(run)) if zero is None else _state_zero(run, zero)
+    if zero is None:
+        first = _checkpoint(run, store, ChainPosition.genesis(run))
+    elif (base_N := read_state_zero(zero)) is not None and (leaves := leaves_of_zero(run, base_N)) is not None:
+        first = _Checkpoint((base_N, *outer_zeros(run)), leaves)
+    else:
+        raise LineageError(f"{zero} is not the state 0 that the charter names")
     return asyncio.run(_replay(run, store, steps, first, lambda text: None))
 
 
@@ -72,13 +77,6 @@ def restore(run: Run, state: Path, steps: Sequence[Step], say: Callable[[str], N
     nearest = next((number for number in store.snapshots() if number <= len(steps)), 0)
     first = _checkpoint(run, store, end_of(run, steps[:nearest]))
     return None if first is None else asyncio.run(_replay(run, store, steps[nearest:], first, say)).base_N
-
-
-def _state_zero(run: Run, path: Path) -> _Checkpoint:
-    base_N = read_state_zero(path)
-    if base_N is None or (leaves := leaves_of_zero(run, base_N)) is None:
-        raise LineageError(f"{path} is not the state 0 that the charter names")
-    return _Checkpoint((base_N, *outer_zeros(run)), leaves)
 
 
 async def _replay(

@@ -90,7 +90,12 @@ def sign_state(
         )
     folder = folder or state / EXPORT
     if not _is_written(run, base_N, state, folder):
-        _write(run, base_N, state, folder)
+        # An older folder is set aside once the new one is whole.
+        beside = folder.with_name(f"{folder.name}.new")
+        shutil.rmtree(beside, ignore_errors=True)
+        write_model(run, base_N, state, beside)
+        set_aside(folder)
+        beside.rename(folder)
     measured = () if measure is None else measure(run, base_N, folder)
     return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
 
@@ -151,15 +156,6 @@ def _is_written(run: Run, base_N: Readable, state: Path, folder: Path) -> bool:
     return has_tokenizer(folder, run.charter.model.tokenizer_digest) and has_buffers(folder, run, state)
 
 
-def _write(run: Run, base_N: Readable, state: Path, folder: Path) -> None:
-    """Writes the base as a model folder. An older folder is set aside once the new one is whole."""
-    beside = folder.with_name(f"{folder.name}.new")
-    shutil.rmtree(beside, ignore_errors=True)
-    write_model(run, base_N, state, beside)
-    set_aside(folder)
-    beside.rename(folder)
-
-
 def data_of(state: Path, tier: Tier) -> tuple[DataSource, ...]:
     """Every data set of the sessions in a state folder's records, once.
 
@@ -182,7 +178,10 @@ def privacy_of(run: Run, state: Path) -> PrivacySpent | None:
     Epsilon comes from the account, over everything that the peer has trained, and is never below the node's own mark.
     """
     charges = read_charges(state / "trainer" / ACCOUNT)
-    mark = _mark(state)
+    try:
+        mark = None if (data := read_file(state / MARK)) is None else msgspec.json.decode(data, type=SpentMark)
+    except msgspec.DecodeError:
+        raise StateError(f"{state / MARK} is damaged: what privacy was spent is unknown") from None
     if not charges and mark is None:
         return None
     delta = run.charter.privacy.delta
@@ -197,11 +196,3 @@ def privacy_of(run: Run, state: Path) -> PrivacySpent | None:
         noise_multipliers=tuple(sorted({charge.noise_multiplier for charge in charges})),
         accountant=accountant,
     )
-
-
-def _mark(state: Path) -> SpentMark | None:
-    data = read_file(state / MARK)
-    try:
-        return None if data is None else msgspec.json.decode(data, type=SpentMark)
-    except msgspec.DecodeError:
-        raise StateError(f"{state / MARK} is damaged: what privacy was spent is unknown") from None

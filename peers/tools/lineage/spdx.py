@@ -10,6 +10,7 @@ the data existed already. A comment in the document says so.
 """
 
 import json
+from functools import partial
 from io import BytesIO
 from typing import Any
 
@@ -75,11 +76,11 @@ class _Document:
         self._place = f"urn:tapestry-swarm:spdx:{describing.fingerprint(statement)}"
         self._created = describing.made_at(self._lineage)
         self._info = spdx.CreationInfo(specVersion=SPEC_VERSION, created=self._created)
-        self._signer = self._element(spdx.Agent, "signer", name=signer)
-        tool = self._element(spdx.Tool, "tool", name=f"{DISTRIBUTION} {self._lineage.code.version}")
+        self._elements: list[Any] = []
+        self._signer = self._keep(spdx.Agent, "signer", name=signer)
+        tool = self._keep(spdx.Tool, "tool", name=f"{DISTRIBUTION} {self._lineage.code.version}")
         self._info.createdBy = [self._signer]
         self._info.createdUsing = [tool]
-        self._elements = [self._signer, tool]
 
     def objects(self) -> Any:
         spdx, lineage = self._spdx, self._lineage
@@ -116,51 +117,33 @@ class _Document:
             element=list(self._elements),
             profileConformance=claimed,
         )
-        objects = spdx.SHACLObjectSet()
-        objects.add(self._info)
-        for element in self._elements:
-            objects.add(element)
-        return objects
+        return spdx.SHACLObjectSet([self._info, *self._elements])
 
     def _add_files(self, model: Any) -> None:
-        files = [
-            self._keep(
-                self._spdx.software_File, f"file-{n}", name=subject.name, verifiedUsing=self._hashes(subject.digest)
-            )
-            for n, subject in enumerate(self._statement.subject)
-        ]
+        spdx, files = self._spdx, list[Any]()
+        for n, subject in enumerate(self._statement.subject):
+            digests = subject.digest.items()
+            hashes = [spdx.Hash(algorithm=getattr(spdx.HashAlgorithm, key), hashValue=value) for key, value in digests]
+            files.append(self._keep(spdx.software_File, f"file-{n}", name=subject.name, verifiedUsing=hashes))
         self._relate("files", model, "contains", files)
 
     def _add_parents(self, model: Any) -> None:
-        packages = [
-            self._keep(
-                self._spdx.software_Package,
-                f"parent-{n}",
-                name=parent.name,
-                software_primaryPurpose=self._spdx.software_SoftwarePurpose.model,
-                comment=f"{parent.relation}; " + ", ".join(f"{key} {value}" for key, value in parent.digest.items()),
-            )
-            for n, parent in enumerate(self._lineage.parents)
-        ]
-        self._relate("parents", model, "descendantOf", packages)
-        if self._lineage.base.frozen:
-            self._add_frozen(model)
-
-    def _add_frozen(self, model: Any) -> None:
-        base, relation = self._lineage.base, self._lineage.frozen_relation
-        package = self._keep(
-            self._spdx.software_Package,
-            "frozen",
-            name=base.origin,
-            software_primaryPurpose=self._spdx.software_SoftwarePurpose.model,
-            comment=f"{relation}; {FROZEN_DIGEST} {base.frozen}",
+        spdx, base, relation = self._spdx, self._lineage.base, self._lineage.frozen_relation
+        package = partial(
+            self._keep, spdx.software_Package, software_primaryPurpose=spdx.software_SoftwarePurpose.model
         )
-        # An adapter is of no use without the frozen weights, and a merge has them in it.
-        self._relate("frozen", model, "dependsOn" if relation == "adapter" else "descendantOf", [package])
-        if base.licence:
-            self._relate(
-                "licence-frozen", package, "hasDeclaredLicense", [self._licence("licence-frozen", base.licence)]
-            )
+        parents: list[Any] = []
+        for n, parent in enumerate(self._lineage.parents):
+            digests = ", ".join(f"{key} {value}" for key, value in parent.digest.items())
+            parents.append(package(f"parent-{n}", name=parent.name, comment=f"{parent.relation}; {digests}"))
+        self._relate("parents", model, "descendantOf", parents)
+        if base.frozen:
+            frozen = package("frozen", name=base.origin, comment=f"{relation}; {FROZEN_DIGEST} {base.frozen}")
+            # An adapter is of no use without the frozen weights, and a merge has them in it.
+            self._relate("frozen", model, "dependsOn" if relation == "adapter" else "descendantOf", [frozen])
+            if base.licence:
+                licence = self._licence("licence-frozen", base.licence)
+                self._relate("licence-frozen", frozen, "hasDeclaredLicense", [licence])
 
     def _add_data(self, model: Any) -> None:
         spdx = self._spdx
@@ -184,7 +167,9 @@ class _Document:
                 dataset_intendedUse=", ".join(source.use_constraints),
                 software_primaryPurpose=spdx.software_SoftwarePurpose.data,
             )
-            self._add_licence(n, package, source)
+            licences = [self._licence(f"licence-{n}-{m}", text) for m, text in enumerate(source.rights)]
+            if licences:
+                self._relate(f"licences-{n}", package, "hasDeclaredLicense", licences)
             packages.append(package)
         if packages:
             self._relate("data", model, "trainedOn", packages)
@@ -196,11 +181,6 @@ class _Document:
         if source.owner not in known:
             known[source.owner] = self._keep(self._spdx.Agent, f"owner-{len(known)}", name=source.owner)
         return known[source.owner]
-
-    def _add_licence(self, n: int, package: Any, source: DataSource) -> None:
-        licences = [self._licence(f"licence-{n}-{m}", text) for m, text in enumerate(source.rights)]
-        if licences:
-            self._relate(f"licences-{n}", package, "hasDeclaredLicense", licences)
 
     def _licence(self, place: str, text: str) -> Any:
         """A licence expression. Rights without an SPDX name get a name of their own, which refers to their text."""
@@ -215,12 +195,6 @@ class _Document:
             }
         return self._keep(self._spdx.simplelicensing_LicenseExpression, place, name=text, **fields)
 
-    def _hashes(self, digests: dict[str, str]) -> list[Any]:
-        algorithms = self._spdx.HashAlgorithm
-        return [
-            self._spdx.Hash(algorithm=getattr(algorithms, name), hashValue=value) for name, value in digests.items()
-        ]
-
     def _relate(self, name: str, start: Any, kind: str, to: list[Any]) -> None:
         kinds = self._spdx.RelationshipType
         self._keep(
@@ -228,13 +202,9 @@ class _Document:
         )
 
     def _keep(self, kind: Any, place: str, **fields: Any) -> Any:
-        element = self._element(kind, place, **fields)
-        self._elements.append(element)
-        return element
-
-    def _element(self, kind: Any, place: str, **fields: Any) -> Any:
         element = kind(spdxId=f"{self._place}:{place}")
         element.creationInfo = self._info
         for field, value in fields.items():
             setattr(element, field, value)  # each field is checked as it is set, and the error names it
+        self._elements.append(element)
         return element

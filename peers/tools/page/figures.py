@@ -98,10 +98,12 @@ def figures_of(
 ) -> Figures:
     """`rules` are the newest ones, so that a ban counts before a record has it."""
     charter, now = rules.charter, sums.now
-    bans = _Bans(rules)
+    # A banned peer has lost all its passports. One withdrawn passport is no ban.
+    banned_peers = {entry.peer or entry.key for entry in rules.revoked.entries if not entry.passport}
+    banned_members = {member.name for member in charter.members if rules.revoked.has_key(member.key)}
 
     def peer_of(peer: PeerId, credit: Credit) -> Peer:
-        stated, is_banned = names.get(peer), bans.has(peer, credit.member)
+        stated, is_banned = names.get(peer), peer in banned_peers or credit.member in banned_members
         name = "" if stated is None or is_banned else stated.name
         country = credit.country or (UNNAMED_JURISDICTION if stated is None else stated.country)
         is_training = state == "training" and credit.last_round == now.trained_round and not is_banned
@@ -156,14 +158,3 @@ def _countries(peers: Sequence[Peer]) -> tuple[Country, ...]:
     training = Counter(each.country for each in peers if each.is_training)
     found = (Country(code, name_of(code), count, training[code]) for code, count in counts.items())
     return tuple(sorted(found, key=lambda each: (each.code == UNNAMED_JURISDICTION, -each.peers, each.name)))
-
-
-class _Bans:
-    """The peers that lost all their passports. One withdrawn passport is no ban."""
-
-    def __init__(self, rules: Rules) -> None:
-        self._peers = {entry.peer or entry.key for entry in rules.revoked.entries if not entry.passport}
-        self._members = {member.name for member in rules.charter.members if rules.revoked.has_key(member.key)}
-
-    def has(self, peer: PeerId, member: str) -> bool:
-        return peer in self._peers or member in self._members

@@ -247,11 +247,9 @@ def invite_of(source: Folder | Invite, run_id: str, typed: str | None, warn: Cal
         return encode(given)
     if isinstance(source, Invite):
         return encode(source)
-    try:
+    with suppress(UsageError):
         kept = decode((read_file(source.path / INVITE_NAME) or b"").decode(errors="replace"))
-    except UsageError:
-        kept = None
-    if kept is None or kept.run_id != run_id:
-        warn("the page has no line to join: start `tapestry bootstrap` first, or give --invite")
-        return None
-    return encode(kept)
+        if kept.run_id == run_id:
+            return encode(kept)
+    warn("the page has no line to join: start `tapestry bootstrap` first, or give --invite")
+    return None

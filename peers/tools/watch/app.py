@@ -118,23 +118,15 @@ class WatchApp(App[None]):
         self.query_one("#seconds", Sparkline).data = [row.seconds for row in rounds if row.seconds is not None]
         self._fill("peers", [peer_cells(row) for row in view.peers])
         self._fill("regions", [region_cells(row) for row in view.regions])
-        self._draw_links(view)
-        self._fill("rounds", [round_cells(row) for row in reversed(view.rounds)])
-
-    def _draw_links(self, view: View) -> None:
-        """Draws the matrix of links, whose columns change with the peers. Links across borders are coloured."""
-        table = self.query_one("#links", DataTable)
-        table.clear(columns=True)
+        # The columns of this matrix change with the peers. Links across borders are coloured.
+        table = self.query_one("#links", DataTable).clear(columns=True)
         if view.links.names:
             table.add_columns("from \\ to", *view.links.names)
-        for row in link_cells(view.links):
-            table.add_row(*row)
+        table.add_rows(link_cells(view.links))
+        self._fill("rounds", [round_cells(row) for row in reversed(view.rounds)])
 
     def _fill(self, name: str, rows: Sequence[Sequence[Text]]) -> None:
-        table = self.query_one(f"#{name}", DataTable)
-        table.clear()
-        for row in rows:
-            table.add_row(*row)
+        self.query_one(f"#{name}", DataTable).clear().add_rows(rows)
 
 
 def headline(view: View, name: str) -> Text:
@@ -201,12 +193,14 @@ def _link(links: Links, source: int, target: int) -> Text:
 
 def round_cells(row: RoundRow) -> list[Text]:
     """A row of the table of rounds."""
-    record = Text("bases differ", "bold red") if row.apart else Text("verified", "green")
-    if not row.apart and row.rejecting is not None:
+    record = Text("verified", "green")
+    if row.apart:
+        record = Text("bases differ", "bold red")
+    elif row.rejecting is not None:
         record = Text(f"rejected, {row.rejecting:g} to {row.accepting or 0:g}", "yellow")
-    elif not row.apart and row.is_empty:
+    elif row.is_empty:
         record = Text("no updates", "green" if row.verified else "dim")
-    elif not row.apart and not row.verified:
+    elif not row.verified:
         record = Text("reported" if row.committed else "open", "dim")
     votes = UNKNOWN if row.votes is None else f"{row.votes} of {row.voters}"
     counted = f"{row.counted} of {row.peers}" if row.peers else UNKNOWN

@@ -6,11 +6,11 @@ records is reported, and skipped from then on.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -60,15 +60,10 @@ class Logs:
         self._bad_lines = 0
         self._remark = remarker(take, unix_s)
 
-    async def keep_reading(self) -> NoReturn:
-        """Reads until cancelled. Raises StateError if the disk refuses."""
-        while True:
-            has_more = await self.read()
-            await asyncio.sleep(0.0 if has_more else LOOK_EVERY_S)
-
     async def read(self) -> bool:
         """Hands on new events. Returns whether there are more. Raises StateError if the disk refuses."""
-        found = sorted(self._find())[:_MOST_LOGS]
+        below = (path for depth in _DEPTHS for path in self._path.glob(f"{depth}{LOG_NAME}"))
+        found = [self._path] if self._path.is_file() else sorted(below)[:_MOST_LOGS]
         for path in found:
             if path not in self._logs:
                 self._logs[path] = Tail(path), PeerEvents(self._take)
@@ -118,13 +113,6 @@ class Logs:
                 self._remark("records", f"records in {folder} do not hold: {fault}")
                 self._with_records.remove(folder)
         return client.end is not before
-
-    def _find(self) -> Iterator[Path]:
-        if self._path.is_file():
-            yield self._path
-        else:
-            for depth in _DEPTHS:
-                yield from self._path.glob(f"{depth}{LOG_NAME}")
 
     def _tell_run(self, path: Path) -> None:
         """Reports the run from a state folder's charter, if it can be read. The peer verified it before keeping it."""
@@ -189,10 +177,12 @@ class Source:
 
     async def watch(self) -> None:
         """Fills the scene. Raises TapestryError for problems that the user must solve."""
-        if self._logs is not None:
-            await self._logs.keep_reading()
-        else:
+        if self._logs is None:
             await self._observe()
+            return
+        while True:
+            has_more = await self._logs.read()
+            await asyncio.sleep(0.0 if has_more else LOOK_EVERY_S)
 
     async def look(self) -> None:
         """Fills the scene with the present state. Raises like `watch`."""

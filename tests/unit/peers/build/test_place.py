@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from peers.data.digests import weights_digest
-from peers.tools.build.folder import CARD, alone, make_folder, mended_record, place_model, place_stage, with_stage
+from peers.tools.build.folder import CARD, alone, mended_record, new_folder, place_model, place_stage, with_stage
 from peers.tools.build.recipe import Asked
 from peers.tools.build.record import BuildRecord, Canaries, Limits, Settings, read_record, write_record
 from peers.tools.build.stages import begin_or_resume, plan_of
@@ -115,18 +115,25 @@ def test_a_build_lies_where_no_peer_and_no_policy_reaches_it(tmp_path: Path) -> 
     data = tmp_path / "data"
     data.mkdir()
     (tmp_path / "charter.toml").touch()  # where a founder made it: no peer's state
-    make_folder(tmp_path / "build", data)
+    with pytest.raises(KeyboardInterrupt), new_folder(tmp_path / "build", data):
+        raise KeyboardInterrupt
+    assert not (tmp_path / "build").exists()
+    with new_folder(tmp_path / "build", data):
+        pass
     assert (tmp_path / "build").stat().st_mode & 0o077 == 0
-    with pytest.raises(UsageError, match="exists already and is not overwritten"):
-        make_folder(tmp_path / "build", data)
-    with pytest.raises(UsageError, match="does not exist"):
-        make_folder(tmp_path / "none" / "build", data)
-    with pytest.raises(StateError, match="is the data folder"):
-        make_folder(data / "build", data)
+    with pytest.raises(UsageError, match="exists already and is not overwritten"), new_folder(tmp_path / "build", data):
+        pass
+    with pytest.raises(UsageError, match="does not exist"), new_folder(tmp_path / "none" / "build", data):
+        pass
+    with pytest.raises(StateError, match="is the data folder"), new_folder(data / "build", data):
+        pass
     (tmp_path / "state" / "builds").mkdir(parents=True)
     (tmp_path / "state" / "ledger.jsonl").touch()
-    with pytest.raises(StateError, match="a peer's state folder, which its network process can open"):
-        make_folder(tmp_path / "state" / "builds" / "first", data)
+    with (
+        pytest.raises(StateError, match="a peer's state folder, which its network process can open"),
+        new_folder(tmp_path / "state" / "builds" / "first", data),
+    ):
+        pass
 
 
 def test_one_command_at_a_time(tmp_path: Path) -> None:
