@@ -42,7 +42,6 @@ def demo(
     with each region training alone. The report is OUT/report.html.
     """
     import signal
-    import sys
 
     from rich.console import Console
 
@@ -50,10 +49,7 @@ def demo(
     from peers.demo.screen import Screen, result_tables
     from peers.demo.settings import Settings
 
-    def stop(*_: object) -> None:
-        raise KeyboardInterrupt
-
-    signal.signal(signal.SIGTERM, stop)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = Console(stderr=as_json)
     settings = Settings(rounds=rounds, out=out.absolute(), seed=seed, data=data, privacy=privacy, build=build)
     with Screen(console, rounds) as screen:
@@ -61,4 +57,3 @@ def demo(
     if not as_json:
         console.print(result_tables(document))
     show(document, f"report: {document['report']}", as_json=as_json)
-    sys.stdout.flush()

@@ -12,7 +12,7 @@ wrote them as answers.
 """
 
 import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -77,8 +77,9 @@ def write_own_folder(kept: Corpus, region: PilotRegion, own: OwnText, folder: Pa
         draw = random.Random(f"{seed} {language}")
         instructions = list(instructions_of(text, draw))
         _write(folder / "private" / f"{language}.txt", "".join(f"{line}\n" for line in text).encode())
-        _write(folder / "instructions" / f"{language}.jsonl", _lines(instructions))
-        _write(folder / "preferences" / f"{language}.jsonl", _lines(preferences_of(instructions, others, draw)))
+        preferences = list(preferences_of(instructions, others, draw))
+        for what, examples in (("instructions", instructions), ("preferences", preferences)):
+            _write(folder / what / f"{language}.jsonl", msgspec.json.Encoder().encode_lines(examples))
         for what, file in (("private", "txt"), ("instructions", "jsonl"), ("preferences", "jsonl")):
             datasets.append(_dataset(kept, own, language, what, file, Label.PRIVATE, Use.SOVEREIGN_BUILD))
     for language, path in kept.held_out.items():
@@ -149,10 +150,6 @@ def _dataset(
 ) -> dict[str, object]:
     bound = replace(own.bound[language], label=label, uses=frozenset({use}))
     return dataset(corpus, bound, language, name_of(what, language), f"{what}/{language}.{suffix}", own.home)
-
-
-def _lines(examples: Iterable[Example]) -> bytes:
-    return b"".join(msgspec.json.encode(example) + b"\n" for example in examples)
 
 
 def _write(path: Path, data: bytes) -> None:

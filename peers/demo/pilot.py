@@ -50,7 +50,10 @@ def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
         run.run()
     peers, survivors, rounds = run.peers, run.survivors, rounds_seen(run.survivors)
     shutil.copytree(survivors[0].state / "shared-base", settings.out / "shared-base")
-    _write_metrics(peers, settings.out / "metrics.jsonl")
+    lines = [{"at": stamped.at, "peer": peer.id, "event": stamped.event} for peer in peers for stamped in peer.seen]
+    (settings.out / "metrics.jsonl").write_bytes(
+        msgspec.json.Encoder().encode_lines(sorted(lines, key=itemgetter("at", "peer")))
+    )
 
     screen.say("training each region alone for comparison, and scoring on held-out text")
     from peers.demo.baselines import score_all  # imports torch, whose memory the peers needed until now
@@ -95,12 +98,6 @@ def _clear(out: Path) -> None:
         shutil.rmtree(out)
     out.mkdir(parents=True, exist_ok=True)
     (out / _MARKER).touch()
-
-
-def _write_metrics(peers: Sequence[Peer], path: Path) -> None:
-    """Writes every peer's events to one file, in order of time."""
-    lines = [{"at": stamped.at, "peer": peer.id, "event": stamped.event} for peer in peers for stamped in peer.seen]
-    path.write_bytes(msgspec.json.Encoder().encode_lines(sorted(lines, key=itemgetter("at", "peer"))))
 
 
 def _own_models(

@@ -64,11 +64,8 @@ class Screen:
 
     def _row(self, peer: Peer) -> list[str]:
         phases = (_PHASES.get(type(stamped.event)) for stamped in reversed(peer.seen))
-        progress, out, spent = (
-            peer.last(events.TrainingProgress),
-            peer.last(events.BytesOut),
-            peer.last(events.PrivacySpent),
-        )
+        progress = peer.last(events.TrainingProgress)
+        out, spent = peer.last(events.BytesOut), peer.last(events.PrivacySpent)
         return [
             peer.region,
             f"…{peer.id[-6:]}",

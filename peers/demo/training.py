@@ -166,7 +166,6 @@ class SharedRounds:
             "--sandbox": settings.sandbox,
             "--archive": settings.build,  # for replaying own models' whole lineage
         }
-        self.peers.append(
-            Peer(peer_id, member, key, state, self._commands.start("peer", self._invite, *typed(options)))
-        )
+        command = self._commands.start("peer", self._invite, *typed(options))
+        self.peers.append(Peer(peer_id, member, key, state, command))
         return self.peers[-1]

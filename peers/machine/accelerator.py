@@ -2,6 +2,7 @@
 
 import os
 import platform
+import re
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
@@ -87,10 +88,12 @@ def devices_for(batch_size: int, most: int) -> int:
 def cpu() -> Device:
     """This machine's processor."""
     memory_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    flags = _cpu_flags()
-    units = next(
-        (name for flag, name in (("avx512f", "AVX512"), ("avx2", "AVX2")) if flag in flags), platform.machine()
-    )
+    try:
+        listed = re.search(r"^(?:flags|Features)\s*:(.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    except OSError:  # not Linux
+        listed = None
+    flags = set(listed[1].split() if listed else ())
+    units = "AVX512" if "avx512f" in flags else "AVX2" if "avx2" in flags else platform.machine()
     return Device("cpu", f"{units}, {os.cpu_count()} cores", memory_bytes, cpu_precisions(flags))
 
 
@@ -102,15 +105,3 @@ def cpu_precisions(flags: Set[str]) -> tuple[Precision, ...]:
     if flags & {"avx512_fp16", "amx_fp16", "asimdhp"}:
         found.append("fp16")
     return tuple(found)
-
-
-def _cpu_flags() -> set[str]:
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:
-        return set()  # not Linux
-    for line in lines:
-        name, _, value = line.partition(":")
-        if name.strip() in ("flags", "Features"):
-            return set(value.split())
-    return set()

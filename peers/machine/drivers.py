@@ -130,9 +130,7 @@ def _out_of_tree() -> set[str]:
 
 def _has_amd_card(root: Path) -> bool:
     for file in (root / "sys/class/drm").glob("card*/device/mem_info_vram_total"):
-        try:
+        with suppress(OSError, ValueError):
             if int(file.read_text()) > _LEAST_AMD_BYTES:
                 return True
-        except (OSError, ValueError):
-            continue
     return False

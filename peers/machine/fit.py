@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from peers.machine.accelerator import Form, Rung
+from peers.machine.accelerator import Form, Rung, RungChoice
 from peers.machine.needs import Needs, needs_of, rungs_for
 from peers.machine.resources import Room
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
@@ -122,7 +122,7 @@ class Planned:
         found = {each.fit for each in compare(self.needs(charter), self.room)}
         return next((fit for fit in (Fit.TOO_SMALL, Fit.TIGHT) if fit in found), Fit.GOOD)
 
-    def on(self, rung: Rung) -> "Planned":
+    def on(self, rung: RungChoice) -> "Planned":
         """The same peer with `--rung`."""
         return replace(self, choices=replace(self.choices, rung=rung))
 
@@ -159,14 +159,18 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         if smaller.fit(rules) is not Fit.TOO_SMALL:
             short.append("it fits with --frozen nf4")
     if short and planned.choices.rung != "auto":
-        free = replace(planned, choices=replace(planned.choices, rung="auto"))
+        free = planned.on("auto")
         if free.fit(rules) is not Fit.TOO_SMALL:
             short.append(f"it fits on the {free.needs(rules).rung} rung: leave out --rung")
     if short and not planned.anyway:
         raise DeviceError(f"{'; '.join(short)} (--anyway starts all the same)")
     tight = (each for each in found if each.fit is Fit.TIGHT)
     said = [each.sentence + (", which is tight" if each.least_share else f": {each.remedy}") for each in tight]
-    return short + said + _without_effect(planned.choices, is_adapter=rules.model.is_adapter)
+    if rules.model.is_adapter and planned.choices.split == "parts":
+        said.append("--split parts has no effect in an adapter run: each device holds all frozen weights")
+    if not rules.model.is_adapter and planned.choices.frozen != "auto":
+        said.append("--frozen has no effect: this run trains all weights")
+    return short + said
 
 
 def _check_rung(charter: Charter, choices: Choices) -> None:
@@ -182,14 +186,6 @@ def _check_rung(charter: Charter, choices: Choices) -> None:
     elif choices.on_accelerator:
         why = "needs a chain of layers, and the layers of this model take more than the output of the one before"
     raise UsageError(f"--rung {choices.rung} {why}: leave it out")
-
-
-def _without_effect(choices: Choices, *, is_adapter: bool) -> list[str]:
-    if is_adapter and choices.split == "parts":
-        return ["--split parts has no effect in an adapter run: each device holds all frozen weights"]
-    if not is_adapter and choices.frozen != "auto":
-        return ["--frozen has no effect: this run trains all weights"]
-    return []
 
 
 def frozen_in_words(form: Form) -> str:

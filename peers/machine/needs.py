@@ -82,7 +82,7 @@ class Needs:
 def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
     has_trainer, rung = choices.has_trainer, rung_of(charter, choices)
     trainer = _trainer(charter, choices, rung)
-    placement = _placement(charter, choices, trainer)
+    placement = choose(charter, _for_vectors(choices, trainer), has_trainer=choices.has_trainer)
     vectors = footprint(charter, placement, has_trainer=has_trainer)
     in_memory = footprint(charter, IN_MEMORY, has_trainer=has_trainer)
     round_bytes, rule = _round_bytes(charter), charter.deadlines
@@ -129,7 +129,8 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
     # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
     for placement in (IN_MEMORY, IN_FILES):
         for rung in rungs:
-            if _has_room(charter, choices, taken[rung], placement):
+            left_bytes = _for_vectors(choices, taken[rung])
+            if left_bytes is None or footprint(charter, placement, has_trainer=True).memory_bytes <= left_bytes:
                 return rung
     return min(rungs, key=lambda rung: taken[rung].host_bytes)
 
@@ -200,15 +201,6 @@ def _trainer(charter: Charter, choices: Choices, rung: Rung) -> Taken:
 def _for_vectors(choices: Choices, trainer: Taken) -> int | None:
     """The memory that is left for the node's vectors; None if unknown."""
     return round(_USABLE * choices.memory_bytes) - _NODE_BYTES - trainer.host_bytes if choices.memory_bytes else None
-
-
-def _placement(charter: Charter, choices: Choices, trainer: Taken) -> Placement:
-    return choose(charter, _for_vectors(choices, trainer), has_trainer=choices.has_trainer)
-
-
-def _has_room(charter: Charter, choices: Choices, trainer: Taken, placement: Placement) -> bool:
-    left_bytes = _for_vectors(choices, trainer)
-    return left_bytes is None or footprint(charter, placement, has_trainer=True).memory_bytes <= left_bytes
 
 
 def _saved_bytes(charter: Charter, choices: Choices, rung: Rung) -> int:

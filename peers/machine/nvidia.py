@@ -55,7 +55,11 @@ class Driver:
 def ask(root: Path, torch_said: str = "") -> Driver:
     """The driver's series and cards. Where nvidia-smi is missing or fails, /proc and torch's warnings tell a part."""
     program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=root / "usr/lib/wsl/lib")
-    series = _series_of_module(root)
+    try:
+        module = re.search(r"\s(\d{3,})\.\d+", (root / "proc/driver/nvidia/version").read_text())
+    except OSError:
+        module = None
+    series = int(module[1]) if module else None
     try:
         told = _ask_program(program or "nvidia-smi") if program or series else Driver()
     except subprocess.TimeoutExpired:
@@ -134,11 +138,3 @@ def _query(program: str, fields: str) -> list[str]:
 
 def _capability(text: str) -> int | None:
     return int(text.replace(".", "")) if re.fullmatch(r"\d+\.\d", text) else None
-
-
-def _series_of_module(root: Path) -> int | None:
-    try:
-        found = re.search(r"\s(\d{3,})\.\d+", (root / "proc/driver/nvidia/version").read_text())
-    except OSError:
-        return None
-    return int(found[1]) if found else None

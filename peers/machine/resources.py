@@ -71,14 +71,10 @@ def _memory(granted_bytes: int | None) -> Room:
 def _disk(state: Path) -> int | None:
     place = next(folder for folder in (state, *state.absolute().parents) if folder.is_dir())
     try:
-        return shutil.disk_usage(place).free + sum(_size(state / name) for name in _STATE_PARTS)
+        paths = (path for name in _STATE_PARTS for path in (state / name, *(state / name).rglob("*")))
+        return shutil.disk_usage(place).free + sum(path.stat().st_size for path in paths if path.is_file())
     except OSError:
         return None
-
-
-def _size(path: Path) -> int:
-    files = path.rglob("*") if path.is_dir() else (path,)
-    return sum(each.stat().st_size for each in files if each.is_file())
 
 
 def _link_bps() -> float | None:

@@ -88,10 +88,5 @@ def run_inside(
         except BlockingIOError:
             said = b""
     word = msgspec.json.decode(said.splitlines()[0], type=_Word) if said else _Word("", "")
-    return SandboxResult(
-        code=process.returncode,
-        isolation=word.isolation,
-        detail=word.detail,
-        output=output.decode(errors="replace"),
-        errors=errors.decode(errors="replace"),
-    )
+    printed = (stream.decode(errors="replace") for stream in (output, errors))
+    return SandboxResult(process.returncode, word.isolation, word.detail, *printed)

@@ -39,11 +39,7 @@ def command(build: str) -> str:
         install, uninstall = f"{python} -m pip install", f"{python} -m pip uninstall --yes"
     # Without the build in the version, pip would be satisfied by any installed build.
     line = f"{install} torch=={TORCH}+{build} --index-url {_INDEX}/{build}"
-    stale = _overwritten(build)
-    return f"{uninstall} {' '.join(stale)} && {line}" if stale else line
-
-
-def _overwritten(build: str) -> list[str]:
-    """The build's libraries that an earlier build has left. Pip takes them for whole, and would not restore them."""
+    # The build's libraries that an earlier build has left. Pip takes them for whole, and would not restore them.
     names = (f"nvidia-{library}-{build[: len('cu13')]}" for library in _SHARED_FILES)
-    return [name for name in names if any(distributions(name=name))]
+    stale = [name for name in names if any(distributions(name=name))]
+    return f"{uninstall} {' '.join(stale)} && {line}" if stale else line

@@ -54,17 +54,15 @@ def epsilon_of(charges: Iterable[Charge], delta: float) -> float:
         return 0.0
     from opacus.accountants.analysis import rdp
 
-    with warnings.catch_warnings():
-        # If the best order is the first or the last one, the bound is looser, but not wrong.
-        warnings.simplefilter("ignore", UserWarning)
+    # If the best order is the first or the last one, the bound is looser, but not wrong.
+    with warnings.catch_warnings(action="ignore", category=UserWarning):
         epsilon, _ = rdp.get_privacy_spent(orders=list(ORDERS), rdp=list(total), delta=delta)
     return max(0.0, float(epsilon))
 
 
 def accountant_name() -> str:
     """The analysis behind the figures, so that others can check them."""
-    opacus = require_opacus()
-    return f"RDP, opacus {opacus}"
+    return f"RDP, opacus {require_opacus()}"
 
 
 def require_opacus() -> str:

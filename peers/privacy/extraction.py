@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from peers.data.digests import read_limited
 from swarm.errors import DataError, ModelError, UsageError
 
 REFERENCES = 1023
@@ -105,12 +106,12 @@ def new_canaries(count: int, generator: random.Random | None = None) -> tuple[Ca
     if not 1 <= count <= MAX_CANARIES:
         raise UsageError(f"between 1 and {MAX_CANARIES} canaries, not {count}")
     drawn = generator or random.SystemRandom()
-    return tuple(
-        Canary(
-            prefix=f"The file number of {_name(drawn)} is ", secret=_secret(drawn), alphabet=string.digits, suffix="."
-        )
-        for _ in range(count)
-    )
+    made: list[Canary] = []
+    for _ in range(count):
+        name = "".join(drawn.choice(_CONSONANTS) + drawn.choice(_VOWELS) for _ in range(4)).capitalize()
+        secret = "".join(drawn.choices(string.digits, k=_SECRET_CHARS))
+        made.append(Canary(prefix=f"The file number of {name} is ", secret=secret, alphabet=string.digits, suffix="."))
+    return tuple(made)
 
 
 def measure(
@@ -215,13 +216,7 @@ def read_canaries(path: Path) -> tuple[Canary, ...]:
     if not path.is_file():
         raise UsageError(f"canary file {path} does not exist")
     try:
-        with path.open("rb") as file:
-            data = file.read(_MAX_FILE_BYTES + 1)
-        if len(data) > _MAX_FILE_BYTES:
-            raise DataError(f"{path} is longer than {_MAX_FILE_BYTES} bytes")
-        found = msgspec.json.decode(data, type=Canaries)
-    except OSError as error:
-        raise DataError(f"cannot read {path}: {error.strerror}") from None
+        found = msgspec.json.decode(read_limited(path, _MAX_FILE_BYTES, DataError), type=Canaries)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise DataError(f"{path} is no canary file: {error}") from None
     if found.version != 1:
@@ -252,14 +247,6 @@ def _exposure(score: Score, canary: Canary, references: int, drawn: random.Rando
         raise DataError("the model gives a NaN or an infinity for a canary")
     rank = 1 + sum(other < own for other in rest)
     return Exposure(prefix=canary.prefix, rank=rank, bits=math.log2(references + 1) - math.log2(rank))
-
-
-def _name(drawn: random.Random) -> str:
-    return "".join(drawn.choice(_CONSONANTS) + drawn.choice(_VOWELS) for _ in range(4)).capitalize()
-
-
-def _secret(drawn: random.Random) -> str:
-    return "".join(drawn.choices(string.digits, k=_SECRET_CHARS))
 
 
 def score_of(folder: Path, model: Any = None) -> Score:

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import msgspec
 
+from peers.data.digests import read_limited
 from peers.provenance import statement
 from peers.provenance.statement import Statement
 from swarm import growing
-from swarm.errors import LineageError, UsageError
+from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId, verify_dsse
 
@@ -66,16 +67,7 @@ def read_envelope(path: Path) -> tuple[PeerId, bytes]:
         UsageError: nothing lies at `path`.
         LineageError: the file cannot be read, is too long, or fails in `unseal`.
     """
-    try:
-        with path.open("rb") as file:
-            data = file.read(MAX_ENVELOPE_BYTES + 1)
-    except FileNotFoundError:
-        raise UsageError(f"{path} does not exist") from None
-    except OSError as error:
-        raise LineageError(f"cannot read {path}: {error.strerror}") from None
-    if len(data) > MAX_ENVELOPE_BYTES:
-        raise LineageError(f"{path} is longer than {MAX_ENVELOPE_BYTES} bytes")
-    return unseal(data, str(path))
+    return unseal(read_limited(path, MAX_ENVELOPE_BYTES, LineageError), str(path))
 
 
 def _encode(envelope: Envelope) -> bytes:

@@ -5,7 +5,8 @@ marks do not stop a person who removes both by hand.
 """
 
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -43,7 +44,8 @@ def mark_weights(folder: Path) -> None:
             marked = {**header, _METADATA: {**_metadata_of(header), DOMAIN_KEY: SOVEREIGN}}
             text = msgspec.json.encode(marked, order="deterministic")
             text += b" " * (-len(text) % _ALIGNMENT)
-            replace_file(path, chain([struct.pack("<Q", len(text)) + text], _pieces(file)))
+            tensors = iter(partial(file.read, _PIECE_BYTES), b"")
+            replace_file(path, chain([struct.pack("<Q", len(text)) + text], tensors))
 
 
 def is_sovereign(path: Path) -> bool:
@@ -79,10 +81,7 @@ def _is_marked(path: Path) -> bool:
 def _read_header(file: BinaryIO) -> dict[str, Any] | None:
     """The header of a safetensors file, read up to its tensors; None for another file."""
     length = file.read(8)
-    if len(length) < 8:
-        return None
-    (size,) = struct.unpack("<Q", length)
-    if size > _MAX_HEADER_BYTES:
+    if len(length) < 8 or (size := int.from_bytes(length, "little")) > _MAX_HEADER_BYTES:
         return None
     try:
         return msgspec.json.decode(file.read(size), type=dict[str, Any])
@@ -93,11 +92,6 @@ def _read_header(file: BinaryIO) -> dict[str, Any] | None:
 def _metadata_of(header: Mapping[str, Any]) -> Mapping[str, Any]:
     found = header.get(_METADATA)
     return found if isinstance(found, dict) else {}  # pyright: ignore[reportUnknownVariableType]
-
-
-def _pieces(file: BinaryIO) -> Iterator[bytes]:
-    while piece := file.read(_PIECE_BYTES):
-        yield piece
 
 
 def require_shareable(weights: Path) -> None:

@@ -230,36 +230,17 @@ def check_rules(lineage: Lineage) -> None:
     if bool(lineage.base.frozen) != bool(lineage.frozen_relation):
         raise LineageError("the statement must name a frozen model together with its relation to it")
     if lineage.domain == "shared":
-        _check_shared(lineage)
+        for parent in lineage.parents:
+            if parent.domain != "shared" or parent.relation != "shared-base":
+                raise LineageError(f"a private parent inside a shared model: {parent.name} ({parent.relation})")
+        if lineage.stages:
+            raise LineageError("a private parent inside a shared model: the statement has the stages of a build")
     elif lineage.parents[0].digest.get(STATE_DIGEST) != lineage.base.state:
         raise LineageError("the statement's first parent is not the Shared Base that it names")
     use = Use.SHARED_BASE if lineage.domain == "shared" else Use.SOVEREIGN_BUILD
     for source in lineage.data:
         if use not in source.use_constraints:
             raise LineageError(f"data set {source.artifact_id[:16]}... may not be used for a {use.value}")
-    _check_stages(lineage)
-
-
-def check_private_data(lineage: Lineage, run: Run) -> None:
-    """Checks that private data in a shared model was protected. Raises LineageError."""
-    if lineage.domain == "sovereign" or isinstance(run.charter.aggregation, SecureSum) or lineage.privacy is not None:
-        return
-    for source in lineage.data:
-        if source.visibility is Label.PRIVATE:
-            raise LineageError(
-                f"a shared model made from private data ({source.artifact_id[:16]}...) without any protection on record"
-            )
-
-
-def _check_shared(lineage: Lineage) -> None:
-    for parent in lineage.parents:
-        if parent.domain != "shared" or parent.relation != "shared-base":
-            raise LineageError(f"a private parent inside a shared model: {parent.name} ({parent.relation})")
-    if lineage.stages:
-        raise LineageError("a private parent inside a shared model: the statement has the stages of a build")
-
-
-def _check_stages(lineage: Lineage) -> None:
     known = {value for parent in lineage.parents for value in parent.digest.values()}
     sources = {source.artifact_id for source in lineage.data}
     for stage in lineage.stages:
@@ -271,6 +252,17 @@ def _check_stages(lineage: Lineage) -> None:
         if unknown:
             raise LineageError(f"stage {stage.name} names data that the statement does not: {unknown[0][:16]}...")
         known.add(stage.result)
+
+
+def check_private_data(lineage: Lineage, run: Run) -> None:
+    """Checks that private data in a shared model was protected. Raises LineageError."""
+    if lineage.domain == "sovereign" or isinstance(run.charter.aggregation, SecureSum) or lineage.privacy is not None:
+        return
+    for source in lineage.data:
+        if source.visibility is Label.PRIVATE:
+            raise LineageError(
+                f"a shared model made from private data ({source.artifact_id[:16]}...) without any protection on record"
+            )
 
 
 def code() -> Code:

@@ -58,15 +58,13 @@ def estimate_lines(options: Options, charter: Charter, found: Found, device: Dev
     several = "" if planned.choices.devices == 1 else f"{planned.choices.devices} x "
     whose = "each GPU's" if several else "the GPU's"
     gpu = f", {in_bytes(needs.accelerator_bytes)} of {whose}" if needs.accelerator_bytes else ""
-    text_bytes = (
-        0
-        if options.data or options.no_trainer
-        else min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9)
-    )
+    corpora = () if options.data or options.no_trainer else charter.data.corpora
+    text_bytes = min(sum(each.bytes for each in corpora), options.data_disk * 1e9)
     disk = f"{in_bytes(needs.disk_bytes + text_bytes)} of disk in {options.folder}"
     shared = f"a shared model of {in_words(needs.parameters)} parameters"
     if frozen := charter.model.adapter.frozen_parameters:
         shared = f"a shared adapter of {in_words(needs.parameters)} parameters on {in_words(frozen)} frozen ones"
+    link = f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"
     return (
         f"{charter.run.name}: {shared}; {_others(found)}",
         _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
@@ -76,11 +74,7 @@ def estimate_lines(options: Options, charter: Charter, found: Found, device: Dev
         *found.notes,
         *([] if found.reachable is None else [messages.sentence(found.reachable)[0]]),
         *_use(charter, found, planned),
-        *(
-            [f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"]
-            if found.up_bps
-            else []
-        ),
+        *([link] if found.up_bps else []),
         *(text for text, _ in ([] if found.clock is None else sentences(found.clock))),
         how_to_stop(options.state),
     )
@@ -128,11 +122,8 @@ def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
         said.append(day.sentence + place.once + more)
     if not is_dialable:
         return [*said, "it owns no chunks of the all-reduce, since nobody can dial it"]
-    share = (
-        f"these figures are for {max(1, round(100 * place.owned))} % of them"
-        if place.owned
-        else "faster peers own them today"
-    )
+    percent = max(1, round(100 * place.owned))
+    share = f"these figures are for {percent} % of them" if place.owned else "faster peers own them today"
     return [*said, f"it may own chunks of the all-reduce: {share}, and it carries more as peers behind NAT join"]
 
 

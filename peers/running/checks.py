@@ -33,7 +33,10 @@ def check_ready(typed: Options) -> list[str]:
     Raises:
         TapestryError: the first cause's type, with all causes in the message. Text to paste is in the notes.
     """
-    _check_no_trainer(typed)
+    if typed.no_trainer and (given := _given(typed, _OF_TRAINERS)):
+        raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(given)}")
+    if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
+        raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
     typed_name(typed.name)
     memory_limit_bytes(typed.memory_gb)
     _check_rung(typed)
@@ -57,13 +60,6 @@ def check_ready(typed: Options) -> list[str]:
 def _given(typed: Options, names: Iterable[str]) -> list[str]:
     """The flags of those options that differ from their defaults."""
     return [f"--{name.replace('_', '-')}" for name in names if getattr(typed, name) not in (getattr(Options, name), [])]
-
-
-def _check_no_trainer(typed: Options) -> None:
-    if typed.no_trainer and (given := _given(typed, _OF_TRAINERS)):
-        raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(given)}")
-    if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
-        raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
 
 
 def _check_rung(typed: Options) -> None:

@@ -3,8 +3,7 @@
 The figures are computed for each request. Nothing is sampled or stored here.
 """
 
-from collections.abc import Callable, Iterator
-from types import TracebackType
+from collections.abc import Iterator
 from typing import Self
 
 from prometheus_client import CollectorRegistry, start_http_server
@@ -17,7 +16,7 @@ from swarm.errors import NetworkError, UsageError
 from swarm.observer.reporting import PeerEvents
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
-from swarm.telemetry.view import View, view
+from swarm.telemetry.view import view
 
 _OF_A_PEER = (
     (GaugeMetricFamily, "tapestry_round", "round", "The last committed round."),
@@ -45,7 +44,7 @@ def parse_endpoint(text: str) -> tuple[str, int]:
     return address
 
 
-class Metrics:
+class Metrics(Collector):
     """Serves one peer's figures while it is open. Pass every event to `see`. Use as a context manager."""
 
     def __init__(self, endpoint: tuple[str, int]) -> None:
@@ -53,7 +52,7 @@ class Metrics:
         self._facts = Facts()
         self.see = PeerEvents(self._take).see
         registry = CollectorRegistry()
-        registry.register(_Figures(lambda: view(self._facts, unix_s())))
+        registry.register(self)
         host, port = endpoint
         try:
             self._server, self._thread = start_http_server(port, host, registry)
@@ -66,38 +65,29 @@ class Metrics:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
 
-
-class _Figures(Collector):
-    """Makes the figures for each request."""
-
-    def __init__(self, view: Callable[[], View]) -> None:
-        self._view = view
-
     def collect(self) -> Iterator[Metric]:
-        view = self._view()
+        now = view(self._facts, unix_s())
         for family, name, field, text in _OF_A_PEER:
             metric = family(name, text, labels=["peer", "region", "member"])
-            for row in view.peers:
+            for row in now.peers:
                 if (value := getattr(row, field)) is not None:
                     metric.add_metric([row.peer, row.region, row.member], value)
             yield metric
         sent = CounterMetricFamily("tapestry_sent_bytes", "Payload bytes that left, by kind.", labels=["kind"])
-        for kind, count in view.totals.by_kind.items():
+        for kind, count in now.totals.by_kind.items():
             sent.add_metric([kind], count)
         yield sent
         border = CounterMetricFamily("tapestry_border_bytes", "Payload bytes by where they went.", labels=["where"])
-        border.add_metric(["inside"], view.totals.inside_bytes)
-        border.add_metric(["across"], view.totals.across_bytes)
+        border.add_metric(["inside"], now.totals.inside_bytes)
+        border.add_metric(["across"], now.totals.across_bytes)
         yield border
-        committed = [row for row in view.rounds if row.committed and row.seconds is not None]
+        committed = [row.seconds for row in now.rounds if row.committed and row.seconds is not None]
         seconds = GaugeMetricFamily("tapestry_round_seconds", "From an update to the new base, in the last round.")
-        if committed and committed[-1].seconds is not None:
-            seconds.add_metric([], committed[-1].seconds)
+        if committed:
+            seconds.add_metric([], committed[-1])
         yield seconds

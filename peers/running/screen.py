@@ -11,7 +11,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Self
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
@@ -30,30 +30,6 @@ from swarm.telemetry import warnings
 _STATUS_EVERY_S = 60.0
 _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
 _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
-
-
-class InPlace:
-    """Use as a context manager around everything that is shown."""
-
-    def __init__(self, console: Console, first: RenderableType) -> None:
-        self.console = console
-        self._live = Live(first, console=console, refresh_per_second=4, transient=True)
-
-    def __enter__(self) -> Self:
-        if self.console.is_terminal:
-            self._live.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self.console.is_terminal:
-            self._live.stop()
-
-    def _draw(self, lines: RenderableType) -> None:
-        self._live.update(lines)
-
-    def say(self, text: str, style: str = "") -> None:
-        """Prints neither markup nor control characters, since the text may quote other peers."""
-        self.console.print(Text(printable(text), style), soft_wrap=True)
 
 
 class Waits:
@@ -114,7 +90,7 @@ class Waits:
             self._causes.pop(kind, None)
 
 
-class Screen(InPlace):
+class Screen:
     """Use as a context manager around the peer's work, after all questions."""
 
     def __init__(
@@ -140,7 +116,20 @@ class Screen(InPlace):
         """The trainer's rung, as the user was last told."""
         self.how_to_sign = "tapestry run sign INVITE --identity KEY"
         self._awaited: list[str] = []
-        super().__init__(console, self._lines())
+        self.console = console
+        self._live = Live(self._lines(), console=console, refresh_per_second=4, transient=True)
+
+    def __enter__(self) -> Self:
+        if self.console.is_terminal:
+            self._live.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._live.stop()
+
+    def say(self, text: str, style: str = "") -> None:
+        """Prints neither markup nor control characters, since the text may quote other peers."""
+        self.console.print(Text(printable(text), style), soft_wrap=True)
 
     def warn(self, warnings: Iterable[str]) -> None:
         for text in warnings:
@@ -166,7 +155,7 @@ class Screen(InPlace):
         if text != self._doing and says_so and not self.console.is_terminal:
             self.say(text)
         self._doing = text
-        self._draw(self._lines())
+        self._live.update(self._lines())
 
     def see(self, stamped: events.Stamped) -> None:
         event = stamped.event
@@ -260,11 +249,5 @@ class Screen(InPlace):
         work = Text(printable(self._doing), style="bold")
         alarm = [Text(self._alarm, style="bold red")] if self._alarm else []
         given, how_to_stop = Text(self._totals.given.sentence), Text(self._how_to_stop, style="dim")
-        return Group(
-            *alarm,
-            *(Text(printable(line), "yellow") for line in self._awaited),
-            work,
-            Text(figures),
-            given,
-            how_to_stop,
-        )
+        awaited = (Text(printable(line), "yellow") for line in self._awaited)
+        return Group(*alarm, *awaited, work, Text(figures), given, how_to_stop)

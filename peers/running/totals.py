@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from peers.terminal.figures import counted
 from swarm import events
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
@@ -27,7 +28,7 @@ class Given(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sentence(self) -> str:
-        rounds = "1 round" if self.rounds == 1 else f"{self.rounds:,} rounds"
+        rounds = counted(self.rounds, "round")
         return f"given so far: {rounds} counted, {self.tokens:,} tokens, {self.bytes / 1e6:,.1f} MB sent"
 
 
@@ -36,7 +37,10 @@ class Totals:
 
     def __init__(self, state: Path) -> None:
         self._path = state / _NAME
-        self.given = _read(self._path)
+        try:
+            self.given = msgspec.json.decode(self._path.read_bytes(), type=Given)
+        except (OSError, msgspec.DecodeError):  # the ledger still has the exact number of bytes
+            self.given = Given()
         self.fields: dict[str, Any] = dict.fromkeys(("peer_id", "run_id", "base_digest"))
         """The fields that `--json` prints."""
         self.fields.update(rounds_committed=0, bytes_sent={})
@@ -82,14 +86,6 @@ class Totals:
         self.given = Given(rounds=now.rounds + rounds, tokens=now.tokens + tokens, bytes=now.bytes + bytes)
         with suppress(OSError, StateError):  # rounds may go on with a full disk
             replace_file(self._path, [msgspec.json.encode(self.given)])
-
-
-def _read(path: Path) -> Given:
-    """The totals in a file; zeros if it is missing or damaged. The ledger has the exact number of bytes."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=Given)
-    except (OSError, msgspec.DecodeError):
-        return Given()
 
 
 def what_is_left(state: Path, round_number: int, exported: Path | None) -> str:

@@ -1,5 +1,6 @@
 """`prepare`: gets the pilot's text from the first source that works, and keeps it in a cache."""
 
+import tempfile
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +39,9 @@ def prepare(cache: Path, say: Callable[[str], None], prefer: SourceName | None =
         try:
             corpus = store.load(cache, name, source.VERSION)
             if corpus is None:
-                raw = source.fetch(cache, say)
+                (cache / name).mkdir(parents=True, exist_ok=True)
+                with tempfile.TemporaryDirectory(prefix=".fetch-", dir=cache / name) as scratch:
+                    raw = source.fetch(Path(scratch).resolve(), say)
                 say("Removing repeats and what also stands in the held-out text")
                 corpus = store.save(cache, raw)
         except DataError as error:
@@ -47,10 +50,8 @@ def prepare(cache: Path, say: Callable[[str], None], prefer: SourceName | None =
         except OSError as error:
             raise DataError(f"the cache {cache} cannot be used: {error.strerror or error}") from error
         else:
-            return _with_notes(corpus, failures)
+            sizes = ", ".join(
+                f"{language} {path.stat().st_size / 1e6:.2f} MB" for language, path in corpus.train.items()
+            )
+            return replace(corpus, notes=(*failures, *corpus.notes, f"Training text: {sizes}."))
     raise DataError(f"no text for the pilot ({' '.join(failures)} `tapestry demo --data` takes your own text.)")
-
-
-def _with_notes(corpus: Corpus, failures: list[str]) -> Corpus:
-    sizes = ", ".join(f"{language} {path.stat().st_size / 1e6:.2f} MB" for language, path in corpus.train.items())
-    return replace(corpus, notes=(*failures, *corpus.notes, f"Training text: {sizes}."))

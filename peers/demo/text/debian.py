@@ -8,7 +8,6 @@ afterwards.
 
 import gzip
 import hashlib
-import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
@@ -47,68 +46,23 @@ _APT = (
 )
 
 
-def fetch(cache: Path, say: Callable[[str], None]) -> RawText:
-    """Downloads the packages and reads their text.
+def fetch(folder: Path, say: Callable[[str], None]) -> RawText:
+    """Downloads the packages into an empty folder, and reads their text.
 
     Raises:
         DataError: apt-get or dpkg-deb is absent or fails, or a package lacks the expected text.
     """
-    home = cache / SOURCE
-    home.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".fetch-", dir=home) as scratch:
-        folder = Path(scratch).resolve()
-        say(f"Downloading {len(_PACKAGES)} Debian documentation packages (about 37 MB)")
-        packages = unpack(_PACKAGES, folder, say)
-        return _read(folder / "unpacked", packages, say)
-
-
-def unpack(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
-    """Downloads packages into an empty folder, and unpacks them to `unpacked` in it. Raises DataError."""
-    packages = _download(names, folder, say)
-    for package in packages:
-        say(f"Unpacking {package.name.split('_')[0]}")
-        run_tool(("dpkg-deb", "-x", str(package), str(folder / "unpacked")), folder=folder, timeout_s=_UNPACK_TIMEOUT_S)
-    return packages
-
-
-def _download(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
-    """Downloads the packages: with the system's package lists if they work, otherwise with lists of our own."""
-    try:
-        return _apt_download(names, folder / "by-system-lists", ())
-    except DataError:
-        say("The system's package lists do not serve; fetching lists of our own")
-    options = _own_lists(folder)
-    try:
-        run_tool((*_APT, *options, "update"), folder=folder, timeout_s=_UPDATE_TIMEOUT_S)
-    except DataError as error:
-        # One unreachable third-party source fails the whole update. The fetched lists may still be enough.
-        say(f"Fetching package lists was not without fault ({error})")
-    return _apt_download(names, folder / "by-own-lists", options)
-
-
-def _apt_download(names: Sequence[str], folder: Path, options: Sequence[str]) -> list[Path]:
-    folder.mkdir()
-    run_tool((*_APT, *options, "download", *names), folder=folder, timeout_s=_DOWNLOAD_TIMEOUT_S)
-    return sorted(folder.glob("*.deb"))
-
-
-def _own_lists(folder: Path) -> tuple[str, ...]:
-    """apt options that keep lists and caches in `folder`."""
-    lists, archives = folder / "lists", folder / "cache" / "archives"
-    for place in (lists, archives):
-        (place / "partial").mkdir(parents=True)
-    return ("-o", f"Dir::State::Lists={lists}", "-o", f"Dir::Cache={archives.parent}")
-
-
-def _read(unpacked: Path, packages: Sequence[Path], say: Callable[[str], None]) -> RawText:
-    share = unpacked / "usr" / "share"
+    say(f"Downloading {len(_PACKAGES)} Debian documentation packages (about 37 MB)")
+    packages = unpack(_PACKAGES, folder, say)
+    share = folder / "unpacked" / "usr" / "share"
     train: dict[str, list[str]] = {}
     held_out: dict[str, list[str]] = {}
     for language in sorted(_LICENCES):
         say(f"Reading {language}")
         if language in _MANUALS:
             pages = _in_mixed_order((share / "man" / language).rglob("*.gz"), share)
-            train[language] = [text for page in pages for text in groff.paragraphs(_gunzip(page))]
+            manuals = (gzip.decompress(page.read_bytes()).decode("utf-8", "replace") for page in pages)
+            train[language] = [text for manual in manuals for text in groff.paragraphs(manual)]
         else:
             pages = _in_mixed_order((share / "libreoffice" / "help" / language).rglob("*.html"), share)
             train[language] = _html(pages)
@@ -134,6 +88,39 @@ def _read(unpacked: Path, packages: Sequence[Path], say: Callable[[str], None]) 
     )
 
 
+def unpack(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
+    """Downloads packages into an empty folder, and unpacks them to `unpacked` in it. Raises DataError."""
+    packages = _download(names, folder, say)
+    for package in packages:
+        say(f"Unpacking {package.name.split('_')[0]}")
+        run_tool(("dpkg-deb", "-x", str(package), str(folder / "unpacked")), folder=folder, timeout_s=_UNPACK_TIMEOUT_S)
+    return packages
+
+
+def _download(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
+    """Downloads the packages: with the system's package lists if they work, otherwise with lists of our own."""
+    try:
+        return _apt_download(names, folder / "by-system-lists", ())
+    except DataError:
+        say("The system's package lists do not serve; fetching lists of our own")
+    lists, archives = folder / "lists", folder / "cache" / "archives"
+    for place in (lists, archives):
+        (place / "partial").mkdir(parents=True)
+    options = ("-o", f"Dir::State::Lists={lists}", "-o", f"Dir::Cache={archives.parent}")
+    try:
+        run_tool((*_APT, *options, "update"), folder=folder, timeout_s=_UPDATE_TIMEOUT_S)
+    except DataError as error:
+        # One unreachable third-party source fails the whole update. The fetched lists may still be enough.
+        say(f"Fetching package lists was not without fault ({error})")
+    return _apt_download(names, folder / "by-own-lists", options)
+
+
+def _apt_download(names: Sequence[str], folder: Path, options: Sequence[str]) -> list[Path]:
+    folder.mkdir()
+    run_tool((*_APT, *options, "download", *names), folder=folder, timeout_s=_DOWNLOAD_TIMEOUT_S)
+    return sorted(folder.glob("*.deb"))
+
+
 def _in_mixed_order(files: Iterable[Path], root: Path) -> list[Path]:
     """Files in a fixed order that does not follow their names, so that a size limit takes a fair sample."""
     real = (path for path in files if not path.is_symlink())
@@ -148,7 +135,3 @@ def _chapter_order(path: Path) -> tuple[int, str]:
 
 def _html(pages: Iterable[Path]) -> list[str]:
     return [text for page in pages for text in markup.paragraphs(page.read_text("utf-8", "replace"))]
-
-
-def _gunzip(path: Path) -> str:
-    return gzip.decompress(path.read_bytes()).decode("utf-8", "replace")

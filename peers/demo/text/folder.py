@@ -78,7 +78,13 @@ def read_folder(folder: Path, cache: Path) -> FolderText:
         corpus = store.load(cache, raw.source, raw.version) or store.save(cache, raw)
     except OSError as error:
         raise DataError(f"{cache} cannot be written: {error.strerror or error}") from error
-    _require_text(folder, regions, corpus)
+    for region in regions:
+        for language in region.jurisdictions:
+            if not (corpus.train[language].stat().st_size and corpus.held_out[language].stat().st_size):
+                raise DataError(
+                    f"{folder / region.name}: too little text in {language!r} to train on and to hold out "
+                    f"(lines of at least {_MIN_CHARS} characters count)"
+                )
     return FolderText(corpus=corpus, regions=tuple(regions), accountings=accountings)
 
 
@@ -100,13 +106,3 @@ def _languages(folder: Path, region: PilotRegion, files: Sequence[LabelledFile])
 
 def _read_lines(file: LabelledFile, remarks: Remarks) -> Sequence[str]:
     return b"".join(part for part, _ in parts_of(DataFile.of(file), remarks=remarks)).decode().splitlines()
-
-
-def _require_text(folder: Path, regions: Sequence[PilotRegion], corpus: Corpus) -> None:
-    for region in regions:
-        for language in region.jurisdictions:
-            if not (corpus.train[language].stat().st_size and corpus.held_out[language].stat().st_size):
-                raise DataError(
-                    f"{folder / region.name}: too little text in {language!r} to train on and to hold out "
-                    f"(lines of at least {_MIN_CHARS} characters count)"
-                )

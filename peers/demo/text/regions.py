@@ -46,7 +46,9 @@ def write_region_folder(
     Raises:
         PolicyError: no policy file can express these restrictions.
     """
-    home = _home(bound)
+    if bound.residency is not None and len(bound.residency) != 1:
+        raise PolicyError(f"{bound.label} text of several jurisdictions may be used together nowhere: keep it apart")
+    home = next(iter(bound.residency or ()), None)
     if len(bound.privacy) > 1:
         both = " and ".join(sorted(bound.privacy))
         raise PolicyError(f"the text of region {region.name} needs {both}: keep those data sets apart")
@@ -79,12 +81,3 @@ def write_policy(folder: Path, datasets: Sequence[Mapping[str, object]], isolati
     if dp is not None:
         policy["dp"] = msgspec.to_builtins(dp)
     (folder / POLICY_NAME).write_text(tomli_w.dumps(policy), encoding="utf-8")
-
-
-def _home(bound: Restrictions) -> str | None:
-    """The one jurisdiction to which text is bound; None if it is free. Raises PolicyError if it may be used nowhere."""
-    if bound.residency is None:
-        return None
-    if len(bound.residency) != 1:
-        raise PolicyError(f"{bound.label} text of several jurisdictions may be used together nowhere: keep it apart")
-    return next(iter(bound.residency))

@@ -86,14 +86,9 @@ def save(cache: Path, raw: RawText) -> Corpus:
     home.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".new-", dir=home) as scratch:
         built = Path(scratch) / raw.version
-        notes = [*raw.notes, *_write(built, raw)]
+        notes = (*raw.notes, _write(built, raw))
         names = sorted(path.relative_to(built).as_posix() for path in built.rglob("*.txt"))
-        index = _Index(
-            source=raw.source,
-            notes=tuple(notes),
-            licences=dict(raw.licences),
-            sha256={name: _digest(built / name) for name in names},
-        )
+        index = _Index(raw.source, notes, dict(raw.licences), {name: _digest(built / name) for name in names})
         (built / _INDEX).write_bytes(msgspec.json.format(msgspec.json.encode(index)))
         # Another process may have saved the same corpus meanwhile. A damaged one is replaced.
         if load(cache, raw.source, raw.version) is None:
@@ -104,8 +99,8 @@ def save(cache: Path, raw: RawText) -> Corpus:
     return corpus
 
 
-def _write(folder: Path, raw: RawText) -> list[str]:
-    """Writes the text files; returns notes on what was removed."""
+def _write(folder: Path, raw: RawText) -> str:
+    """Writes the text files; returns a note on what was removed."""
     removed: list[str] = []
     for kind in ("train", "held_out"):
         (folder / kind).mkdir(parents=True)
@@ -115,20 +110,15 @@ def _write(folder: Path, raw: RawText) -> list[str]:
         # Training text is compared with the whole held-out source, not only with the part kept for scoring.
         unseen = text.without_copies(train, held_out, text.shared_run_chars(language))
         removed.append(f"{language} {len(train) - len(unseen)} of {len(train)}")
-        _write_lines(folder / "train" / f"{language}.txt", text.capped(unseen, TRAIN_LIMIT_BYTES))
-        _write_lines(folder / "held_out" / f"{language}.txt", text.capped(held_out, HELD_OUT_LIMIT_BYTES))
-    return [f"Training paragraphs removed because they also stand in the held-out text: {', '.join(removed)}."]
+        for kind, lines, limit in (("train", unseen, TRAIN_LIMIT_BYTES), ("held_out", held_out, HELD_OUT_LIMIT_BYTES)):
+            kept = "".join(f"{line}\n" for line in text.capped(lines, limit))
+            (folder / kind / f"{language}.txt").write_bytes(kept.encode())
+    return f"Training paragraphs removed because they also stand in the held-out text: {', '.join(removed)}."
 
 
 def _select(language: str, raw: RawText, paragraphs: Sequence[str]) -> list[str]:
     selected = text.select(paragraphs, min_chars=raw.min_chars[language])
-    if raw.may_hold_english:
-        return [paragraph for paragraph in selected if text.is_in(language, paragraph)]
-    return selected
-
-
-def _write_lines(path: Path, lines: Sequence[str]) -> None:
-    path.write_bytes("".join(f"{line}\n" for line in lines).encode())
+    return [paragraph for paragraph in selected if not raw.may_hold_english or text.is_in(language, paragraph)]
 
 
 def _digest(path: Path) -> str:
