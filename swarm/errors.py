@@ -19,6 +19,10 @@
 Expected outcomes are values, not errors: `Committed | Aborted | InDoubt`, `Permit | Denied`, `Admitted | Refused`.
 """
 
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+
 
 class TapestryError(Exception):
     """Root of the tree. The message is one sentence that says what to do."""
@@ -92,3 +96,12 @@ def first_line(error: BaseException) -> str:
     """The beginning of a library's message, for a sentence of ours."""
     first, *more = str(error).splitlines() or [type(error).__name__]
     return f"{first} {more[0].strip()}" if more and first.endswith(":") else first
+
+
+@contextmanager
+def disk_errors(path: Path, action: str = "use") -> Generator[None]:
+    """Turns an error of the disk into a StateError: "cannot ACTION PATH", with the cause."""
+    try:
+        yield
+    except OSError as error:
+        raise StateError(f"cannot {action} {path}: {error.strerror}") from None

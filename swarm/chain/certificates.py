@@ -10,11 +10,9 @@ from swarm.chain.electorate import Electorate
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Value, check_votes, read_record, rules_after, value_digest
 from swarm.chain.restarts import in_force
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, seat_of
 from swarm.chain.run import Run
-from swarm.chain.seat import Seat
-from swarm.charter import passport as passports
-from swarm.errors import PassportError, ProtocolError
+from swarm.errors import ProtocolError
 from swarm.net import wire
 
 
@@ -54,27 +52,8 @@ def _stated_roster(value: Value) -> Roster:
     roster = wire.decode(value.roster.payload, wire.Roster)
     if roster.round != value.round or len(roster.joins) > wire.MAX_PEERS:
         raise ProtocolError(f"a value of round {value.round} with a roster of another round, or too many joins")
-    seats = sorted(map(_stated_seat, roster.joins), key=lambda seat: seat.peer)
+    stated = (seat_of(sealed.author, wire.decode(sealed.payload, wire.Join)) for sealed in roster.joins)
+    seats = sorted(stated, key=lambda seat: seat.peer)
     if not any(seat.dialable for seat in seats):
         raise ProtocolError("a roster in which nobody can be dialled")
     return Roster(value.round, roster.ballot, tuple(seats), (0,) * len(seats))
-
-
-def _stated_seat(sealed: wire.Sealed) -> Seat:
-    join = wire.decode(sealed.payload, wire.Join)
-    try:
-        signed = passports.decode(join.passport)
-    except PassportError as error:
-        raise ProtocolError(str(error)) from None
-    return Seat(
-        peer=sealed.author,
-        member=signed.payload.member,
-        region=signed.payload.region,
-        contributes=join.contributes,
-        dialable=join.dialable,
-        tokens=join.tokens,
-        passport=signed,
-        is_auxiliary=join.is_auxiliary,
-        is_part_time=join.is_part_time,
-        leaves=join.leaves,
-    )

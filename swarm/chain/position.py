@@ -11,11 +11,13 @@ from swarm.chain.electorate import Electorate
 from swarm.chain.records import (
     NO_RECORD,
     Decided,
+    LoadRecord,
     Record,
     Value,
     read_value,
     rules_after,
     value_digest,
+    value_in,
     verify_record,
 )
 from swarm.chain.restarts import ballot_term, named_by, read_restart, read_restarts, restarted
@@ -114,7 +116,7 @@ def news_of(run: Run, documents: Sequence[bytes], term: int, known: Sequence[byt
 
 
 def kept_chain(
-    run: Run, load_record: Callable[[int], bytes | None], start: ChainPosition | None = None
+    run: Run, load_record: LoadRecord, start: ChainPosition | None = None
 ) -> Iterator[tuple[ChainPosition, Decided]]:
     """The kept records after `start`, or from round 1 on, as far as they verify; each with the point it leads to."""
     mark = start or ChainPosition.genesis(run)
@@ -127,9 +129,7 @@ def kept_chain(
         yield mark, decided
 
 
-def last_mark(
-    run: Run, load_record: Callable[[int], bytes | None], start: ChainPosition | None = None
-) -> ChainPosition:
+def last_mark(run: Run, load_record: LoadRecord, start: ChainPosition | None = None) -> ChainPosition:
     """The point that the kept records lead to from `start`, or from the charter. Verifies each of them."""
     mark = start or ChainPosition.genesis(run)
     for after, _ in kept_chain(run, load_record, mark):
@@ -137,7 +137,7 @@ def last_mark(
     return mark
 
 
-def kept_end(run: Run, load_record: Callable[[int], bytes | None]) -> ChainPosition:
+def kept_end(run: Run, load_record: LoadRecord) -> ChainPosition:
     """The end of a kept chain. Verifies the last few records, and older ones only if those are damaged."""
     last, back = last_round(lambda number: load_record(number) is not None), _VERIFIED_AGAIN
     while back < last:
@@ -149,15 +149,12 @@ def kept_end(run: Run, load_record: Callable[[int], bytes | None]) -> ChainPosit
     return last_mark(run, load_record)
 
 
-def kept_mark(run: Run, load_record: Callable[[int], bytes | None], round_number: int) -> ChainPosition | None:
+def kept_mark(run: Run, load_record: LoadRecord, round_number: int) -> ChainPosition | None:
     """The point after a round, from records that were verified before they were saved; None if one is missing."""
     if round_number == 0:
         return ChainPosition.genesis(run)
-    data = load_record(round_number)
-    if data is None:
-        return None
     try:
-        record = wire.decode(data, Record)
+        record = wire.decode(load_record(round_number) or b"", Record)
         value = wire.decode(record.value, Value)
         run = run.under(kept_rules(run, load_record, value))
         roster = read_roster(value.roster, run, value.base_digest)
@@ -170,7 +167,7 @@ def kept_mark(run: Run, load_record: Callable[[int], bytes | None], round_number
     return ChainPosition(round_number, value_digest(record.value), electorate, value.state_digest, run.rules)
 
 
-def kept_digest(load_record: Callable[[int], bytes | None], round_number: int) -> bytes | None:
+def kept_digest(load_record: LoadRecord, round_number: int) -> bytes | None:
     """The digest of a round's record; None without one."""
     if round_number == 0:
         return NO_RECORD
@@ -181,20 +178,18 @@ def kept_digest(load_record: Callable[[int], bytes | None], round_number: int) -
         return None
 
 
-def kept_state(run: Run, load_record: Callable[[int], bytes | None], round_number: int) -> bytes | None:
+def kept_state(run: Run, load_record: LoadRecord, round_number: int) -> bytes | None:
     """The digest of the state after a round, by a record that was verified before it was saved; None without one."""
     if round_number == 0:
         return bytes.fromhex(run.charter.model.state_digest)
     data = load_record(round_number)
     try:
-        return None if data is None else wire.decode(wire.decode(data, Record).value, Value).state_digest
+        return None if data is None else value_in(data).state_digest
     except ProtocolError:
         return None
 
 
-def _kept_voters(
-    run: Run, load_record: Callable[[int], bytes | None], round_number: int, record: Record
-) -> Electorate | None:
+def _kept_voters(run: Run, load_record: LoadRecord, round_number: int, record: Record) -> Electorate | None:
     """The part of a kept record's electorate that decides the next one: its term, and the peers that founders named."""
     term = _term_of(record)
     if term == 0:
@@ -227,7 +222,7 @@ def last_round(is_kept: Callable[[int], bool]) -> int:
     return kept + bisect_left(range(kept + 1, missing), True, key=lambda number: not is_kept(number))
 
 
-def kept_rules(run: Run, load_record: Callable[[int], bytes | None], value: Value) -> Rules:
+def kept_rules(run: Run, load_record: LoadRecord, value: Value) -> Rules:
     """The rules of a kept value. The chain up to it was verified before it was saved.
 
     Raises:
@@ -254,11 +249,11 @@ def kept_rules(run: Run, load_record: Callable[[int], bytes | None], value: Valu
     return rules_after(rules, value)
 
 
-def carried_documents(load_record: Callable[[int], bytes | None], since: int) -> list[bytes]:
+def carried_documents(load_record: LoadRecord, since: int) -> list[bytes]:
     """The documents of a kept chain; the record of round `since` has the newest. Raises ProtocolError."""
     found: list[bytes] = []
     while since and (data := load_record(since)) is not None:
-        value = wire.decode(wire.decode(data, Record).value, Value)
+        value = value_in(data)
         found += value.documents
         since = value.amended_in if value.amended_in < since else 0
     return found

@@ -12,7 +12,6 @@ but leaves the base as it was. Every peer that reads the value counts again.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import Protocol
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
@@ -34,23 +33,6 @@ class Tally:
     silent: int
     """Members that said nothing."""
     is_rejected: bool
-
-
-class Votes(Protocol):
-    """The part of a value that is about quality (swarm.chain.records)."""
-
-    @property
-    def round(self) -> int: ...
-    @property
-    def base_digest(self) -> bytes: ...
-    @property
-    def state_digest(self) -> bytes: ...
-    @property
-    def candidate(self) -> bytes: ...
-    @property
-    def quality(self) -> tuple[wire.Sealed, ...]: ...
-    @property
-    def is_rejected(self) -> bool: ...
 
 
 def tally(members: Mapping[PeerId, str], accepts: Mapping[PeerId, bool], rule: QualityVotes) -> Tally:
@@ -87,22 +69,3 @@ def tally_of(run: Run, roster: Roster, votes: Iterable[wire.Sealed], *, base: by
             raise ProtocolError("a quality vote with an impossible change of the loss")
         accepts[sealed.author] = vote.accepts
     return tally(members, accepts, rule)
-
-
-def check_quality(run: Run, roster: Roster, value: Votes) -> None:
-    """Refuses a value that does not follow from the quality votes in it.
-
-    Raises:
-        ProtocolError: the value does not follow, or a vote is not valid.
-    """
-    if isinstance(run.charter.quality, NoFloor):
-        if value.quality or value.candidate or value.is_rejected:
-            raise ProtocolError("quality votes in a run without a quality floor")
-        return
-    if len(value.quality) > len(roster.seats):
-        raise ProtocolError("more quality votes than there are peers in the roster")
-    found = tally_of(run, roster, value.quality, base=value.base_digest, candidate=value.candidate)
-    if value.is_rejected != found.is_rejected:
-        raise ProtocolError("a value that does not follow from its quality votes")
-    if value.state_digest != (value.base_digest if value.is_rejected else value.candidate):
-        raise ProtocolError("a value that leads to another state than its quality votes say")

@@ -3,7 +3,7 @@
 A record's identity is the digest of its value; which votes of the quorum it carries may differ from peer to peer.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 
@@ -14,11 +14,12 @@ from msgspec.structs import force_setattr
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
 from swarm.chain.electorate import Electorate, check_voters_signed
 from swarm.chain.lengths import Lengths
-from swarm.chain.quality import check_quality
+from swarm.chain.quality import tally_of
 from swarm.chain.restarts import in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules, followed
+from swarm.charter.manifest import NoFloor
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -31,6 +32,8 @@ _REMEMBERED_BYTES = 8 * 1024 * 1024
 """Longer ones are verified anew each time."""
 NO_RECORD = b""
 """The previous record of round 1."""
+LoadRecord = Callable[[int], bytes | None]
+"""Gives the kept record of a round, if there is one."""
 
 
 class Value(wire.Frame, frozen=True):
@@ -234,27 +237,17 @@ def _read_value(
     if value.service != roster.format.service(service_after(electorate.origin.service, roster, value.contributors)):
         raise ProtocolError("a value with another service than follows from the last record")
     if not any(roster.weights):  # so there is no mean
-        _check_empty(value)
+        has_results = any((value.chunk_digests, value.contributors, value.candidate, value.quality, value.is_rejected))
+        if has_results or value.state_digest != value.base_digest:
+            raise ProtocolError("a value that has results or changes the base, and no update in its roster")
         return value, roster
     if not len(value.chunk_digests) == len(value.contributors) == run.grid.chunks:
         raise ProtocolError("a value with the wrong number of chunks")
     if {len(digest) for digest in (*value.chunk_digests, value.state_digest)} != {DIGEST_BYTES}:
         raise ProtocolError("a value with a digest of the wrong length")
     check_contributors(run, roster, value.contributors)
-    check_quality(run, roster, value)
+    _check_quality(run, roster, value)
     return value, roster
-
-
-def _check_empty(value: Value) -> None:
-    of_updates = (
-        value.chunk_digests,
-        value.contributors,
-        value.candidate,
-        value.quality,
-        value.is_rejected,
-    )
-    if any(of_updates) or value.state_digest != value.base_digest:
-        raise ProtocolError("a value that has results or changes the base, and no update in its roster")
 
 
 def _check_ranges(run: Run, value: Value) -> None:
@@ -264,6 +257,25 @@ def _check_ranges(run: Run, value: Value) -> None:
             raise ProtocolError("a value of secure sums whose chunks hold different peers")
     elif value.ranges:
         raise ProtocolError("a value with ranges where no sums are secure")
+
+
+def _check_quality(run: Run, roster: Roster, value: Value) -> None:
+    """Refuses a value that does not follow from the quality votes in it.
+
+    Raises:
+        ProtocolError: the value does not follow, or a vote is not valid.
+    """
+    if isinstance(run.charter.quality, NoFloor):
+        if value.quality or value.candidate or value.is_rejected:
+            raise ProtocolError("quality votes in a run without a quality floor")
+        return
+    if len(value.quality) > len(roster.seats):
+        raise ProtocolError("more quality votes than there are peers in the roster")
+    found = tally_of(run, roster, value.quality, base=value.base_digest, candidate=value.candidate)
+    if value.is_rejected != found.is_rejected:
+        raise ProtocolError("a value that does not follow from its quality votes")
+    if value.state_digest != (value.base_digest if value.is_rejected else value.candidate):
+        raise ProtocolError("a value that leads to another state than its quality votes say")
 
 
 def check_contributors(run: Run, roster: Roster, contributors: Sequence[bytes]) -> None:
@@ -281,6 +293,11 @@ def check_contributors(run: Run, roster: Roster, contributors: Sequence[bytes]) 
             raise ProtocolError(
                 f"a chunk is a mean in which some region has fewer than the {least} members that may cross a border"
             )
+
+
+def value_in(record: bytes) -> Value:
+    """A record's value, with nothing verified. Raises ProtocolError."""
+    return wire.decode(wire.decode(record, Record).value, Value)
 
 
 def round_of(record: bytes) -> int:

@@ -209,11 +209,9 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
     join = wire.unseal(sealed, wire.Join)
     if join.run_id != run.id:
         raise ProtocolError("a join for another run")
-    try:
-        signed = passports.decode(join.passport)
-    except PassportError as error:
-        raise ProtocolError(str(error)) from None
-    match run.rules.admit(signed, sealed.author, signed.payload.not_before):
+    seat = seat_of(sealed.author, join)
+    assert seat.passport is not None, "only short seats have none"
+    match run.rules.admit(seat.passport, seat.peer, seat.valid_from_s):
         case Refused(reason):
             raise ProtocolError(f"a join with a passport that is refused: {reason}")
         case Admitted(passport):
@@ -239,8 +237,18 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         raise ProtocolError("a join with a held-out loss of an impossible age")
     if join.is_auxiliary and join.contributes:
         raise ProtocolError("a join of an auxiliary peer with an update")
-    seat = Seat(
-        peer=sealed.author,
+    return join, seat
+
+
+def seat_of(peer: PeerId, join: wire.Join) -> Seat:
+    """The seat that a join asks for, with nothing verified. Raises ProtocolError if its passport cannot be read."""
+    try:
+        signed = passports.decode(join.passport)
+    except PassportError as error:
+        raise ProtocolError(str(error)) from None
+    passport = signed.payload
+    return Seat(
+        peer=peer,
         member=passport.member,
         region=passport.region,
         contributes=join.contributes,
@@ -262,7 +270,6 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         held_out=join.held_out,
         held_out_age=join.held_out_age,
     )
-    return join, seat
 
 
 def is_still_admitted(sealed: wire.Sealed, run: Run) -> bool:

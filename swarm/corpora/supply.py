@@ -70,7 +70,7 @@ class ShardSupply:
         folder: Path,
         scratch: Path,
         limit_bytes: int,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
         only: str | None = None,
         scored: str = "",
     ) -> None:

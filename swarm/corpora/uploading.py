@@ -9,6 +9,7 @@ member's signature. So the text is there before the amendment counts. It stays i
 import asyncio
 import shutil
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 from swarm.charter import epochs
@@ -51,7 +52,7 @@ async def upload(
     permit = gate.check_corpus(corpus=folder.digest, shared={folder.digest}, recipient=host)
     assert not isinstance(permit, Denied), "it is shared"
     stream = await caller.open_bulk(host, wire.GiveCorpus(folder.digest, amendment), _STALL_S)
-    try:
+    with closing(stream):
         await _answer(stream)
         await stream.send(wire.CorpusIs(folder.encoded), permit)
         wanted = await _answer(stream)
@@ -63,8 +64,6 @@ async def upload(
                 await stream.send(wire.CorpusPiece(index, data), permit)
                 tell(done_bytes := done_bytes + len(data))
             await _answer(stream)
-    finally:
-        stream.close()
 
 
 async def _answer(stream: AuditedStream) -> wire.Missing | wire.FilesWanted:

@@ -1,10 +1,13 @@
-"""Lists every event that can happen to a peer, as one frozen tagged union.
+"""Gives every event that can happen to a peer, as one frozen tagged union.
 
 Dashboards, metrics, reports and tests read this one stream, so nothing is logged as text only. `Sink` receives each
 event once, in order. Seconds are durations on the node's loop clock. Bytes are payload bytes handed to the transport.
 """
 
 from collections.abc import Callable
+from functools import reduce
+from operator import or_
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,76 +16,10 @@ from swarm.events.governance import *
 from swarm.events.peers import *
 from swarm.events.rounds import *
 
-AnyEvent = (
-    NodeStarted
-    | CharterReady
-    | Reachable
-    | Traffic
-    | StateReady
-    | ShardReady
-    | StateProgress
-    | TrainerReady
-    | TrainingProgress
-    | UpdateReady
-    | HeldOutLoss
-    | LossJumped
-    | LossRecovered
-    | PolicyInForce
-    | UpdateDenied
-    | PrivacySpent
-    | PrivacyBudgetSpent
-    | UpdateLate
-    | RoundPlanned
-    | TrainerSetUp
-    | StepsSkipped
-    | AttemptStarted
-    | QuorumMissing
-    | RosterReady
-    | PeerLost
-    | ChunkTakenOver
-    | Reduced
-    | RoundCommitted
-    | RoundAborted
-    | SecureSumEnded
-    | RoundRejected
-    | RoundEmpty
-    | VotersChanged
-    | HardwareFault
-    | OwnerRefused
-    | OwnerBarred
-    | TooSlow
-    | RoundInDoubt
-    | CaughtUp
-    | IslandBegan
-    | IslandEnded
-    | Restarted
-    | RolledBack
-    | CheckpointBudget
-    | CheckpointsGivenUp
-    | RestartRefused
-    | DocumentTaken
-    | DocumentRefused
-    | MembersEquivocated
-    | MembersAwaited
-    | RulesInForce
-    | RunFinishing
-    | RunEnded
-    | ChainSwitched
-    | ChainsApart
-    | ClockWrong
-    | CheckpointSaved
-    | CheckpointFailed
-    | LedgerForked
-    | FrameRefused
-    | BytesOut
-    | DirectoryKept
-    | FirstCounted
-    | Note
-    | HandOverBegan
-    | HandOverEnded
-    | LastSaveBegan
-    | NodeStopped
-)
+if TYPE_CHECKING:
+    AnyEvent = Event
+else:  # msgspec decodes by tag only into a union
+    AnyEvent = reduce(or_, Event.__subclasses__())
 
 Sink = Callable[[AnyEvent], None]
 

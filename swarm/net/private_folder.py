@@ -14,7 +14,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from swarm.errors import StateError
+from swarm.errors import disk_errors
 
 _PREFIX = "tapestry-"
 _LOCK = "owner.lock"
@@ -34,14 +34,12 @@ class PrivateFolder:
         """
         temporary = place_for_sockets()
         _remove_left_behind(temporary)
-        try:
+        with disk_errors(temporary, "make a folder in"):
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=temporary))
             unnamed = self.path / f"{_LOCK}.new"
             self._lock = os.open(unnamed, os.O_WRONLY | os.O_CREAT, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
             unnamed.rename(self.path / _LOCK)
-        except OSError as error:
-            raise StateError(f"cannot make a folder in {temporary}: {error.strerror}") from None
 
     def remove(self) -> None:
         shutil.rmtree(self.path, ignore_errors=True)

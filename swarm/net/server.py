@@ -105,7 +105,7 @@ class Server:
     run_id: str
     charter_bytes: bytes
     dispatch: Dispatch
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
     wall_clock: WallClock
     observe: Observe | None = None
     """Answers observers; without it they are refused."""

@@ -77,14 +77,15 @@ class Signal:
 
     def wait_within(self, seconds: float) -> Coroutine[Any, Any, bool]:
         """False if the signal did not fire in time."""
-        return _set_within(self._next(), seconds)
+        return set_within(self._next(), seconds)
 
 
 async def _until_set(event: asyncio.Event) -> None:
     await event.wait()
 
 
-async def _set_within(event: asyncio.Event, seconds: float) -> bool:
+async def set_within(event: asyncio.Event, seconds: float) -> bool:
+    """Waits for an event. False if it was not set in time."""
     try:
         async with asyncio.timeout(max(seconds, 0.0)):
             await event.wait()

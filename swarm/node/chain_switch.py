@@ -7,7 +7,7 @@ chain, from which the peer catches up as usual. The state that a restart names i
 
 import asyncio
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,11 +18,10 @@ from swarm.chain.position import ChainPosition, kept_digest, kept_mark
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
-from swarm.errors import NetworkError, ProtocolError, StateError
+from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.net.transport import StreamLostError
 from swarm.node.rollbacks import donors_in_term, say_rollback
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
@@ -72,7 +71,7 @@ class ChainSwitch:
     partials: Partials
     checkpoints: Checkpoints
     restorer: Restorer
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
     has_gone_back: bool = field(default=False, init=False)
     """Whether founders have taken back this peer's base. The engine clears it when the trainer's work is dropped."""
     _said: Restart | None = field(default=None, init=False)
@@ -102,12 +101,8 @@ class ChainSwitch:
             await asyncio.sleep(max(COMPARE_EVERY_S, ctx.run.charter.training.round_seconds))
 
     async def _status(self, peer: PeerId) -> wire.Status | None:
-        try:
-            return await self.ctx.peer.caller.ask(
-                peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
-            )
-        except (StreamLostError, ProtocolError):
-            return None
+        caller = self.ctx.peer.caller
+        return await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
 
     async def _compare(self, peer: PeerId) -> None:
         ctx, status = self.ctx, await self._status(peer)

@@ -95,7 +95,7 @@ class ChainSync:
     caller: Caller
     presence: Presence
     partials: Partials
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
     seeds: Sequence[PeerId] = ()
     """A few of the peers that this one was given at its start."""
     is_stale: bool = field(default=False, init=False)

@@ -6,7 +6,7 @@ ledger.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from swarm import events
@@ -77,7 +77,7 @@ class Engine:
         ledger: Ledger,
         gate: Gate,
         store: Store,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
         wall_clock: WallClock,
         addresses: Sequence[str] = (),
         is_dialable: bool = True,

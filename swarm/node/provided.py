@@ -104,7 +104,7 @@ def works(
     config: NodeConfig,
     engine: Engine,
     seeds: Sequence[PeerId],
-    sink: Callable[[events.AnyEvent], None],
+    sink: events.Sink,
     relabel: Callable[[NodeConfig], None],
 ) -> list[Coroutine[None, None, None]]:
     """The node's tasks that fetch what the run provides. They end only with an error.
@@ -191,7 +191,7 @@ class Downloads:
     engine: Engine
     seeds: Sequence[PeerId]
     """Peers that this one joined through."""
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """See `NodeView.downloading`."""
 

@@ -6,7 +6,7 @@ winner always has a voter with its state, although the other one discards checkp
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.electorate import few_of
@@ -87,7 +87,7 @@ async def donors_in_term(
     return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors
 
 
-def say_rollback(run: Run, documents: Sequence[bytes], sink: Callable[[events.AnyEvent], None]) -> None:
+def say_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> None:
     """Reports the newest of these restarts, if it is a rollback."""
     restart = read_restarts(documents, run)
     if restart.undoes:

@@ -8,7 +8,6 @@ from functools import partial
 from swarm import events
 from swarm.chain.held_out import Curve, curve_at
 from swarm.chain.records import Decided
-from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import tasks
@@ -222,7 +221,7 @@ class BytesOut:
     ledger: Ledger
     region: str
     """This peer's region."""
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
     _regions: dict[PeerId, str] = field(default_factory=dict[PeerId, str])
     """Regions of all peers met. Peers that have left stay in it: the bytes sent to them still count."""
 
@@ -250,7 +249,7 @@ class BytesOut:
 class LossAlarm:
     """Reports a jump of the held-out loss on this peer's chain, and its end (`swarm.chain.held_out`)."""
 
-    def __init__(self, run: Run, archive: Archive, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, run: Run, archive: Archive, sink: events.Sink) -> None:
         self._run = run
         self._archive = archive
         self._sink = sink
@@ -267,7 +266,7 @@ class LossAlarm:
         if last is not None and last.value.previous == self._digest:
             self._curve = self._curve.after(last.roster)
         else:
-            self._curve = curve_at(self._roster, head.round)
+            self._curve = curve_at(self._archive.roster, head.round)
         self._digest, jump = head.record_digest, self._curve.jump
         if jump is not None and (before is None or before.good_round != jump.good_round):
             self._sink(
@@ -277,7 +276,3 @@ class LossAlarm:
             )
         elif jump is None and before is not None:
             self._sink(events.LossRecovered(round=head.round))
-
-    def _roster(self, round_number: int) -> Roster | None:
-        decided = self._archive.committed(round_number)
-        return None if decided is None else decided.roster

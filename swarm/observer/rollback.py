@@ -151,8 +151,7 @@ class Rollback:
         tokens, found = TokensOnRecord(self._run.genesis.charter, chain.record), dict[int, Figures]()
 
         def roster_of(number: int) -> Roster | None:
-            decided = None if chain.record(number) is None else archive.committed(number)
-            return decided and decided.roster
+            return None if chain.record(number) is None else archive.roster(number)
 
         for number in sorted(rounds):  # upwards, so that each record is counted once
             measured, loss = loss_near(roster_of, number) or (None, None)

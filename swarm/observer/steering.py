@@ -66,7 +66,7 @@ class Steering:
         self._announced = entrance.known
         self._say = say
         self._chain = VisitorChain(self._genesis, entrance.caller, self._say_of_chain, entrance.records)
-        self._shelf = DocumentStore(MemoryStore(), lambda event: None)
+        self._shelf = DocumentStore(MemoryStore())
         self._delivered: tuple[bytes, ...] = ()
 
     @property
@@ -125,7 +125,7 @@ class Steering:
         staying = [peer for peer in self._in_order() if peer not in shut_out]
         for peer in staying[:_MOST_ASKED]:
             await self._entrance.ask(peer, push, wire.Missing)  # the peer closes the stream once it has read
-            theirs = DocumentStore(MemoryStore(), lambda event: None)
+            theirs = DocumentStore(MemoryStore())
             there = newest_of(self.end.rules, theirs.take(self.end.rules, await self._entrance.documents_of(peer)))
             for data in documents:
                 self._check(there, data)

@@ -82,7 +82,7 @@ class Watcher:
         self._connect = connect
         self._may_relay = may_relay
         self._chain = ObservedChain(run, self._take_of_chain)
-        self._shelf = DocumentStore(MemoryStore(), lambda event: None)
+        self._shelf = DocumentStore(MemoryStore())
         """Amendments and revocations that peers gave: an observer without records learns of them only here."""
         self._heads: dict[PeerId, int] = {}
         """The newest round of which each answering peer has a record."""

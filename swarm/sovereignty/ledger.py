@@ -21,7 +21,7 @@ from typing import BinaryIO, Self
 import blake3
 
 from swarm.clock import WallClock
-from swarm.errors import StateError
+from swarm.errors import StateError, disk_errors
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, to_the_millisecond
 from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
@@ -298,11 +298,8 @@ class _Log:
 
 def read_lines(path: Path) -> Iterator[bytes]:
     """The lines of a ledger file, torn ones too. Raises StateError if it cannot be read."""
-    try:
-        with path.open("rb") as lines:
-            yield from lines
-    except OSError as error:
-        raise StateError(f"cannot read the ledger {path}: {error.strerror}") from None
+    with disk_errors(path, "read the ledger"), path.open("rb") as lines:
+        yield from lines
 
 
 def read_entries(path: Path) -> Iterator[Entry]:

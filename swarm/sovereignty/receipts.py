@@ -16,7 +16,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, disk_errors
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
@@ -131,7 +131,7 @@ class Receipts:
         self._unsent: OrderedDict[PeerId, list[Signed]] = OrderedDict()
         """Receipts that their peers have not taken. Beyond `MAX_UNSENT_PEERS` the oldest stay only in the files."""
         self._counted: dict[PeerId, _Count] = {}
-        with statements.file_errors(folder / RECEIPTS_NAME):
+        with disk_errors(folder / RECEIPTS_NAME):
             for path in (self._given, self._got):
                 path.mkdir(parents=True, exist_ok=True)
 

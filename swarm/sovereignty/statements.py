@@ -5,25 +5,16 @@ StateError that names the file.
 """
 
 import os
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from swarm.errors import ProtocolError, StateError
+from swarm.errors import ProtocolError, disk_errors
 from swarm.sovereignty.signed import Signed, decode_line, encode_line
 
 T = TypeVar("T")
 _BLOCK_BYTES = 64 * 1024
-
-
-@contextmanager
-def file_errors(path: Path) -> Generator[None]:
-    """Turns an error of the disk into a StateError that names the path."""
-    try:
-        yield
-    except OSError as error:
-        raise StateError(f"cannot use {path}: {error.strerror}") from None
 
 
 def ends_inside_a_line(file: BinaryIO) -> bool:
@@ -36,21 +27,21 @@ def ends_inside_a_line(file: BinaryIO) -> bool:
 
 def append(path: Path, statements: Iterable[Signed]) -> None:
     """Adds statements at the end of a file, and makes the file if it is missing. Raises StateError."""
-    with file_errors(path), path.open("ab+") as file:
+    with disk_errors(path), path.open("ab+") as file:
         file.write(b"\n" * ends_inside_a_line(file) + b"".join(map(encode_line, statements)))
 
 
 def replace(path: Path, statements: Iterable[Signed]) -> None:
     """Makes these the only statements in a file, in one step. Raises StateError."""
     beside = path.with_name(path.name + ".new")
-    with file_errors(path):
+    with disk_errors(path):
         beside.write_bytes(b"".join(map(encode_line, statements)))
         beside.rename(path)
 
 
 def read(path: Path, offset: int = 0) -> Iterator[Signed]:
     """The statements in a file from a byte on, signatures not yet checked; none without a file. Raises StateError."""
-    with file_errors(path):
+    with disk_errors(path):
         try:
             lines = path.open("rb")
         except FileNotFoundError:
@@ -81,7 +72,7 @@ def _lines_backwards(path: Path) -> Iterator[bytes]:
     end, rest = size_bytes(path), b""
     while end:
         start = max(0, end - _BLOCK_BYTES)
-        with file_errors(path), path.open("rb") as file:
+        with disk_errors(path), path.open("rb") as file:
             file.seek(start)
             rest, *lines = (file.read(end - start) + rest).split(b"\n")
         yield from reversed(lines)
@@ -91,11 +82,11 @@ def _lines_backwards(path: Path) -> Iterator[bytes]:
 
 def size_bytes(path: Path) -> int:
     """0 where there is no file. Raises StateError."""
-    with file_errors(path):
+    with disk_errors(path):
         return path.stat().st_size if path.exists() else 0
 
 
 def count(path: Path) -> int:
     """Lines in a file; 0 where there is none. Raises StateError."""
-    with file_errors(path):
+    with disk_errors(path):
         return path.read_bytes().count(b"\n") if path.exists() else 0

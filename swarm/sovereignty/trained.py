@@ -18,7 +18,7 @@ import blake3
 import msgspec
 
 from swarm import growing
-from swarm.errors import StateError
+from swarm.errors import StateError, disk_errors
 from swarm.sovereignty.artefacts import Artefact, DataUsed, record_of, view
 from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
@@ -88,10 +88,8 @@ def read_sessions(folder: Path) -> tuple[Session, ...]:
 def read_lines(folder: Path) -> list[tuple[Session, str]]:
     """Every session with the digest that its entry in the ledger has. Raises StateError."""
     path = folder / TRAINED_NAME
-    try:
+    with disk_errors(path, "read"):
         lines = path.read_bytes().split(b"\n") if path.exists() else []
-    except OSError as error:
-        raise StateError(f"cannot read {path}: {error.strerror}") from None
     found: list[tuple[Session, str]] = []
     for line in lines:
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):

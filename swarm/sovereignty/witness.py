@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.errors import disk_errors
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
 from swarm.sovereignty.merkle import is_extension
@@ -55,7 +56,7 @@ class Witnesses:
         self._folder = folder / WITNESS_NAME
         self._known: dict[PeerId, tuple[Signed, TreeHead]] = {}
         self._lines: dict[Path, int] = {}
-        with statements.file_errors(self._folder):
+        with disk_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
             files = [path for path in self._folder.glob("*.jsonl") if path.stem.count(".") == 0]
         for path in files:

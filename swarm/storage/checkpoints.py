@@ -81,7 +81,7 @@ class _Newest(Generic[T]):
 class Checkpoints:
     """One peer's checkpoints. `run` is a task of its own; `keep` hands it what to write."""
 
-    def __init__(self, run: Run, me: PeerId, store: Store, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, run: Run, me: PeerId, store: Store, sink: events.Sink) -> None:
         self._run = run
         self._me = me
         self._store = store

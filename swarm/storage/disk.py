@@ -10,13 +10,13 @@ import math
 import mmap
 import os
 import shutil
-from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarm.errors import StateError
+from swarm.errors import StateError, disk_errors
 
 if TYPE_CHECKING:  # it brings numpy, which a command that only writes files does not need
     from swarm.vector.grid import Buffer
@@ -27,35 +27,19 @@ _SYNC_EVERY_BYTES = 32 * 1024 * 1024
 _LEAST_HOLE_BYTES = 2**20
 
 
-@contextmanager
-def disk_errors(path: Path) -> Generator[None]:
-    """Turns an error of the disk into a StateError that names the path."""
-    try:
-        yield
-    except OSError as error:
-        raise StateError(f"cannot use {path}: {error.strerror}") from None
-
-
 def read_file(path: Path) -> bytes | None:
     """The file's bytes, or None if nothing lies there. Raises StateError when it cannot be read."""
-    try:
+    with disk_errors(path, "read"), suppress(FileNotFoundError):
         return path.read_bytes()
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise StateError(f"cannot read {path}: {error.strerror}") from None
+    return None
 
 
 def map_file(path: Path) -> memoryview | None:
     """As `read_file`, but the bytes stay in the page cache. Only for files that are never changed in place."""
-    try:
-        with path.open("rb") as file:
-            is_empty = not os.fstat(file.fileno()).st_size
-            return memoryview(b"" if is_empty else mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise StateError(f"cannot read {path}: {error.strerror}") from None
+    with disk_errors(path, "read"), suppress(FileNotFoundError), path.open("rb") as file:
+        is_empty = not os.fstat(file.fileno()).st_size
+        return memoryview(b"" if is_empty else mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+    return None
 
 
 def free_bytes(path: Path) -> float:
@@ -83,21 +67,17 @@ async def write_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644
 
 def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) -> None:
     """`write_file` for callers that may block. Raises StateError likewise."""
-    try:
+    with disk_errors(path, "write"):
         _write_now(path, parts, mode)
-    except OSError as error:
-        raise StateError(f"cannot write {path}: {error.strerror}") from None
 
 
-def move_file(source: Path, path: Path, *, mode: int = 0o644) -> None:
+def move_file(source: Path, path: Path) -> None:
     """As `replace_file`, with the content of another file of the same disk, which goes."""
-    try:
+    with disk_errors(path, "write"):
         _sync(source)
-        source.chmod(mode)
+        source.chmod(0o644)
         source.rename(path)
         _sync(path.parent)
-    except OSError as error:
-        raise StateError(f"cannot write {path}: {error.strerror}") from None
 
 
 def replace_files(files: Mapping[Path, bytes]) -> None:

@@ -6,7 +6,7 @@ The rules in force follow from a verified record and these documents (`swarm.cha
 records have carried them. So a peer that asks gets all of them, and every one verifies from the charter.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.run import Run
@@ -26,7 +26,7 @@ _NAME_HEX = 16
 class DocumentStore:
     """One peer's documents, each valid when it came."""
 
-    def __init__(self, store: Store, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, store: Store, sink: events.Sink = lambda event: None) -> None:
         self.held: tuple[bytes, ...] = ()
         self.carried_since = 0
         """The last round whose record has documents, all of which are held here."""

@@ -97,7 +97,7 @@ class History:
         store: Store,
         budget_bytes: int | None,
         free_bytes: Callable[[], int],
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
     ) -> None:
         """Without a budget, a share of the free space is taken. Raises StateError."""
         self._run = run
@@ -186,6 +186,5 @@ class History:
 
     def _roster(self, round_number: int) -> Roster | None:
         with suppress(ProtocolError):  # a damaged record
-            decided = Archive(self._run, self._store).committed(round_number)
-            return decided and decided.roster
+            return Archive(self._run, self._store).roster(round_number)
         return None

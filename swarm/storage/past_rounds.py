@@ -4,15 +4,14 @@ Nothing is written, so a folder's peer may run meanwhile. Sessions are checked a
 every one that does not fit is reported.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from swarm.chain.records import Decided, Record, Value
-from swarm.errors import ProtocolError, StateError
-from swarm.net import wire
+from swarm.chain.records import Decided, LoadRecord, value_in
+from swarm.errors import ProtocolError
 from swarm.sovereignty.auditing.audit import owner_of
 from swarm.sovereignty.auditing.withdrawal import Round, Trail
-from swarm.sovereignty.ledger import LEDGER_NAME, whole
+from swarm.sovereignty.ledger import LEDGER_NAME, read_entries
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
 from swarm.sovereignty.trained import POLICY_ENTRY, TRAINED_NAME, read_lines
 from swarm.storage.disk import read_file
@@ -26,18 +25,14 @@ def read_trail(state: Path) -> Trail:
     lines = read_lines(state)
     on_ledger: dict[str, int] = {}
     updates: list[tuple[int, Decision]] = []
-    try:
-        with ledger.open("rb") as file:
-            for entry in filter(None, map(whole, file)):
-                if entry.kind is not Kind.DECISION:
-                    continue
-                decision = read_decision(entry.permit)
-                if decision is None and entry.permit.startswith(POLICY_ENTRY):
-                    on_ledger[entry.digest] = entry.n
-                elif decision is not None and (decision.verdict, decision.subject) == ("permit", "update"):
-                    updates.append((entry.n, decision))
-    except OSError as error:
-        raise StateError(f"cannot read the ledger {ledger}: {error.strerror}") from None
+    for entry in read_entries(ledger):
+        if entry.kind is not Kind.DECISION:
+            continue
+        decision = read_decision(entry.permit)
+        if decision is None and entry.permit.startswith(POLICY_ENTRY):
+            on_ledger[entry.digest] = entry.n
+        elif decision is not None and (decision.verdict, decision.subject) == ("permit", "update"):
+            updates.append((entry.n, decision))
     faults: list[str] = []
     for session, digest in lines:
         if on_ledger.pop(digest, None) != session.entry:
@@ -60,13 +55,10 @@ def as_round(decided: Decided) -> Round:
     )
 
 
-def record_reader(state: Path) -> Callable[[int], bytes | None]:
+def record_reader(state: Path) -> LoadRecord:
     """A function that reads the record of a round from a state folder, and raises StateError."""
 
-    def load(number: int) -> bytes | None:
-        return read_file(state / "records" / f"{number:09d}")
-
-    return load
+    return lambda number: read_file(state / "records" / f"{number:09d}")
 
 
 def restorable(states: Sequence[Path], until: int) -> tuple[int, Path] | None:
@@ -87,7 +79,7 @@ def _reached(state: Path, until: int) -> int | None:
 
 def _keeps_base(state: Path, round_number: int) -> bool:
     try:
-        return wire.decode(wire.decode(record_reader(state)(round_number) or b"", Record).value, Value).keeps_base
+        return value_in(record_reader(state)(round_number) or b"").keeps_base
     except ProtocolError:
         return False
 

@@ -28,12 +28,10 @@ def keep_policy(folder: Path, rules: Policy) -> None:
     path = policy_path(folder, rules.digest)
     if rules.digest == OPEN_ONLY.digest:
         return
-    try:
+    with disk_errors(folder, "use the folder"):
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.exists():
             return
-    except OSError as error:
-        raise StateError(f"cannot use the folder {folder}: {error.strerror}") from None
     with disk_errors(Path(rules.origin)):
         data = Path(rules.origin).read_bytes()
     replace_file(path, [data], mode=_OWNER_ONLY)

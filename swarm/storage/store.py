@@ -172,7 +172,7 @@ class DiskStore:
         """The thread of a cancelled write goes on."""
         if read_only:
             return
-        try:
+        with disk_errors(folder, "use the state folder"):
             (folder / "records").mkdir(parents=True, exist_ok=True)
             for name in ("governance", "results", "snapshots"):
                 (folder / name).mkdir(exist_ok=True)
@@ -182,8 +182,6 @@ class DiskStore:
             last = last_round(lambda number: self._record_path(number).exists())
             for number in range(last + 1, last + 1 + RECORDS_AT_ONCE):
                 half_written(self._record_path(number)).unlink(missing_ok=True)
-        except OSError as error:
-            raise StateError(f"cannot use the state folder {folder}: {error.strerror}") from None
 
     def load_acceptor(self) -> bytes | None:
         return read_file(self.folder / "acceptor")

@@ -13,7 +13,7 @@ import msgspec
 from swarm.chain.certificates import check_batch
 from swarm.chain.position import ChainPosition, is_named, kept_end, kept_mark, kept_rules, news_of
 from swarm.chain.records import Decided, Record, Value, round_of, value_digest
-from swarm.chain.roster import read_roster, result_digest
+from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
@@ -209,6 +209,10 @@ class Archive:
             if self._store.chunks.placement.state == "files":
                 return self.slots.copy(result)
         return result
+
+    def roster(self, round_number: int) -> Roster | None:
+        decided = self.committed(round_number)
+        return decided and decided.roster
 
     def committed(self, round_number: int) -> Decided | None:
         """The decision of a round, from a record that was verified before it was saved; None if there is no record."""

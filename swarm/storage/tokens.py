@@ -1,6 +1,6 @@
 """Counts the tokens that a run has trained on, by its commit records. The learning rate's schedule follows them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from statistics import median_low
@@ -9,7 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from swarm import growing
-from swarm.chain.records import Record, Value, value_digest
+from swarm.chain.records import LoadRecord, Record, Value, value_digest
 from swarm.chain.seat import claims_in
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
@@ -35,7 +35,7 @@ class Claims(NamedTuple):
     previous: bytes
 
 
-def read_claims(charter: Charter, load_record: Callable[[int], bytes | None], number: int) -> Claims | None:
+def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claims | None:
     """None for a missing or damaged record. Records were verified before they were saved."""
     try:
         encoded = wire.decode(load_record(number) or b"", Record).value
@@ -68,7 +68,7 @@ def _limited(charter: Charter, claims: Sequence[int]) -> list[int]:
 class TokensOnRecord:
     """Reads each record once. Sums are saved under their record's digest, so those of another chain are never used."""
 
-    def __init__(self, charter: Charter, load_record: Callable[[int], bytes | None], path: Path | None = None) -> None:
+    def __init__(self, charter: Charter, load_record: LoadRecord, path: Path | None = None) -> None:
         """`charter` is the founding one, so that a newcomer counts like all other peers. `path` takes the sums."""
         self._charter = charter
         self._load_record = load_record

@@ -70,7 +70,7 @@ class CatchUp:
         caller: Caller,
         donors: Sequence[PeerId] | Choose,
         partials: Partials,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
     ) -> None:
         self._run = run
         self._store = store

@@ -4,7 +4,7 @@
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.run import Run
@@ -34,7 +34,7 @@ class Download(Sources):
         partials: Partials,
         target: Target,
         liars: set[PeerId],
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
         *,
         follows: bool = False,
     ) -> None:

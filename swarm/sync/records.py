@@ -18,7 +18,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.net.tasks import Signal
+from swarm.net.tasks import Signal, cancel_all
 from swarm.net.transport import StreamLostError
 from swarm.storage.store import RECORDS_AT_ONCE
 from swarm.storage.stored_chain import StoredChain
@@ -129,9 +129,7 @@ class OldRecords:
         try:
             await self._keep_checking(asking)
         finally:
-            for task in asking:
-                task.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+            await cancel_all(*asking)
 
     @property
     def _next(self) -> int:
@@ -200,11 +198,9 @@ class OldRecords:
         left_bytes, until_s = 2 * _BATCH_BYTES, monotonic_s() + _BATCH_S
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             stream = await self._caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
-            try:
+            with closing(stream):
                 while not found or (len(found) < len(rounds) and left_bytes > 0 and monotonic_s() < until_s):
                     async with asyncio.timeout(_STALL_LIMIT_S):
                         found.append((await stream.receive(wire.RecordIs, wire.MAX_CONTROL_BYTES)).record)
                     left_bytes -= len(found[-1])
-            finally:
-                stream.close()
         return found

@@ -95,10 +95,10 @@ async def ask_documents(
 
 async def governed(run: Run, documents: Sequence[bytes], store: Store) -> Run:
     """The run under the amendments and revocations in `documents` and in the store, which keeps the new ones."""
-    shelf = DocumentStore(store, lambda event: None)  # the engine reports what it takes from the folder
+    shelf = DocumentStore(store)  # the engine reports what it takes from the folder
     shelf.look(run.rules)
     # This peer may have left with an amendment that then lost to another. The others have built on the winner.
-    theirs = newest_of(run.rules, DocumentStore(MemoryStore(), lambda event: None).take(run.rules, documents))
+    theirs = newest_of(run.rules, DocumentStore(MemoryStore()).take(run.rules, documents))
     if theirs.epoch > newest_of(run.rules, shelf.held).epoch:
         shelf.drop_outvoted(theirs)
     await shelf.save(shelf.take(run.rules, documents))

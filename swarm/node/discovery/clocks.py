@@ -17,11 +17,10 @@ from typing import NoReturn
 from swarm import events
 from swarm.chain.electorate import few_of
 from swarm.clock import WallClock, monotonic_s
-from swarm.errors import CharterError, NetworkError, PassportError, ProtocolError
+from swarm.errors import CharterError, NetworkError, PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.net.transport import StreamLostError
 from swarm.telemetry import warnings
 
 MAX_ERROR_S = 15.0
@@ -34,7 +33,7 @@ _ASK_LIMIT_S = 2.0
 class ClockCheck:
     """Compares this machine's clock with other peers'. Reports once when it becomes wrong or right again."""
 
-    def __init__(self, wall_clock: WallClock, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, wall_clock: WallClock, sink: events.Sink) -> None:
         self._wall_clock = wall_clock
         self._sink = sink
         self._checks = 0
@@ -84,9 +83,8 @@ class ClockCheck:
     async def _ahead_of(self, caller: Caller, peer: PeerId) -> float | None:
         """Seconds by which this clock is ahead of a peer's; None if the peer does not answer."""
         asked_s = monotonic_s()
-        try:
-            answer = await caller.ask(peer, wire.GetTime(), wire.TimeIs, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
-        except (StreamLostError, ProtocolError):
+        answer = await caller.try_ask(peer, wire.GetTime(), wire.TimeIs, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
+        if answer is None:
             return None
         then = self._wall_clock() - (monotonic_s() - asked_s) / 2  # the answer was written half-way
         return then - answer.at if isfinite(answer.at) else None

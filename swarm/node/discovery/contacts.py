@@ -6,7 +6,7 @@ the book is the way to all other dialable peers.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, NoReturn
 
@@ -50,7 +50,7 @@ class Contacts:
         engine: Engine,
         book: AddressBook,
         joins: Sequence[Multiaddr],
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
     ) -> None:
         self._transport = transport
         self._dht = dht

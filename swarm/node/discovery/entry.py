@@ -9,6 +9,7 @@ from multiaddr import Multiaddr
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import peer_of
+from swarm.net.tasks import cancel_all
 from swarm.net.transport import StreamLostError
 
 REACH_LIMIT_S = 7.0
@@ -56,9 +57,7 @@ async def reach(dialler: Dialler, ways: Mapping[PeerId, Sequence[Multiaddr]]) ->
             await asyncio.wait(pending, timeout=MORE_LIMIT_S)
         return [ways[peer][0] for peer, task in tasks.items() if task.done() and task.result()]
     finally:
-        for task in tasks.values():
-            task.cancel()
-        await asyncio.gather(*tasks.values(), return_exceptions=True)
+        await cancel_all(*tasks.values())
 
 
 async def enter(

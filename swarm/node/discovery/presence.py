@@ -8,7 +8,6 @@ a sample, and look up a peer when they open a stream to it (`LookupTransport`).
 
 import asyncio
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm.clock import WallClock
@@ -18,6 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedDHT
 from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.tasks import set_within, spawn
 from swarm.net.transport import Some, Stream, StreamHandler, Transport
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
 from swarm.round.local_peer import OwnPassport
@@ -112,11 +112,7 @@ class Presence:
             except (TimeoutError, OSError) as error:
                 self._say(f"the DHT did not take the announcement ({error}); trying again")
                 pause_s = ANNOUNCE_EVERY_S
-            try:
-                async with asyncio.timeout(pause_s):
-                    await self._announce_now.wait()
-            except TimeoutError:
-                continue
+            await set_within(self._announce_now, pause_s)
 
     async def announce(self) -> None:
         """Announces this peer now. Raises TimeoutError or OSError when the DHT does not take it."""
@@ -151,9 +147,7 @@ class Presence:
         while True:
             rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
             rest = rest_s(self._rulebook.run) * (_SAMPLED_RESTS if self.is_sampled and not self.needs_all() else 1)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest)):
-                    await self._look_now.wait()
+            await set_within(self._look_now, max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest))
             self._look_now.clear()
             await self.look()
             looked()
@@ -238,9 +232,7 @@ class LookupTransport:
             return
         if self._next is None or len(self._next[0] | unknown) > WHOLE_ENTRIES:
             named: set[PeerId] = set()
-            self._next = named, asyncio.create_task(self._ask(named))
-            self._asking.add(self._next[1])
-            self._next[1].add_done_callback(self._asking.discard)
+            self._next = named, spawn(self._asking, self._ask(named))
         self._next[0].update(sorted(unknown)[:WHOLE_ENTRIES])
         await asyncio.wait([self._next[1]], timeout=_PATIENCE_S)
 

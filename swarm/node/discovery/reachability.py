@@ -26,6 +26,7 @@ from swarm.net.addresses import Reaches, host_of, port_of, reach_of, tcp_address
 from swarm.net.interfaces import bridged_hosts
 from swarm.net.nat.dialback import DialledBack, Verdict, verdict
 from swarm.net.offered import announced
+from swarm.net.tasks import set_within
 from swarm.net.transport import StreamLostError
 
 ASKED_AT_ONCE = 4
@@ -105,7 +106,7 @@ class Reaching:
     def __init__(
         self,
         transport: Askable,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
         chosen: Sequence[Multiaddr] = (),
         *,
         router_port: Callable[[], int] = int,
@@ -197,9 +198,7 @@ class Reaching:
     async def _until_due(self, undialable: Callable[[], Mapping[PeerId, float]]) -> None:
         is_settled = self._answered or (self._is_entry and self._verdict is not None)
         for _ in range(round(AGAIN_AFTER_S / AGAIN_SOON_S) if is_settled else 1):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(AGAIN_SOON_S):
-                    await self._doubted.wait()
+            await set_within(self._doubted, AGAIN_SOON_S)
             if self._doubted.is_set():
                 await asyncio.sleep(AGAIN_SOON_S)
                 self._doubted.clear()

@@ -35,7 +35,7 @@ Life = Callable[[NodeConfig, Callable[[], None]], Coroutine[None, None, None]]
 """Runs one node to its end. It calls the function when it is told to stop."""
 
 
-def outlast_full_disk(config: NodeConfig, life: Life, sink: Callable[[events.AnyEvent], None]) -> None:
+def outlast_full_disk(config: NodeConfig, life: Life, sink: events.Sink) -> None:
     """Runs nodes until one ends for another reason. `sink` must not write to the state folder."""
     state, stopping = Path(config.state), threading.Event()
     with StateLock(state, config.lock_fd) as lock:
@@ -56,9 +56,7 @@ def outlast_full_disk(config: NodeConfig, life: Life, sink: Callable[[events.Any
             _wait_for_room(config, run, cause, stopping, sink)
 
 
-def _wait_for_room(
-    config: NodeConfig, run: Run, cause: str, stopping: threading.Event, sink: Callable[[events.AnyEvent], None]
-) -> None:
+def _wait_for_room(config: NodeConfig, run: Run, cause: str, stopping: threading.Event, sink: events.Sink) -> None:
     # The files of the chunk stores have gone with the node, and the next one needs their room again.
     needed_bytes = room_for_rounds(run) + footprint(run.charter, config.placement, has_trainer=False).file_bytes
     state = Path(config.state)

@@ -172,11 +172,8 @@ class Preflight:
 
 async def _open_round(caller: Caller, node: PeerId) -> int:
     """The round after a node's newest record; 0 if it tells of none."""
-    try:
-        seen = await caller.ask(node, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
-    except (StreamLostError, ProtocolError):
-        return 0
-    return seen.head + 1 if 0 < seen.head < wire.MAX_ROUND else 0
+    seen = await caller.try_ask(node, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
+    return seen.head + 1 if seen is not None and 0 < seen.head < wire.MAX_ROUND else 0
 
 
 async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.Missing | None:

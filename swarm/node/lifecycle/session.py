@@ -2,7 +2,6 @@
 
 import math
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -26,7 +25,7 @@ from swarm.storage.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
 
 
-def placed(config: NodeConfig, charter: Charter, sink: Callable[[events.AnyEvent], None]) -> NodeConfig:
+def placed(config: NodeConfig, charter: Charter, sink: events.Sink) -> NodeConfig:
     """The settings with a placement that fits `vectors_bytes`, if they name that."""
     if config.vectors_bytes is None:
         return config
@@ -48,7 +47,7 @@ def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore
     return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
 
 
-def history(config: NodeConfig, run: Run, store: DiskStore, sink: Callable[[events.AnyEvent], None]) -> History | None:
+def history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -> History | None:
     """An auxiliary peer's keeper of older checkpoints. Raises StateError."""
 
     def free_bytes() -> int:
@@ -82,9 +81,7 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
     return gate
 
 
-def begin(
-    config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: Callable[[events.AnyEvent], None]
-) -> None:
+def begin(config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: events.Sink) -> None:
     """Records the data that this peer trains on from now on, before anything made from it can leave."""
     begun = trained.begin(
         Path(config.state),

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Self
@@ -67,7 +67,7 @@ class NodeProcess:
         self.hand_over_s = 0.0
         """Seconds that limits on a stop must allow for the hand-over of the node's vote."""
         self._saves_until_s = 0.0
-        self.on_event: Callable[[events.AnyEvent], None] = lambda event: None
+        self.on_event: events.Sink = lambda event: None
         """Sees each event as it comes, in another thread."""
         self._readers = [threading.Thread(target=read, daemon=True) for read in (self._read_events, self._read_errors)]
         for reader in self._readers:

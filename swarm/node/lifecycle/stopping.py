@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarm import events
 from swarm.clock import process_s
 from swarm.errors import StateError
+from swarm.net.tasks import cancel_all
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S
 from swarm.node.lifecycle.spawn import CUT_OFF
@@ -28,7 +29,7 @@ T = TypeVar("T")
 
 
 class Stopping:
-    def __init__(self, state: Path, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, state: Path, sink: events.Sink) -> None:
         self._state = state
         self._sink = sink
         self._asked = asyncio.Event()
@@ -48,9 +49,7 @@ class Stopping:
                     watcher.result()
             return task.result() if task.done() else None
         finally:
-            for each in (task, told):
-                each.cancel()
-            await asyncio.gather(task, told, return_exceptions=True)
+            await cancel_all(task, told)
 
     async def after(
         self,
@@ -87,15 +86,12 @@ class Stopping:
             if ended is not None:
                 self._sink(replace(ended, round=engine.head.round))
             if link is not None and not listening.done():
-                rounds.cancel()
-                await asyncio.gather(rounds, return_exceptions=True)
+                await cancel_all(rounds)
                 await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
             if (ended and ended.is_final) or handover.ends_as_planned(engine.ctx):
                 await self.unless_asked(handover.stay(engine.ctx), watching)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(*tasks)
             self._sink(
                 events.NodeStopped(
                     round=engine.head.round,
@@ -120,8 +116,7 @@ class Stopping:
                 self._sink(CUT_OFF)
         finally:
             self.is_handing_over = False
-            handing.cancel()
-            await asyncio.gather(handing, return_exceptions=True)
+            await cancel_all(handing)
 
     async def _end_training(self, stop: Coroutine[Any, Any, None], listening: asyncio.Task[None]) -> None:
         """Lets the trainer end its step and take the Shared Base, unless the trainer goes away first."""
@@ -134,15 +129,14 @@ class Stopping:
             )
             self._sink(events.Note(text=text, holds_up="peer"))
             await asyncio.wait((stopping, listening), return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        await asyncio.gather(stopping, return_exceptions=True)
+        await cancel_all(stopping)
 
 
 async def _for_ever() -> None:
     await asyncio.Event().wait()
 
 
-async def leave(engine: Engine, sink: Callable[[events.AnyEvent], None]) -> None:
+async def leave(engine: Engine, sink: events.Sink) -> None:
     """Says goodbye, but not for long: a DHT that does not answer must not hold up a peer that leaves.
 
     A peer that saves rarely waits for its disk.
@@ -154,7 +148,6 @@ async def leave(engine: Engine, sink: Callable[[events.AnyEvent], None]) -> None
             sink(events.LastSaveBegan(limit_s=limit_s))
             await asyncio.wait_for(engine.checkpoints.finish(), limit_s)
             await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
-    leaving.cancel()
-    await asyncio.gather(leaving, return_exceptions=True)
+    await cancel_all(leaving)
     if engine.ctx is not None:
         engine.ctx.close()

@@ -4,7 +4,6 @@ A full disk or a power cut can cut a line short. Such a line is closed before th
 A log that has grown to `MOST_BYTES` is rotated: `swarm.events.tail` has the files, and reads them.
 """
 
-import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,8 +11,9 @@ from pathlib import Path
 
 from swarm import events
 from swarm.clock import unix_s
-from swarm.errors import StateError
+from swarm.errors import disk_errors
 from swarm.events.tail import LOG_NAME, older
+from swarm.sovereignty.statements import ends_inside_a_line
 
 MOST_BYTES = 16_000_000
 
@@ -30,26 +30,20 @@ class EventLog:
         self._tell = tell
         self._path = folder / LOG_NAME
         self._started = b""
-        try:
+        with disk_errors(self._path, "write"):
             self._file = self._path.open("ab+", buffering=0)
-            if self._file.seek(0, os.SEEK_END):
-                self._file.seek(-1, os.SEEK_END)
-                if self._file.read(1) != b"\n":
-                    self._file.write(b"\n")
-        except OSError as error:
-            raise StateError(f"cannot write {self._path}: {error.strerror}") from None
+            if ends_inside_a_line(self._file):
+                self._file.write(b"\n")
 
     def __call__(self, event: events.AnyEvent) -> None:
         """Raises StateError when the disk refuses."""
         at = unix_s()
         line = events.encode_line(at, event)
         self._tell(at, event)
-        try:
+        with disk_errors(self._path, "write"):
             if self._file.tell() >= MOST_BYTES:
                 self._rotate()
             self._write(line)
-        except OSError as error:
-            raise StateError(f"cannot write {self._path}: {error.strerror}") from None
         if isinstance(event, events.NodeStarted):
             self._started = line
 

@@ -8,7 +8,8 @@ refused or banned for it here. Rounds never wait for this exchange.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from swarm import events
@@ -46,7 +47,7 @@ class Evidence:
         identity: Identity,
         ledger: Ledger,
         folder: Path,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
         wall_clock: WallClock,
     ) -> None:
         """Opens the heads and receipts in the state folder.
@@ -95,15 +96,13 @@ class Evidence:
         try:
             async with asyncio.timeout(limit_s):
                 stream = await caller.open(peer, wire.ShowHead(head, receipts), limit_s)
-                try:
+                with closing(stream):
                     asked = await stream.receive(wire.ProveHead | wire.Refusal, MAX_EVIDENCE_BYTES)
                     if isinstance(asked, wire.ProveHead):
                         self._receipts.taken(peer)
                         self._keep_receipts(stream.remote, asked.receipts)
                         small, large = sorted((asked.size, TreeHead.read(head).size))
                         await stream.send(wire.HeadProof(tuple(self._ledger.proof(small, large))))
-                finally:
-                    stream.close()
         except (StreamLostError, ProtocolError, TimeoutError):
             return  # the next round's head says all that this one says
 

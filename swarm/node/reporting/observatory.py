@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from swarm import growing
+from swarm.chain.records import LoadRecord
 from swarm.chain.run import Run
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import ProtocolError
@@ -40,7 +41,7 @@ class Observatory:
         run: Run,
         gate: Gate,
         head: Callable[[], int],
-        load_record: Callable[[int], bytes | None],
+        load_record: LoadRecord,
         portrait: PeerStatus | None,
         wall_clock: WallClock,
     ) -> None:

@@ -1,7 +1,6 @@
 """Measures a node's traffic in both directions. The ledger has only sent frames, and none of libp2p's upkeep."""
 
 import asyncio
-from collections.abc import Callable
 from typing import NoReturn
 
 from swarm import events
@@ -12,7 +11,7 @@ EVERY_S = 60.0
 _DAY_S = 86_400
 
 
-async def keep_reporting(network: Network, round_s: float, sink: Callable[[events.AnyEvent], None]) -> NoReturn:
+async def keep_reporting(network: Network, round_s: float, sink: events.Sink) -> NoReturn:
     """Start this once the node has the Shared Base, so that its download is no part of the daily rate.
 
     Args:

@@ -1,11 +1,11 @@
 """A node's side of training under differential privacy: the budget, the withheld figures, and the published ones."""
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 from swarm import events, growing
 from swarm.chain.own_statements import newest_spending
+from swarm.chain.records import LoadRecord
 from swarm.charter.manifest import Charter
 from swarm.errors import PolicyError
 from swarm.identity.peer_id import PeerId
@@ -20,7 +20,7 @@ _READS_CONVERSATION = "0.9"
 class PrivateTraining:
     """One peer's private training, under its policy's `[dp]` table."""
 
-    def __init__(self, rules: DpRules, state: Path, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, rules: DpRules, state: Path, sink: events.Sink) -> None:
         self._rules = rules
         self._state = state
         self._sink = sink
@@ -47,7 +47,7 @@ class PrivateTraining:
         self._spending = Spending(self._state, self._say)
         return Private(self._spending, step_tokens)
 
-    async def heed_records(self, load_record: Callable[[int], bytes | None], head: int, me: PeerId) -> None:
+    async def heed_records(self, load_record: LoadRecord, head: int, me: PeerId) -> None:
         """Counts at least the privacy that this peer has stated on record: this state folder may be an older copy.
 
         Raises StateError when the mark cannot be written.

@@ -1,7 +1,6 @@
 """Turns a trainer's reports into events, and hands them to the parts of the node that need them."""
 
 import math
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from swarm import events
@@ -32,9 +31,7 @@ if TYPE_CHECKING:
 class Reports:
     """Call it with each message of the trainer."""
 
-    def __init__(
-        self, sink: Callable[[events.AnyEvent], None], ledger: Ledger, startup: Startup, private: PrivateTraining | None
-    ) -> None:
+    def __init__(self, sink: events.Sink, ledger: Ledger, startup: Startup, private: PrivateTraining | None) -> None:
         self._sink = sink
         self._ledger = ledger
         self._startup = startup

@@ -10,7 +10,7 @@ progress that peers announce in the DHT ends the round.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from statistics import median_low
 
 from swarm import events
@@ -93,7 +93,7 @@ class StepBudget:
     is_open_ended = False
     """Whether a trainer that is cut off makes steps without a limit."""
 
-    def __init__(self, me: PeerId, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, me: PeerId, sink: events.Sink) -> None:
         self._me, self._sink = me, sink
         self._is_outside = False
         """Whether this peer has no vote, and had no seat in the last round of updates. Its join starts no deadline."""
@@ -169,5 +169,5 @@ class TimeBudget(StepBudget):
         self._seconds = 0.0
 
 
-def step_budget(training: Training, me: PeerId, sink: Callable[[events.AnyEvent], None]) -> StepBudget:
+def step_budget(training: Training, me: PeerId, sink: events.Sink) -> StepBudget:
     return TimeBudget(me, sink) if training.due == "seconds" else StepBudget(me, sink)

@@ -16,7 +16,6 @@ Shapes: N elements of the model, F of a round's fragment.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
 
 from swarm import events
 from swarm.chain.records import Decided
@@ -70,7 +69,7 @@ class UpdateTracker:
         me: PeerId,
         trainer: Trainer,
         residual: Residual,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
         carried_tokens: int = 0,
     ) -> None:
         """Takes over the residual that earlier rounds have left, with the tokens of the whole updates in it."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarm.errors import ProtocolError, StateError
+from swarm.errors import ProtocolError, StateError, disk_errors
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.auditing.audit import listed, newest_head
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
@@ -122,11 +122,8 @@ def reveal(entry: Entry, tier: Tier, proof: tuple[bytes, ...] | None) -> Reveale
 
 def is_export(path: Path) -> bool:
     """Whether a file begins as an export does. Raises StateError when it cannot be read."""
-    try:
-        with path.open("rb") as file:
-            return file.read(len(_MAGIC)) == _MAGIC
-    except OSError as error:
-        raise StateError(f"cannot read {path}: {error.strerror}") from None
+    with disk_errors(path, "read"), path.open("rb") as file:
+        return file.read(len(_MAGIC)) == _MAGIC
 
 
 def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
