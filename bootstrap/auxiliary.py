@@ -13,13 +13,13 @@ from swarm import events
 from swarm.clock import process_s
 from swarm.corpora.folder import CorpusFolder
 from swarm.identity.key import Identity
-from swarm.node.hosting import Hosting
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.full_disk import outlast_full_disk
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.node.lifecycle.process import Node
 from swarm.node.lifecycle.signals import stop_in_loop
 from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF
+from swarm.node.provided import Hosting
 from swarm.storage.store import snapshot_rounds
 
 

@@ -11,7 +11,7 @@ from swarm.governance.draft import Draft
 from swarm.net import wire
 from swarm.net.server import HELLO_LIMIT_S
 from swarm.net.transport import Stream, StreamLostError, Transport
-from swarm.node.discovery.client_network import strangers_door
+from swarm.node.discovery.network import strangers_door
 from swarm.sovereignty.ledger import Ledger
 
 _NOT_BEGUN = wire.Refusal("draft", "the run begins when all invited members have signed its charter")

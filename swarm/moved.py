@@ -33,7 +33,7 @@ MOVED = {
     **went("swarm.sovereignty", "swarm.sovereignty.files", "formats labelling"),
     **went("swarm.round", "swarm.round", "contributing:aggregation settle:aggregation successors:replica"),
     **went("swarm", "swarm", "corpora.desk:corpora.mailbox state:chain"),
-    **went("swarm.state", "swarm.chain", "stated:own_statements"),
+    **went("swarm.state", "swarm.node.training", "stated:spending"),
     **went("swarm.state", "swarm.storage", "head name_book placement tensors"),
     **went("swarm.state", "swarm.sync", "forks"),
     **went("peers", "peers", "corpus:demo.text joining:running usual_recipe:founding.recipe"),

@@ -191,9 +191,8 @@ class _Enrolment:
     def _talk(self, work: Callable[[Ask], Awaitable[T]]) -> T:
         """Dials with a throw-away key, like every command that only visits a run."""
         from peers.running.visiting import run_until_signal
-        from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
         from swarm.node.discovery.entry import by_peer, no_way_in, reach
-        from swarm.node.discovery.network import Network
+        from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
 
         addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
 

@@ -24,9 +24,8 @@ from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import ask_charter, ask_documents, governed
-from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
 from swarm.node.discovery.entry import by_peer, no_way_in, reach
-from swarm.node.discovery.network import Network
+from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
 

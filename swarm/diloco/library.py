@@ -31,13 +31,12 @@ from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, is_given, log_
 from swarm.diloco.ranks import Ranks, ranks_here
 from swarm.errors import NetworkError, PolicyError, TapestryError, UnlabelledDataError, UsageError
 from swarm.net.invite import Invite, decode, encode, ways_in
-from swarm.node.lifecycle.config import ANY_PORT, NO_PASSPORT, NodeConfig
+from swarm.node.lifecycle.cgroup import for_vectors
+from swarm.node.lifecycle.config import ANY_PORT, NO_PASSPORT, NodeConfig, require_label
 from swarm.node.lifecycle.paths import default_state, place_of
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, PreflightProcess
 from swarm.node.lifecycle.spawn import NodeProcess, wait_for_charter
 from swarm.node.lifecycle.state_lock import StateLock
-from swarm.node.lifecycle.unlabelled import require_label
-from swarm.node.training.memory import for_vectors
 from swarm.sandbox.levels import NONE, UNCONFINED, is_enough, refusal
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.lattice import join_all, restrictions_of

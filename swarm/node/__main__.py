@@ -7,10 +7,9 @@ import uvloop
 
 from swarm.errors import TapestryError, UsageError
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
-from swarm.node.lifecycle.child import Become, Look
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.heap import importing, keep_freed_chunks
-from swarm.node.lifecycle.spawn import write_cause
+from swarm.node.lifecycle.spawn import Become, Look, write_cause
 
 
 def main() -> None:

@@ -12,12 +12,15 @@ from pathlib import Path
 
 import msgspec
 import tomli_w
+from multiaddr import Multiaddr
 
 from swarm import events
 from swarm.chain.electorate import few_of
 from swarm.charter.manifest import Charter, Corpus
 from swarm.clock import monotonic_s
 from swarm.corpora import frozen, mailbox, model_files
+from swarm.corpora.contents import pieces_of
+from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
@@ -286,3 +289,26 @@ async def _own_turn(state: Path) -> None:
 def _end_turn(state: Path) -> None:
     with disk_errors(state):
         (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
+
+
+@dataclass(frozen=True)
+class Hosting:
+    """A bootstrap node's duties beyond an auxiliary peer's: it gives what a run begins with, and keeps state 0."""
+
+    corpora: Sequence[CorpusFolder]
+    opened: Callable[[Sequence[Multiaddr], Sequence[Multiaddr]], None]
+    """Gets the node's own addresses and `Network.outside`, once the node has its state and answers."""
+
+    def keep_tokenizer(self, charter: Charter, state: Path) -> bool:
+        """Copies the tokenizer to where `tapestry export STATE` looks. False if it is in none of the corpora.
+
+        Raises:
+            StateError: the disk refuses.
+        """
+        corpus = next((each for each in self.corpora if each.digest == model_files.digest_of(charter)), None)
+        if corpus is None:
+            return False
+        kept = CorpusFolder.begin(state / model_files.FOLDER_NAME, corpus.encoded)
+        for file in corpus.contents.common:
+            replace_file(kept.path / file.name, pieces_of(corpus.path / file.name))
+        return True

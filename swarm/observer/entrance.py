@@ -29,9 +29,8 @@ from swarm.net.transport import DHT
 from swarm.node.discovery.address_book import addresses_of
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_charter, ask_documents, governed
-from swarm.node.discovery.client_network import strangers_door
 from swarm.node.discovery.entry import by_peer, connects, no_way_in, reach
-from swarm.node.discovery.network import Network
+from swarm.node.discovery.network import Network, strangers_door
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger

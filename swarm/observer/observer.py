@@ -24,9 +24,8 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.nat.relayed import Relayed
 from swarm.node.discovery.charters import ask_charter
-from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
 from swarm.node.discovery.entry import by_peer, no_way_in, reach
-from swarm.node.discovery.network import Network
+from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
 from swarm.observer.watcher import Watcher
 from swarm.sovereignty.ledger import Ledger
 from swarm.telemetry.seen import Remark, Seen

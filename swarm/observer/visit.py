@@ -23,8 +23,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.node.chain_sync import MOST_DONORS
-from swarm.node.discovery.client_network import from_outside
-from swarm.node.discovery.network import Network
+from swarm.node.discovery.network import Network, from_outside
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
 from swarm.observer.entrance import Entrance, Visitor, enter

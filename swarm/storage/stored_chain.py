@@ -10,8 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
-from swarm.chain.certificates import check_batch
-from swarm.chain.position import ChainPosition, is_named, kept_end, kept_mark, kept_rules, news_of
+from swarm.chain.position import ChainPosition, check_batch, is_named, kept_end, kept_mark, kept_rules, news_of
 from swarm.chain.records import Decided, Record, Value, round_of, value_digest
 from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run

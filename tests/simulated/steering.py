@@ -13,7 +13,7 @@ from swarm.compat.charters import least_release
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.discovery.client_network import strangers_door
+from swarm.node.discovery.network import strangers_door
 from swarm.observer.entrance import Entrance
 from swarm.observer.rollback import Rollback
 from swarm.sovereignty.ledger import Ledger

@@ -78,8 +78,7 @@ def visit(
     """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
     from peers.running.visiting import new_passport, run_until_signal
     from swarm.net.invite import decode, encode
-    from swarm.node.discovery.client_network import fresh_identity, from_outside
-    from swarm.node.discovery.network import Network
+    from swarm.node.discovery.network import Network, fresh_identity, from_outside
     from swarm.observer.entrance import Visitor, enter
 
     found = decode(invite)

@@ -23,10 +23,9 @@ from swarm.net.addresses import peer_of
 from swarm.net.calls import Caller
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_charter, ask_documents, governed
-from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
 from swarm.node.discovery.clocks import MAX_ERROR_S, ClockCheck
 from swarm.node.discovery.entry import by_peer, connects
-from swarm.node.discovery.network import Network
+from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
 from swarm.node.discovery.reachability import Reaching
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore

@@ -111,7 +111,7 @@ class BaseFetcher:
 
     @contextmanager
     def _visitor(self, joined: Path | None) -> Generator["Visitor"]:
-        from swarm.node.discovery.client_network import fresh_identity
+        from swarm.node.discovery.network import fresh_identity
         from swarm.observer.entrance import Visitor
 
         if joined is None:

@@ -30,9 +30,8 @@ from swarm.net import wire
 from swarm.net.invite import Invite, decode, encode
 from swarm.net.tasks import first_of
 from swarm.node.discovery.charters import governed
-from swarm.node.discovery.client_network import fresh_identity, from_outside
 from swarm.node.discovery.naming import keepers_of
-from swarm.node.discovery.network import Network
+from swarm.node.discovery.network import Network, fresh_identity, from_outside
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
 from swarm.observer.entrance import Entrance, Visitor, enter
 from swarm.observer.visitor_chain import VisitorChain

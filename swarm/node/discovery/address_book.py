@@ -5,7 +5,7 @@ other peers find it again. Old announcements do no harm: they are only dialled, 
 identity.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -17,7 +17,6 @@ from swarm.errors import StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.transport import DHT, Some
 from swarm.node.discovery.announcements import read_announcement, read_old_announcement
 from swarm.storage.disk import read_file, write_file
 
@@ -93,27 +92,6 @@ class AddressBook:
             self._is_changed = False
             page = _Page(self._page.port, tuple(data for _, data in self._entries.values()))
             await write_file(self._path, [growing.to_msgpack(page)])
-
-
-class Remembering:
-    """A DHT that also hands every entry it finds to the address book."""
-
-    def __init__(self, dht: DHT, learn: Callable[[Sequence[bytes]], None]) -> None:
-        self._dht = dht
-        self._learn = learn
-
-    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        await self._dht.announce(sealed, lifetime_s)
-
-    async def announcements(self) -> Sequence[bytes]:
-        found = await self._dht.announcements()
-        self._learn(found)
-        return found
-
-    async def some(self, named: Collection[PeerId] = ()) -> Some:
-        found = await self._dht.some(named)
-        self._learn(found.entries)
-        return found
 
 
 def _read(path: Path, say: Callable[[str], None]) -> _Page:

@@ -1,33 +1,50 @@
-"""The one start-up of the network, for peers, bootstrap nodes, observers and benchmarks: p2pd, transport, DHT."""
+"""The one start-up of the network, for peers, bootstrap nodes, observers and benchmarks: p2pd, transport, DHT.
 
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+A program that takes no part in a run uses `from_outside`: it dials other peers, and sends nothing but requests.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, NoReturn, TypeVar
 from zlib import crc32
 
 from multiaddr import Multiaddr
 
+from swarm import events
 from swarm.chain.run import Run
-from swarm.clock import unix_s
+from swarm.clock import monotonic_s, unix_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.addresses import Reaches, host_of, parse_listen_address, port_of, reach_of, tcp_address
+from swarm.net.audited import AuditedTransport
 from swarm.net.daemon import Daemon
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.offered import parse_announced, with_ports
+from swarm.net.private_folder import PrivateFolder
 from swarm.net.proxy import HTTPS_PORT
 from swarm.net.router.forwarding import Forwarding
 from swarm.net.router.gateway import default_gateway
 from swarm.net.tcp.port import Port
+from swarm.net.transport import Transport
 from swarm.node.discovery.announcements import kept_until_s
 from swarm.node.discovery.charters import quiet
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.paths import IDENTITY_NAME
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.labels import Label
+from swarm.sovereignty.ledger import Ledger
 
 _PORTS = range(20_000, 30_000)
 """Below the ports that Linux gives to outgoing connections, which could take a peer's port while it is off."""
 _PORTS_TRIED = 8
+TRAFFIC_EVERY_S = 60.0
+_DAY_S = 86_400
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -120,3 +137,57 @@ def _for_daemons(addresses: Sequence[Multiaddr]) -> Sequence[Multiaddr]:
     addresses = [address for address in addresses if host_of(address) or port_of([address]) != HTTPS_PORT]
     ipv4 = [address for address in addresses if not str(address).startswith("/ip6/")]
     return ipv4 if any(reach_of(address) != Reaches.MACHINE for address in ipv4) else addresses
+
+
+async def report_traffic(network: Network, round_s: float, sink: events.Sink) -> NoReturn:
+    """Measures a node's traffic in both directions. The ledger has only sent frames, and none of libp2p's upkeep.
+
+    Start this once the node has the Shared Base, so that its download is no part of the daily rate.
+
+    Args:
+        round_s: the charter's length of a round, or 0. Traffic comes in bursts, so only whole rounds give its rate.
+    """
+
+    def carried() -> int:
+        return network.transport.lanes.carried_bytes + network.daemon.carried_bytes
+
+    began_s, before = monotonic_s(), carried()
+    while True:
+        await asyncio.sleep(max(TRAFFIC_EVERY_S, round_s))
+        total = carried()
+        sink(events.Traffic(bytes=total, bytes_per_day=round((total - before) * _DAY_S / (monotonic_s() - began_s))))
+
+
+def strangers_door(transport: Transport, ledger: Ledger, needs: str = "") -> AuditedTransport:
+    """A transport for a program without a charter, or without a part in its run: only requests leave, all on record.
+
+    `needs` is the release that the charter asks for, once there is a charter.
+    """
+    gate = Gate(region="", label=Label.PRIVATE, min_contributors=wire.MAX_PEERS)
+    return AuditedTransport(transport, ledger, gate.standing, needs)
+
+
+async def from_outside(
+    identity: Path, work: Callable[[Network], Coroutine[Any, Any, T]], listen: Sequence[Multiaddr] = ()
+) -> T:
+    """Runs `work` over a daemon with the key file `identity`, and returns its result. The daemon ends with it.
+
+    Other peers may dial the daemon at `listen` meanwhile; by default none can.
+
+    Raises:
+        NetworkError: the daemon does not start, or dies before `work` is done.
+    """
+    async with open_network(identity, listen) as network:
+        return await network.daemon.during(work(network))
+
+
+@contextmanager
+def fresh_identity() -> Generator[Path]:
+    """The key file of a new identity, removed at the end of the block."""
+    folder = PrivateFolder()
+    try:
+        path = folder.path / IDENTITY_NAME
+        Identity.generate().save(path)
+        yield path
+    finally:
+        folder.remove()

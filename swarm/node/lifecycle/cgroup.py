@@ -3,13 +3,18 @@
 Inside a container, psutil still describes the whole machine. A peer there is killed at the group's limit.
 """
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
+from swarm.errors import UsageError
+
 ROOT = Path("/sys/fs/cgroup")
+_VECTORS_SHARE = 0.5
+"""Of the free memory, beside a user's own loop. Nothing is known of it, and it may not have built its model yet."""
 
 
 class Memory(NamedTuple):
@@ -81,3 +86,15 @@ def _cached(path: Path, names: tuple[str, ...]) -> int:
     except OSError:
         return 0
     return sum(int(line.split()[1]) for line in lines if line.partition(" ")[0] in names)
+
+
+def for_vectors(memory_gb: float | None) -> int | None:
+    """The bytes for a node's vectors, by `swarm.join`'s argument; None if nothing limits them. Raises UsageError."""
+    if memory_gb is None:
+        try:
+            return round(_VECTORS_SHARE * memory().free_bytes())
+        except OSError:
+            return None
+    if not 0 <= memory_gb < math.inf:
+        raise UsageError(f"memory_gb={memory_gb}: give the node's memory in GB, such as 8")
+    return round(memory_gb * 1e9)

@@ -4,10 +4,12 @@ from typing import Literal
 
 import msgspec
 
+from swarm.charter.manifest import Charter
+from swarm.errors import UnlabelledDataError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from swarm.sovereignty.policy import DpRules
+from swarm.sovereignty.policy import OPEN_ONLY, DpRules
 from swarm.storage.placement import IN_MEMORY, Placement
 
 NO_PASSPORT = "this run admits members' peers only"
@@ -107,3 +109,19 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Memory for the vectors that the trainer shares."""
     file_fd: int = -1
     """A nameless file in the state folder, for those of them that lie in files."""
+
+
+def require_label(policy: str, charter: Charter) -> None:
+    """Refuses the built-in policy, which takes all data for open, in a members' run. Only the charter tells.
+
+    Args:
+        policy: hex digest of the policy in force.
+
+    Raises:
+        UnlabelledDataError: the run wants labelled data.
+    """
+    if policy == OPEN_ONLY.digest and charter.admission.kind != "open":
+        raise UnlabelledDataError(
+            f"{charter.run.name} is a members' run, and nothing labels this loop's data: give policy=FILE, or put a "
+            "policy.toml beside the charter"
+        )

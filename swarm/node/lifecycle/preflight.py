@@ -37,10 +37,9 @@ from swarm.net.transport import StreamLostError
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_documents, governed, quiet
-from swarm.node.discovery.client_network import from_outside, strangers_door
 from swarm.node.discovery.clocks import ClockCheck
 from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, by_peer, no_way_in, reach
-from swarm.node.discovery.network import Network, open_peer_network
+from swarm.node.discovery.network import Network, from_outside, open_peer_network, strangers_door
 from swarm.node.discovery.reachability import Reaching
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials, run_before

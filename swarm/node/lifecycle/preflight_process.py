@@ -12,9 +12,8 @@ import msgspec
 
 from swarm import events
 from swarm.errors import NetworkError
-from swarm.node.lifecycle.child import Child, Look
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
+from swarm.node.lifecycle.spawn import Child, Look, describe_exit, make_shared_fd, read_cause
 
 PASSPORT_NAME = "passport"
 """File in the state folder of a peer that a member has admitted."""

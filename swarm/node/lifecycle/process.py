@@ -39,37 +39,33 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import Relayed
 from swarm.net.offered import parse_announced
 from swarm.node import proposals, provided
-from swarm.node.discovery.address_book import AddressBook, Remembering
+from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.charters import ask_documents, governed
-from swarm.node.discovery.client_network import strangers_door
 from swarm.node.discovery.clocks import ClockCheck
 from swarm.node.discovery.contacts import Contacts
 from swarm.node.discovery.entry import enter
-from swarm.node.discovery.key_in_use import KeyInUse
 from swarm.node.discovery.naming import Naming
-from swarm.node.discovery.network import Network, open_peer_network
+from swarm.node.discovery.network import Network, open_peer_network, report_traffic, strangers_door
 from swarm.node.discovery.reachability import Reach, Reaching
+from swarm.node.discovery.watched_dht import WatchedDHT
 from swarm.node.engine import Engine
-from swarm.node.hosting import Hosting
 from swarm.node.lifecycle import session
-from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig, require_label
 from swarm.node.lifecycle.credentials import Credentials, adopt_state_zero, run_before
 from swarm.node.lifecycle.full_disk import outlast_full_disk
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
-from swarm.node.lifecycle.unlabelled import require_label
-from swarm.node.reporting import traffic
+from swarm.node.provided import Hosting
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observatory import Observatory
-from swarm.node.reporting.peer_status import PeerStatus
+from swarm.node.reporting.observatory import Observatory, PeerStatus
 from swarm.node.sinks.services import Services
 from swarm.node.training.link import NodeEnd
-from swarm.node.training.privacy import PrivateTraining
 from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.node.training.spending import PrivateTraining
 from swarm.round import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
@@ -241,11 +237,8 @@ class Node:
             passport=passport,
             charter_bytes=charter_bytes,
             transport=relayed,
-            dht=KeyInUse(
-                Remembering(dht, lambda found: self._book.learn(found, run, unix_s())),
-                self._identity.peer_id,
-                unix_s,
-                self._say,
+            dht=WatchedDHT(
+                dht, self._identity.peer_id, unix_s, self._say, lambda found: self._book.learn(found, run, unix_s())
             ),
             ledger=self._ledger,
             gate=gate,
@@ -313,7 +306,7 @@ class Node:
 
         standing = reaching.keep(contacts.dialable, stand, contacts.undialable)
         works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
-        works.append(traffic.keep_reporting(network, run.charter.training.round_seconds, self._sink))
+        works.append(report_traffic(network, run.charter.training.round_seconds, self._sink))
         works.append(contacts.keep_passing_on())
         if payload.member != OPEN_MEMBER:
             works.append(proposals.keep_sharing(engine, proposals.open_board(engine, self._state / BOARD_NAME)))

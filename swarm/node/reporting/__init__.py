@@ -1,1 +1,1 @@
-"""Writes a node's reports: its event log, its traffic, its published status, and evidence about its ledger."""
+"""Writes a node's reports: its event log, its published status, and evidence about its ledger."""

@@ -18,7 +18,7 @@ from swarm.node.training.messages import (
     UpdateMade,
     Warned,
 )
-from swarm.node.training.privacy import PrivateTraining
+from swarm.node.training.spending import PrivateTraining
 from swarm.sandbox.levels import UNCONFINED, typed
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger

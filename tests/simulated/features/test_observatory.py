@@ -25,8 +25,7 @@ from swarm.net.calls import Caller
 from swarm.net.server import Server
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting import observatory as watched
-from swarm.node.reporting.observatory import Observatory
-from swarm.node.reporting.peer_status import PeerStatus
+from swarm.node.reporting.observatory import Observatory, PeerStatus
 from swarm.observer.watcher import Watcher, told_by
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label

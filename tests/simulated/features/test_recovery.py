@@ -18,7 +18,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node import lost_votes
-from swarm.node.discovery.client_network import strangers_door
+from swarm.node.discovery.network import strangers_door
 from swarm.observer.recovery import Plan, Recovery
 from swarm.sovereignty.ledger import Ledger
 from tests.long import LAB

@@ -10,9 +10,8 @@ from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Admission
 from swarm.charter.signing import SignedCharter
-from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig, require_label
 from swarm.node.lifecycle.credentials import Credentials
-from swarm.node.lifecycle.unlabelled import require_label
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Dataset

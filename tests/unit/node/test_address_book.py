@@ -11,7 +11,8 @@ from swarm.charter import passport as passports
 from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.node.discovery.address_book import MAX_REMEMBERED, AddressBook, Remembering
+from swarm.node.discovery.address_book import MAX_REMEMBERED, AddressBook
+from swarm.node.discovery.watched_dht import WatchedDHT
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))
@@ -165,7 +166,7 @@ def test_the_book_learns_from_every_look_into_the_directory() -> None:
             return (b"one",)
 
     heard: list[object] = []
-    remembering = Remembering(DHT(), heard.append)
+    remembering = WatchedDHT(DHT(), peer_identity(0).peer_id, float, heard.append, heard.append)
 
     async def main() -> None:
         await remembering.announce(b"mine", 30.0)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from swarm.node.discovery.key_in_use import KeyInUse
+from swarm.node.discovery.watched_dht import WatchedDHT
 from tests.unit.node.test_announcements import AUTHOR, ENTRY, sealed
 
 
@@ -25,7 +25,10 @@ class Shared:
 def test_both_machines_say_that_their_key_is_in_use_twice_and_say_it_once() -> None:
     async def scenario() -> None:
         shared, said = Shared(), {"first": list[str](), "copy": list[str]()}
-        peers = {name: KeyInUse(shared, AUTHOR.peer_id, lambda: ENTRY.at, texts.append) for name, texts in said.items()}
+        peers = {
+            name: WatchedDHT(shared, AUTHOR.peer_id, lambda: ENTRY.at, texts.append, list)
+            for name, texts in said.items()
+        }
         for second in (1.0, 2.0, 3.0):
             for name, peer in peers.items():
                 entry = msgspec.structs.replace(ENTRY, at=ENTRY.at + second, addresses=(f"/dns/{name}/tcp/1",))
@@ -43,7 +46,7 @@ def test_what_a_peer_announced_before_it_was_started_anew_is_its_own() -> None:
     async def scenario() -> None:
         shared, said = Shared(), list[str]()
         await shared.announce(sealed(), 30.0)
-        anew = KeyInUse(shared, AUTHOR.peer_id, lambda: ENTRY.at + 5.0, said.append)
+        anew = WatchedDHT(shared, AUTHOR.peer_id, lambda: ENTRY.at + 5.0, said.append, list)
         assert await anew.announcements() == (sealed(),)
         assert said == []
 

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from swarm import events
-from swarm.chain.own_statements import newest_spending
 from swarm.chain.records import Record
 from swarm.chain.roster import read_join
 from swarm.chain.run import Run
@@ -20,9 +19,8 @@ from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.interface import Update
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import FromTrainer, Progress, TrainerHello, UpdateMade, withheld
-from swarm.node.training.privacy import PrivateTraining
 from swarm.node.training.shared_vectors import SharedVectors
-from swarm.node.training.spending import MARK, Private, Spending
+from swarm.node.training.spending import MARK, Private, PrivateTraining, Spending, newest_spending
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.grid import Fragments, Grid

@@ -6,7 +6,7 @@ from typing import Any
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.node.reporting.traffic import keep_reporting
+from swarm.node.discovery.network import report_traffic
 
 
 def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() -> None:
@@ -14,7 +14,7 @@ def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() ->
     network: Any = SimpleNamespace(transport=SimpleNamespace(lanes=lanes), daemon=SimpleNamespace(carried_bytes=0))
 
     async def play() -> None:
-        reporting = asyncio.create_task(keep_reporting(network, 300.0, told.append))
+        reporting = asyncio.create_task(report_traffic(network, 300.0, told.append))
         for _ in range(2):
             await asyncio.sleep(10)
             lanes.carried_bytes += 10**8

@@ -13,8 +13,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events, growing
 from swarm.chain import roster
-from swarm.chain.certificates import check_batch
-from swarm.chain.position import ChainPosition, kept_mark
+from swarm.chain.position import ChainPosition, check_batch, kept_mark
 from swarm.chain.records import Record
 from swarm.chain.run import Run
 from swarm.charter import restart as restarts

@@ -2,8 +2,7 @@
 
 import pytest
 
-from swarm.chain.certificates import check_batch
-from swarm.chain.position import ChainPosition, kept_chain
+from swarm.chain.position import ChainPosition, check_batch, kept_chain
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
 
 

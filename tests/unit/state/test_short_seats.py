@@ -8,10 +8,9 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from swarm.chain.certificates import check_batch
 from swarm.chain.committee import service_after
 from swarm.chain.electorate import roster_for
-from swarm.chain.position import ChainPosition
+from swarm.chain.position import ChainPosition, check_batch
 from swarm.chain.records import Record, Value, packed, value_digest
 from swarm.chain.roster import read_join, read_roster
 from swarm.chain.run import Run

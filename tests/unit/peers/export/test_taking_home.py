@@ -13,7 +13,7 @@ from swarm.charter.manifest import Charter, Quorum
 from swarm.errors import NetworkError
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.discovery.client_network import strangers_door
+from swarm.node.discovery.network import strangers_door
 from swarm.observer.visit import ModelDownload, Taken
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.resume import resume

@@ -20,8 +20,8 @@ from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, UsageError
 from swarm.node.lifecycle import cgroup, session
+from swarm.node.lifecycle.cgroup import for_vectors
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.training.memory import for_vectors
 from swarm.storage.placement import IN_FILES, IN_MEMORY, PLACEMENTS
 from tests.lab.sizes.cases import CASES, Case
 from tests.unit.peers.machine.test_needs import large, written

@@ -1,7 +1,7 @@
-"""Notices another machine that takes part with this peer's key, such as a copy of the whole machine.
+"""Watches the DHT's entries for addresses to remember, and for another machine that has this peer's key.
 
-Each of the two machines finds DHT entries under its own name that it did not write. The peer only reports this: a
-person must decide which machine stops.
+That may be a copy of the whole machine. Each of the two finds entries under its own name that it did not write. The
+peer only reports this: a person must decide which machine stops.
 """
 
 from collections import deque
@@ -17,10 +17,19 @@ _REMEMBERED = 1024
 """Entries of this process that are remembered: more than it writes before the oldest one expires."""
 
 
-class KeyInUse:
+class WatchedDHT:
     """A DHT that reports once if another machine announces itself under this peer's name."""
 
-    def __init__(self, dht: DHT, me: PeerId, wall_clock: WallClock, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        dht: DHT,
+        me: PeerId,
+        wall_clock: WallClock,
+        say: Callable[[str], None],
+        learn: Callable[[Sequence[bytes]], None],
+    ) -> None:
+        """`learn` gets every entry that is found, for the address book."""
+        self._learn = learn
         self._dht = dht
         self._me = me
         self._say = say
@@ -43,15 +52,14 @@ class KeyInUse:
         return found
 
     def _check(self, found: Sequence[bytes]) -> None:
-        if not self._is_told:
-            for other in filter(None, map(self._written_elsewhere, found)):
-                where = ", ".join(other.addresses) or "an address that nobody can dial"
-                self._say(
-                    f"this peer's key is in use twice, here and at {where}: stop one of the two machines, and start it "
-                    "with a key, a passport and a state folder of its own"
-                )
-                self._is_told = True
-                break
+        self._learn(found)
+        if not self._is_told and (other := next(filter(None, map(self._written_elsewhere, found)), None)):
+            where = ", ".join(other.addresses) or "an address that nobody can dial"
+            self._say(
+                f"this peer's key is in use twice, here and at {where}: stop one of the two machines, and start it "
+                "with a key, a passport and a state folder of its own"
+            )
+            self._is_told = True
 
     def _written_elsewhere(self, data: bytes) -> wire.Announcement | None:
         """Returns an entry that this peer's key has signed and this process has not written."""
