@@ -57,51 +57,37 @@ class NodeView:
     """Held by the node's one download of a file: a donor ends a peer's earlier stream when that peer asks again."""
 
 
+@dataclass(kw_only=True, eq=False)
 class ShardSupply:
     """The shards of one peer. `run` lasts as long as the node."""
 
-    def __init__(
-        self,
-        *,
-        run_id: str,
-        caller: Caller,
-        giver: Giver,
-        node: NodeView,
-        folder: Path,
-        scratch: Path,
-        limit_bytes: int,
-        sink: events.Sink,
-        only: str | None = None,
-        scored: str = "",
-    ) -> None:
-        """
-        Args:
-            giver: serves the shards that are here to other peers.
-            folder: holds all corpora.
-            scratch: the trainer's own folder.
-            limit_bytes: the most bytes of all shards together.
-            only: the digest of the one corpus to supply; None for all.
-            scored: the digest of the corpus that has the run's held-out text.
-        """
-        self._run_id = run_id
-        self._only = only
-        self._scored = scored
-        self._caller = caller
-        self._giver = giver
-        self._node = node
-        self._folder = folder
-        self._scratch = scratch
-        self._limit_bytes = limit_bytes
-        self._sink = sink
+    run_id: str
+    caller: Caller
+    giver: Giver
+    """Serves the shards that are here to other peers."""
+    node: NodeView
+    folder: Path
+    """Holds all corpora."""
+    scratch: Path
+    """The trainer's own folder."""
+    limit_bytes: int
+    """The most bytes of all shards together."""
+    sink: events.Sink
+    only: str | None = None
+    """The digest of the one corpus to supply; None for all."""
+    scored: str = ""
+    """The digest of the corpus that has the run's held-out text."""
+
+    def __post_init__(self) -> None:
         self._folders: dict[str, CorpusFolder] = {}
         self._liars = set[PeerId]()
-        self._random = Random(caller.peer_id)
+        self._random = Random(self.caller.peer_id)
         self._offered: Offered | None = None
         self._absent = set[ShardId]()
         """Shards that no donor had when asked. Other shards come first."""
         self._again_s: dict[str, float] = {}
         """When to ask again for a corpus that no donor gave."""
-        self._queue = ShardQueue(run_id, {})
+        self._queue = ShardQueue(self.run_id, {})
         self._queued: tuple[list[Corpus], float] = [], 0.0
         """The corpora of the queue, and their share."""
         self._head = 0, b""
@@ -128,11 +114,11 @@ class ShardSupply:
             StateError: the disk refuses.
             DataError: two shards do not fit into the allowed room.
         """
-        corpora = self._node.corpora()
+        corpora = self.node.corpora()
         await asyncio.to_thread(self._forget, {corpus.digest for corpus in corpora})
         if not corpora:
             self._say("the charter names no corpus any more: this peer needs --data to train on", holds_up="files")
-        corpora = [corpus for corpus in corpora if self._only in (None, corpus.digest)]
+        corpora = [corpus for corpus in corpora if self.only in (None, corpus.digest)]
         if not corpora:
             self._offer(Offered(is_withdrawn=True))
             return _FULL_PAUSE_S
@@ -140,10 +126,10 @@ class ShardSupply:
         if not any(begun):
             self._wait_for(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
-        trained = mailbox.trained(self._scratch)
+        trained = mailbox.trained(self.scratch)
         scored = await self._keep_scored(trained)
         at_once = self._at_once(spared=len(scored))
-        portions = await asyncio.to_thread(self._portions, self._node.corpora(), self._node.head())
+        portions = await asyncio.to_thread(self._portions, self.node.corpora(), self.node.head())
         coming = await asyncio.to_thread(self._coming, portions, trained, at_once)
         missing = [turn for turn in coming if not self._has(turn.shard)]
         # The shards of a portion are shuffled together, so the trainer gets all of them or none.
@@ -174,8 +160,8 @@ class ShardSupply:
                 sizes = [files[0].bytes for files in self._folders[corpus.digest].contents.shards]
                 total = max(1, sum(sizes))
                 tokens |= {(corpus.digest, n): max(1, corpus.tokens * size // total) for n, size in enumerate(sizes)}
-            self._queue, self._queued = ShardQueue(self._run_id, tokens, share), (ours, share)
-        portions = self._queue.portions(self._caller.peer_id) if self._queue.follow(head, self._node.claims) else []
+            self._queue, self._queued = ShardQueue(self.run_id, tokens, share), (ours, share)
+        portions = self._queue.portions(self.caller.peer_id) if self._queue.follow(head, self.node.claims) else []
         if head != self._head:
             self._head = head
             self._absent -= {shard for portion in portions for shard in portion.shards}
@@ -204,17 +190,17 @@ class ShardSupply:
 
     def _shuffled(self, epoch: int, digests: tuple[str, ...]) -> list[ShardId]:
         shards = ((digest, n) for digest in digests for n in range(len(self._folders[digest].contents.shards)))
-        return shuffled(shards, f"{self._caller.peer_id} {epoch}")
+        return shuffled(shards, f"{self.caller.peer_id} {epoch}")
 
     async def _keep_scored(self, trained: Trained) -> list[Turn]:
         """The shard with the run's held-out text, if it can be had and leaves room for two others.
 
         It comes before all others, since a trainer reads held-out text when it starts.
         """
-        folder = self._folders.get(self._scored)
-        if folder is None or 3 * self._largest_bytes() > self._limit_bytes:
+        folder = self._folders.get(self.scored)
+        if folder is None or 3 * self._largest_bytes() > self.limit_bytes:
             return []
-        turn = self._turn(0, (self._scored, max(range(len(folder.contents.shards)), key=folder.shard_bytes)))
+        turn = self._turn(0, (self.scored, max(range(len(folder.contents.shards)), key=folder.shard_bytes)))
         may_fetch = not self._has(turn.shard) and turn.shard not in self._absent
         if may_fetch and not (self._make_room(turn.shard, set(trained.now)) and await self._fetch(turn)):
             self._absent.add(turn.shard)
@@ -227,21 +213,21 @@ class ShardSupply:
 
     def _offer(self, now: Offered) -> None:
         if now != self._offered:
-            mailbox.offer(self._scratch, now)
+            mailbox.offer(self.scratch, now)
             self._offered = now
 
     def _has(self, shard: ShardId) -> bool:
         return self._folders[shard[0]].has_shard(shard[1])
 
     def _name(self, shard: ShardId) -> str:
-        return next((corpus.name for corpus in self._node.corpora() if corpus.digest == shard[0]), shard[0][:16])
+        return next((corpus.name for corpus in self.node.corpora() if corpus.digest == shard[0]), shard[0][:16])
 
     def _forget(self, named: Set[str]) -> None:
         """Deletes corpora that the charter does not name, since the members that withdrew them want all copies gone."""
         self._folders = {digest: folder for digest, folder in self._folders.items() if digest in named}
-        with disk_errors(self._folder):
-            self._folder.mkdir(parents=True, exist_ok=True)
-            for path in self._folder.iterdir():
+        with disk_errors(self.folder):
+            self.folder.mkdir(parents=True, exist_ok=True)
+            for path in self.folder.iterdir():
                 if path.is_dir() and path.name not in named:
                     with suppress(FileNotFoundError):  # the supply of another corpus deletes it too
                         shutil.rmtree(path)
@@ -258,12 +244,12 @@ class ShardSupply:
     def _at_once(self, spared: int) -> int:
         """The number of shards to draw from at once. They may fill half of the room that `spared` shards leave."""
         largest = self._largest_bytes()
-        if 2 * largest > self._limit_bytes:
+        if 2 * largest > self.limit_bytes:
             raise DataError(
                 f"shards of this run take up to {largest / 1e9:.2f} GB and two must fit, but --data-disk allows "
-                f"{self._limit_bytes / 1e9:g} GB{' for each corpus' if self._only else ''}: allow more"
+                f"{self.limit_bytes / 1e9:g} GB{' for each corpus' if self.only else ''}: allow more"
             )
-        return min(MIXED, (self._limit_bytes - spared * largest) // (2 * largest))
+        return min(MIXED, (self.limit_bytes - spared * largest) // (2 * largest))
 
     def _make_room(self, wanted: ShardId, kept: set[ShardId]) -> bool:
         """Deletes shards that are not needed, the oldest first. Returns whether the wanted one fits then."""
@@ -271,11 +257,11 @@ class ShardSupply:
         size = {shard: self._folders[shard[0]].shard_bytes(shard[1]) for shard in {*held, wanted}}
         total = sum(size[shard] for shard in {*held, wanted})
         for shard in sorted(set(held) - kept - {wanted}, key=self._age):
-            if total <= self._limit_bytes:
+            if total <= self.limit_bytes:
                 break
             self._folders[shard[0]].drop_shard(shard[1])
             total -= size[shard]
-        return total <= self._limit_bytes
+        return total <= self.limit_bytes
 
     def _age(self, shard: ShardId) -> float:
         return self._folders[shard[0]].written_s(shard[1])
@@ -289,12 +275,12 @@ class ShardSupply:
         if monotonic_s() < self._again_s.get(corpus.digest, 0.0):
             return False
         self._again_s[corpus.digest] = monotonic_s() + _TRY_AGAIN_S
-        path = self._folder / corpus.digest
-        folder = await fetch_contents(self._caller, self._node.donors(), corpus.digest, path, self._report)
-        if folder is None or not await self._fetch_files(folder, folder.common, self._node.donors()):
+        path = self.folder / corpus.digest
+        folder = await fetch_contents(self.caller, self.node.donors(), corpus.digest, path, self._report)
+        if folder is None or not await self._fetch_files(folder, folder.common, self.node.donors()):
             return False
         self._folders[corpus.digest] = folder
-        self._giver.offer(folder)
+        self.giver.offer(folder)
         return True
 
     async def _fetch(self, turn: Turn) -> bool:
@@ -304,7 +290,7 @@ class ShardSupply:
             return False
         self._since_s, self._said = monotonic_s(), ""
         size = folder.shard_bytes(turn.shard[1])
-        self._sink(
+        self.sink(
             events.ShardReady(
                 corpus=self._name(turn.shard),
                 shard=turn.shard[1],
@@ -317,26 +303,26 @@ class ShardSupply:
 
     async def _fetch_files(self, folder: CorpusFolder, numbers: range, donors: Sequence[PeerId]) -> bool:
         for number in filterfalse(folder.has, numbers):
-            async with self._node.downloading:
-                if not await FileFetch(self._caller, folder, number, self._liars, self._report).run(donors):
+            async with self.node.downloading:
+                if not await FileFetch(self.caller, folder, number, self._liars, self._report).run(donors):
                     return False
         return True
 
     def _donors_of(self, turn: Turn) -> list[PeerId]:
         """The peers that have read from the shard and are still there, and some others."""
-        known = list(self._node.donors())
+        known = list(self.node.donors())
         likely = [peer for peer in self._queue.holders.get(turn.shard, ()) if peer in known]
         first, others = known[: _MOST_DONORS // 2], known[_MOST_DONORS // 2 :]
         self._random.shuffle(others)
         found = dict.fromkeys((*likely, *first, *others))
-        found.pop(self._caller.peer_id, None)
+        found.pop(self.caller.peer_id, None)
         return list(found)[:_MOST_DONORS]
 
     # --- telling --------------------------------------------------------------------------------------------------
 
     def _wait_for(self, what: str) -> None:
         if monotonic_s() - self._since_s >= PATIENCE_S:
-            asked = len(self._node.donors())
+            asked = len(self.node.donors())
             self._say(
                 f"nobody gives {what} so far ({asked} peers known): start `tapestry bootstrap --corpus` with it; this "
                 "peer keeps asking",
@@ -347,10 +333,10 @@ class ShardSupply:
         """Reports a text, but not twice in a row."""
         if text != self._said:
             self._said = text
-            self._sink(events.Note(text=text, is_warning=True, holds_up=holds_up))
+            self.sink(events.Note(text=text, is_warning=True, holds_up=holds_up))
 
     def _report(self, peer: PeerId, reason: str) -> None:
         """Reports a donor's failure once: a busy donor is asked again and again."""
         if (peer, reason) not in self._reported and len(self._reported) < _MOST_REPORTS:
             self._reported.add((peer, reason))
-            self._sink(events.Note(text=f"...{peer[-8:]} as a source of text: {reason}"))
+            self.sink(events.Note(text=f"...{peer[-8:]} as a source of text: {reason}"))

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import astuple
+from dataclasses import astuple, dataclass
 from itertools import count
 
 from swarm import growing
@@ -54,34 +54,24 @@ NO_PASSPORT = "admission"
 """Subject of the remark that an observer without a passport is told little."""
 
 
+@dataclass(kw_only=True, eq=False)
 class Watcher:
     """One observer's view of a run, brought up to date by `look`."""
 
-    def __init__(
-        self,
-        *,
-        run: Run,
-        caller: Caller,
-        dht: DHT,
-        entries: Sequence[PeerId],
-        take: Callable[[seen.Seen], None],
-        wall_clock: WallClock,
-        connect: Callable[[PeerId, Sequence[str]], Awaitable[None]],
-        may_relay: bool = False,
-    ) -> None:
-        """`entries` are asked besides the peers in the DHT; `connect` dials a peer at its announced addresses.
+    run: Run
+    caller: Caller
+    dht: DHT
+    entries: Sequence[PeerId]
+    """They are asked besides the peers in the DHT."""
+    take: Callable[[seen.Seen], None]
+    wall_clock: WallClock
+    connect: Callable[[PeerId, Sequence[str]], Awaitable[None]]
+    """Dials a peer at its announced addresses."""
+    may_relay: bool = False
+    """Whether the observer has a passport, with which relays let it through to peers behind NATs."""
 
-        `may_relay`: whether the observer has a passport, with which relays let it through to peers behind NATs.
-        """
-        self._run = run
-        self._caller = caller
-        self._dht = dht
-        self._entries = tuple(entries)
-        self._take = take
-        self._wall_clock = wall_clock
-        self._connect = connect
-        self._may_relay = may_relay
-        self._chain = ObservedChain(run, self._take_of_chain)
+    def __post_init__(self) -> None:
+        self._chain = ObservedChain(self.run, self._take_of_chain)
         self._shelf = DocumentStore(MemoryStore())
         """Amendments and revocations that peers gave: an observer without records learns of them only here."""
         self._heads: dict[PeerId, int] = {}
@@ -90,17 +80,17 @@ class Watcher:
         """The release that each answering peer runs."""
         self._known: dict[PeerId, wire.Announcement] = {}
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
-        self._remark = remarker(take, wall_clock)
-        self._rules = run.rules
+        self._remark = remarker(self.take, self.wall_clock)
+        self._rules = self.run.rules
         """The rules under which the known entries were read."""
-        take(run_seen(run.id, run.charter, float(run.charter.run.created)))
+        self.take(run_seen(self.run.id, self.run.charter, float(self.run.charter.run.created)))
 
     @property
     def run_now(self) -> Run:
         """The run under the rules in force. Without records no round is known: the newest amendment counts."""
         mark = self._chain.mark
         open_round = mark.round + 1 if mark.round else None
-        return self._run.under(in_force_now(mark.rules, self._shelf.held, open_round))
+        return self.run.under(in_force_now(mark.rules, self._shelf.held, open_round))
 
     @property
     def announced(self) -> Mapping[PeerId, wire.Announcement]:
@@ -120,9 +110,9 @@ class Watcher:
         if number % DOCUMENTS_EVERY == 0:
             await self._read_documents(number // DOCUMENTS_EVERY)
         await self._read_dht()
-        few = few_of(self._doors, MOST_ASKED, f"{self._caller.peer_id}/{number}")
+        few = few_of(self._doors, MOST_ASKED, f"{self.caller.peer_id}/{number}")
         hidden = [peer for peer, entry in self._known.items() if not entry.dialable and entry.relays]
-        relayed = few_of(hidden, MOST_RELAYED, f"{self._caller.peer_id}/{number}") if self._may_relay else []
+        relayed = few_of(hidden, MOST_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
         source = self._source(few, number)
         asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
         await asyncio.gather(*asked)
@@ -145,7 +135,7 @@ class Watcher:
     def _doors(self) -> list[PeerId]:
         """Peers that can be asked without a relay."""
         dialable = (peer for peer, entry in self._known.items() if entry.dialable)
-        return [*dict.fromkeys((*self._entries, *dialable))]
+        return [*dict.fromkeys((*self.entries, *dialable))]
 
     # --- the rules ----------------------------------------------------------------------------------------------------
 
@@ -155,8 +145,8 @@ class Watcher:
         if not doors:
             return
         peer, most_bytes = doors[turn % len(doors)], wire.MAX_CONTROL_BYTES
-        if answer := await self._caller.try_ask(peer, wire.GetDocuments(), wire.DocumentsAre, most_bytes, _ASK_LIMIT_S):
-            self._shelf.take(self._run.rules, answer.documents)
+        if answer := await self.caller.try_ask(peer, wire.GetDocuments(), wire.DocumentsAre, most_bytes, _ASK_LIMIT_S):
+            self._shelf.take(self.run.rules, answer.documents)
 
     def _follow_rules(self, run: Run, now_s: float) -> None:
         """Drops peers that the rules in force no longer admit, and reports another charter."""
@@ -165,7 +155,7 @@ class Watcher:
         if run.rules == self._rules:
             return
         if run.charter != self._rules.charter:
-            self._take(run_seen(run.id, run.charter, now_s))
+            self.take(run_seen(run.id, run.charter, now_s))
         self._rules = run.rules
         for peer, entry in [*self._known.items()]:
             signed = passports.decode(entry.passport)
@@ -176,10 +166,10 @@ class Watcher:
     # --- the DHT ------------------------------------------------------------------------------------------------------
 
     async def _read_dht(self) -> None:
-        now_s, run = self._wall_clock(), self.run_now
+        now_s, run = self.wall_clock(), self.run_now
         self._follow_rules(run, now_s)
         try:
-            found = await self._dht.announcements()
+            found = await self.dht.announcements()
         except (TimeoutError, OSError):
             self._remark("directory", "the DHT does not answer")
             return
@@ -190,7 +180,7 @@ class Watcher:
                 continue
             self._known[entry.peer] = entry
             passport = passports.decode(entry.passport).payload
-            self._take(
+            self.take(
                 seen.Announced(
                     peer=entry.peer,
                     at=now_s,  # by this clock: a peer with a slow clock must not look silent
@@ -209,7 +199,7 @@ class Watcher:
             return
         self._dialled[peer] = entry.addresses
         try:
-            await self._connect(peer, entry.addresses)
+            await self.connect(peer, entry.addresses)
         except (StreamLostError, TimeoutError):
             return  # asking the peer will show it
 
@@ -232,7 +222,7 @@ class Watcher:
         """Takes a peer's figures. Returns its unverified records from round `first` on; 0 asks for none."""
         found: list[bytes] = []
         try:
-            with closing(await self._caller.open(peer, wire.Observe(first), _ASK_LIMIT_S)) as stream:
+            with closing(await self.caller.open(peer, wire.Observe(first), _ASK_LIMIT_S)) as stream:
                 async with asyncio.timeout(_ASK_LIMIT_S * (4 if first else 1)):
                     answer = await stream.receive(wire.Observed | wire.Refusal, MAX_SUMMARY_BYTES)
                     if isinstance(answer, wire.Refusal):
@@ -243,7 +233,7 @@ class Watcher:
                     self._heads[peer] = answer.head
                     self._releases[peer] = answer.release or growing.FIRST
                     if answer.summary is not None:
-                        self._take(self._read_summary(peer, answer.summary))
+                        self.take(self._read_summary(peer, answer.summary))
                     for _ in range(MOST_RECORDS + 1):
                         given = await stream.receive(wire.ObservedRecord | wire.Missing, wire.MAX_CONTROL_BYTES)
                         if isinstance(given, wire.Missing):
@@ -261,7 +251,7 @@ class Watcher:
     def _take_of_chain(self, each: seen.Seen) -> None:
         if isinstance(each, seen.Parted):
             self._remark("chain", f"the swarm went over to another chain after round {each.round}: watched from there")
-        self._take(each)
+        self.take(each)
 
     def _tell_of_chain(self) -> None:
         if not self._heads:
@@ -276,9 +266,9 @@ class Watcher:
     def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.Told:
         """A peer's signed figures of itself. Raises ProtocolError for figures that no peer would publish."""
         summary = wire.unseal(sealed, wire.Summary)
-        if sealed.author != peer or summary.run_id != self._run.id:
+        if sealed.author != peer or summary.run_id != self.run.id:
             raise ProtocolError("a summary of another peer or run")
-        told, fault, slow_s = told_by(peer, summary, self._wall_clock()), summary.fault, summary.too_slow_s
+        told, fault, slow_s = told_by(peer, summary, self.wall_clock()), summary.fault, summary.too_slow_s
         self._remark(f"hardware {peer}", warnings.hardware_fault(peer, "by its own report", *fault) if fault else "")
         self._remark(f"slow {peer}", warnings.too_slow(f"…{peer[-8:]}", *slow_s) if slow_s else "")
         return told

@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass
 
 from swarm.chain.records import Value
 from swarm.chain.roster import result_digest
@@ -59,19 +60,15 @@ async def fetch_results(
     return fetch.found
 
 
+@dataclass(eq=False)
 class _Fetch:
-    def __init__(
-        self,
-        holders: list[PeerId],
-        chunks: Sequence[int],
-        ask: Callable[[PeerId, Sequence[int]], AsyncGenerator[tuple[int, bytes | None]]],
-        hold: Callable[[bytes], Buffer],
-    ) -> None:
-        self._unasked = holders
+    unasked: list[PeerId]
+    chunks: Sequence[int]
+    ask: Callable[[PeerId, Sequence[int]], AsyncGenerator[tuple[int, bytes | None]]]
+    hold: Callable[[bytes], Buffer]
+
+    def __post_init__(self) -> None:
         self._lacking: list[PeerId] = []
-        self._chunks = chunks
-        self._ask = ask
-        self._hold = hold
         self._owing = Counter[int]()
         self._changed = Signal()
         self._complete = Signal()
@@ -85,24 +82,24 @@ class _Fetch:
 
         async def begin() -> None:
             nonlocal is_first_done
-            await self._work(len(self._chunks), self._chunks)
+            await self._work(len(self.chunks), self.chunks)
             is_first_done = True
             first_ends.fire()
 
         async def help_later() -> None:
             pause_s = _ALONE_S
-            while self._unasked and not is_first_done and not await first_ends.wait_within(pause_s):
-                batch = -(-len(self._chunks) // _BATCHES)
-                await all_of(*(self._work(batch, self._chunks[::-1]) for _ in range(_HELPERS)))
+            while self.unasked and not is_first_done and not await first_ends.wait_within(pause_s):
+                batch = -(-len(self.chunks) // _BATCHES)
+                await all_of(*(self._work(batch, self.chunks[::-1]) for _ in range(_HELPERS)))
                 # A peer gives the results of a proposal only once it has checked them, which takes seconds.
-                self._unasked += self._lacking
+                self.unasked += self._lacking
                 self._lacking, pause_s = [], 2 * pause_s
 
         await all_of(begin(), help_later())
 
     async def _work(self, batch: int, order: Sequence[int]) -> None:
-        while self._unasked:
-            await self._from(self._unasked.pop(0), batch, order)
+        while self.unasked:
+            await self._from(self.unasked.pop(0), batch, order)
 
     async def _from(self, holder: PeerId, batch: int, order: Sequence[int]) -> None:
         """Asks one holder until it fails, or has none of the missing chunks."""
@@ -114,13 +111,13 @@ class _Fetch:
                 await self._changed.wait()
                 continue
             self._owing.update(wanted)
-            async with aclosing(self._ask(holder, wanted)) as answers:
+            async with aclosing(self.ask(holder, wanted)) as answers:
                 async for chunk, data in answers:
                     answered.add(chunk)
                     if data is None:
                         batch = len(order)  # it probably lacks the whole round, and one more request shows that
                         continue
-                    self.found[chunk] = self._hold(data)
+                    self.found[chunk] = self.hold(data)
                     if len(self.found) == len(order):
                         self._complete.fire()
             self._owing.subtract(wanted)

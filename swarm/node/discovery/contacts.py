@@ -7,6 +7,7 @@ the book is the way to all other dialable peers.
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, NoReturn
 
@@ -39,29 +40,20 @@ _REMEMBERED_AT_ONCE = 4
 """Missing peers from the address book that are dialled at a time, others each time."""
 
 
+@dataclass(kw_only=True, eq=False)
 class Contacts:
     """The connections of one engine's peer, and the tasks that maintain them."""
 
-    def __init__(
-        self,
-        *,
-        transport: "LibP2PTransport",
-        dht: "KademliaDHT",
-        engine: Engine,
-        book: AddressBook,
-        joins: Sequence[Multiaddr],
-        sink: events.Sink,
-    ) -> None:
-        self._transport = transport
-        self._dht = dht
-        self._engine = engine
-        self._book = book
-        self._joins = joins
-        self._sink = sink
+    transport: "LibP2PTransport"
+    dht: "KademliaDHT"
+    engine: Engine
+    book: AddressBook
+    joins: Sequence[Multiaddr]
+    sink: events.Sink
 
     async def dial(self, peer: PeerId) -> bool:
         """Dials a peer at its announced addresses, which libp2p may not know yet. Returns whether the peer answers."""
-        entry = self._engine.announced().get(peer)
+        entry = self.engine.announced().get(peer)
         if entry is None or not entry.addresses:
             return False
         try:
@@ -85,9 +77,9 @@ class Contacts:
                 await asyncio.gather(*(self._dial(*each) for each in new))
                 dialled.update(new)
             if number % _REDIAL_EVERY == 0:
-                lost = list(entries.keys() - await self._transport.connected())
+                lost = list(entries.keys() - await self.transport.connected())
                 await asyncio.gather(*map(self.dial, few_of(lost, _REMEMBERED_AT_ONCE, f"{number}")))
-            await self._book.save()
+            await self.book.save()
             await asyncio.sleep(_CONNECT_EVERY_S)
         raise AssertionError("counting has no end")
 
@@ -95,26 +87,26 @@ class Contacts:
         """Enters the DHT again through peers missing in it: it may have split while an entry point was dead."""
         kept = 0
         for number in count():
-            await asyncio.sleep(max(_ENTER_EVERY_S, rest_s(self._engine.run_now) / _ENTRIES_A_REST))
-            ways = {} if self._engine.is_sampled else self._book.ways()  # a sample lacks most peers that are there
-            known = {self._transport.peer_id, *self._engine.announced()}
+            await asyncio.sleep(max(_ENTER_EVERY_S, rest_s(self.engine.run_now) / _ENTRIES_A_REST))
+            ways = {} if self.engine.is_sampled else self.book.ways()  # a sample lacks most peers that are there
+            known = {self.transport.peer_id, *self.engine.announced()}
             met = few_of([peer for peer in ways if peer not in known], _REMEMBERED_AT_ONCE, f"{number}")
             await asyncio.gather(
-                *(connects(self._transport, addresses) for addresses in by_peer(self._joins).values()),
-                *(connects(self._transport, ways[peer]) for peer in met),
+                *(connects(self.transport, addresses) for addresses in by_peer(self.joins).values()),
+                *(connects(self.transport, ways[peer]) for peer in met),
             )
-            await self._dht.enter([peer for peer in self._entry_points(met) if peer not in known])
-            if self._dht.records != kept:
-                kept = self._dht.records
-                self._sink(events.DirectoryKept(records=kept))
+            await self.dht.enter([peer for peer in self._entry_points(met) if peer not in known])
+            if self.dht.records != kept:
+                kept = self.dht.records
+                self.sink(events.DirectoryKept(records=kept))
         raise AssertionError("counting has no end")
 
     async def keep_passing_on(self) -> NoReturn:
         """As a relay of peers behind a proxy, stores their entries at the DHT nodes that they cannot reach."""
-        me = self._transport.peer_id
+        me = self.transport.peer_id
         while True:
             await asyncio.sleep(_CONNECT_EVERY_S)
-            await self._dht.pass_on(
+            await self.dht.pass_on(
                 [peer for peer, its in self._others().items() if its.is_proxied and me in its.relays]
             )
 
@@ -123,20 +115,20 @@ class Contacts:
 
         Dials the peers typed after --join and a few from the address book, which take turns.
         """
-        ways = {**in_turn(self._book.ways(), attempt), **by_peer(self._joins)}
-        answers = await asyncio.gather(*(connects(self._transport, addresses) for addresses in ways.values()))
+        ways = {**in_turn(self.book.ways(), attempt), **by_peer(self.joins)}
+        answers = await asyncio.gather(*(connects(self.transport, addresses) for addresses in ways.values()))
         reached = [peer for peer, has_answered in zip(ways, answers, strict=True) if has_answered]
-        await self._dht.enter(reached)
+        await self.dht.enter(reached)
         return reached
 
     def everybody(self) -> list[PeerId]:
         """All peers that this peer could ask something."""
-        return sorted({*self._entry_points(()), *self._engine.announced()})
+        return sorted({*self._entry_points(()), *self.engine.announced()})
 
     def dialable(self) -> list[PeerId]:
         """Peers that may be asked to dial this one back: those typed after --join, and dialable ones."""
-        announced = self._engine.announced().items()
-        return [*map(peer_of, self._joins), *(peer for peer, entry in announced if entry.dialable and entry.addresses)]
+        announced = self.engine.announced().items()
+        return [*map(peer_of, self.joins), *(peer for peer, entry in announced if entry.dialable and entry.addresses)]
 
     def undialable(self) -> dict[PeerId, float]:
         """The other peers behind NAT, with the time of each one's latest announcement.
@@ -144,27 +136,27 @@ class Contacts:
         Peers behind a proxy are left out: that they never arrive says nothing about this peer's port. Neither does
         any peer of a large swarm, since it dials only a sample.
         """
-        if self._engine.is_sampled or len(self._engine.announced()) > WHOLE_ENTRIES:
+        if self.engine.is_sampled or len(self.engine.announced()) > WHOLE_ENTRIES:
             return {}
         return {peer: entry.at for peer, entry in self._others().items() if not (entry.dialable or entry.is_proxied)}
 
     def _others(self) -> dict[PeerId, wire.Announcement]:
-        return {peer: entry for peer, entry in self._engine.announced().items() if peer != self._transport.peer_id}
+        return {peer: entry for peer, entry in self.engine.announced().items() if peer != self.transport.peer_id}
 
     def _entry_points(self, met: Iterable[PeerId]) -> set[PeerId]:
-        ctx = self._engine.ctx
+        ctx = self.engine.ctx
         voters = () if ctx is None else ctx.electorate.peers
-        return {*map(peer_of, self._joins), *voters, *met}
+        return {*map(peer_of, self.joins), *voters, *met}
 
     async def _dial(self, peer: PeerId, addresses: Sequence[str]) -> None:
         try:
             await self._connect(peer, addresses)
         except (TapestryError, StreamLostError) as error:
-            if not self._transport.proxy:  # a proxy refuses most addresses, and a relay forwards instead
-                self._sink(events.Note(text=f"{peer} announces addresses that do not work: {error}"))
+            if not self.transport.proxy:  # a proxy refuses most addresses, and a relay forwards instead
+                self.sink(events.Note(text=f"{peer} announces addresses that do not work: {error}"))
 
     async def _connect(self, peer: PeerId, addresses: Sequence[str]) -> None:
         """Raises TapestryError or StreamLostError."""
         parsed = [parse_join_address(text) for text in addresses]
         if all(peer_of(address) == peer for address in parsed):
-            await self._transport.connect(parsed)
+            await self.transport.connect(parsed)

@@ -51,19 +51,20 @@ class Standing:
     privacy: Spent | None = None
 
 
+@dataclass(eq=False)
 class Presence:
     """One peer's side of the DHT."""
 
-    def __init__(
-        self,
-        rulebook: Rulebook,
-        identity: Identity,
-        passport: OwnPassport,
-        dht: AuditedDHT,
-        wall_clock: WallClock,
-        open_round: Callable[[], int],
-        say: Callable[[str], None],
-    ) -> None:
+    rulebook: Rulebook
+    """Its rules say which entries count."""
+    identity: Identity
+    passport: OwnPassport
+    dht: AuditedDHT
+    wall_clock: WallClock
+    open_round: Callable[[], int]
+    say: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self.mine = Standing()
         self.known: dict[PeerId, wire.Announcement] = {}
         self.total = 0
@@ -72,15 +73,7 @@ class Presence:
         """Whether this peer reads all entries even of a large swarm."""
         self._has_all = True
         self._look_now = asyncio.Event()
-        self._rulebook = rulebook
-        """Its rules say which entries count."""
-        self._identity = identity
-        self.region = passport.signed().payload.region
-        self._passport = passport
-        self._dht = dht
-        self._wall_clock = wall_clock
-        self._open_round = open_round
-        self._say = say
+        self.region = self.passport.signed().payload.region
         self._passed_over = 0
         self._announce_now = asyncio.Event()
 
@@ -106,38 +99,38 @@ class Presence:
     async def keep_announcing(self) -> None:
         while True:
             self._announce_now.clear()  # changes during this announcement go into the next one
-            pause_s = max(ANNOUNCE_EVERY_S, rest_s(self._rulebook.run))
+            pause_s = max(ANNOUNCE_EVERY_S, rest_s(self.rulebook.run))
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
-                self._say(f"the DHT did not take the announcement ({error}); trying again")
+                self.say(f"the DHT did not take the announcement ({error}); trying again")
                 pause_s = ANNOUNCE_EVERY_S
             await set_within(self._announce_now, pause_s)
 
     async def announce(self) -> None:
         """Announces this peer now. Raises TimeoutError or OSError when the DHT does not take it."""
-        me, mine, charter = self._identity.peer_id, self.mine, self._rulebook.run.charter
+        me, mine, charter = self.identity.peer_id, self.mine, self.rulebook.run.charter
         entry = wire.Announcement(
-            run_id=self._rulebook.run.id,
+            run_id=self.rulebook.run.id,
             peer=me,
             region=self.region,
-            passport=self._passport.encoded(),
+            passport=self.passport.encoded(),
             addresses=mine.addresses,
             dialable=mine.is_dialable,
             relays=mine.relays,
             # The first release would pass over an entry with this field.
             is_proxied=mine.is_proxied and bool(least_release(charter)),
             release=stated_release(charter),
-            round=self._open_round(),
+            round=self.open_round(),
             tokens=mine.tokens,
             tokens_per_s=mine.tokens_per_s,
             privacy=mine.privacy,
             phase=mine.phase,
-            at=self._wall_clock(),
+            at=self.wall_clock(),
         )
         self.known[me] = entry
-        sealed = wire.encode_sealed(wire.seal(self._identity, entry))
-        await self._dht.announce(sealed, lifetime_s(self._rulebook.run))
+        sealed = wire.encode_sealed(wire.seal(self.identity, entry))
+        await self.dht.announce(sealed, lifetime_s(self.rulebook.run))
 
     async def keep_looking(self, leads: Callable[[], bool], looked: Callable[[], None]) -> None:
         """Reads the DHT again and again, and calls `looked` each time.
@@ -146,7 +139,7 @@ class Presence:
         """
         while True:
             rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
-            rest = rest_s(self._rulebook.run) * (_SAMPLED_RESTS if self.is_sampled and not self.needs_all() else 1)
+            rest = rest_s(self.rulebook.run) * (_SAMPLED_RESTS if self.is_sampled and not self.needs_all() else 1)
             await set_within(self._look_now, max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest))
             self._look_now.clear()
             await self.look()
@@ -156,12 +149,12 @@ class Presence:
         """Refreshes the view of other peers, or only of `named`. Entries that do not verify or are old are ignored."""
         reads_all = self.needs_all()
         try:
-            found, total = Some(await self._dht.announcements(), 0) if reads_all else await self._dht.some(named)
+            found, total = Some(await self.dht.announcements(), 0) if reads_all else await self.dht.some(named)
         except (TimeoutError, OSError):
             return  # the last view stays
         self.total, self._has_all = max(total, len(found)), total <= WHOLE_ENTRIES
         fresh: dict[PeerId, wire.Announcement] = {}
-        passed_over, now_s, run = 0, self._wall_clock(), self._rulebook.run
+        passed_over, now_s, run = 0, self.wall_clock(), self.rulebook.run
         for data in found:
             entry = read_announcement(data, run, now_s)
             if entry is None:
@@ -169,16 +162,16 @@ class Presence:
             elif entry.phase != "leaving":
                 known = self.known.get(entry.peer)
                 fresh[entry.peer] = entry if known is None or entry.at >= known.at else known
-        mine = self.known.get(self._identity.peer_id)
+        mine = self.known.get(self.identity.peer_id)
         if mine is not None:
-            fresh[self._identity.peer_id] = mine
+            fresh[self.identity.peer_id] = mine
         self.known = fresh
         self._report_passed_over(passed_over, len(found))
 
     def _report_passed_over(self, count: int, entries: int) -> None:
         """Reports unusable entries, once each time that they begin."""
         if count and not self._passed_over:
-            self._say(
+            self.say(
                 f"{count} of {entries} entries in the DHT are passed over: not signed or admitted, or of another "
                 f"time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
             )

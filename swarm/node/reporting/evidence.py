@@ -10,6 +10,7 @@ refused or banned for it here. Rounds never wait for this exchange.
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 
 from swarm import events
@@ -37,32 +38,27 @@ MAX_PROOF_BYTES = 8 * wire.KIB
 MAX_EVIDENCE_BYTES = MAX_AT_ONCE * (MAX_RECEIPT_BYTES + wire.KIB)
 
 
+@dataclass(kw_only=True, eq=False)
 class Evidence:
     """One peer's side of this exchange."""
 
-    def __init__(
-        self,
-        *,
-        run_id: str,
-        identity: Identity,
-        ledger: Ledger,
-        folder: Path,
-        sink: events.Sink,
-        wall_clock: WallClock,
-    ) -> None:
+    run_id: str
+    identity: Identity
+    ledger: Ledger
+    folder: Path
+    sink: events.Sink
+    wall_clock: WallClock
+
+    def __post_init__(self) -> None:
         """Opens the heads and receipts in the state folder.
 
         Raises:
             StateError: the files cannot be used, or the ledger is not the one this peer has signed.
         """
-        self._run_id = run_id
-        self._ledger = ledger
-        self._heads = OwnHeads(folder, identity, run_id, ledger)
-        self._witnesses = Witnesses(folder)
-        self._receipts = Receipts(folder, identity, run_id)
-        self._sink = sink
-        self._wall_clock = wall_clock
-        self._me = identity.peer_id
+        self._heads = OwnHeads(self.folder, self.identity, self.run_id, self.ledger)
+        self._witnesses = Witnesses(self.folder)
+        self._receipts = Receipts(self.folder, self.identity, self.run_id)
+        self._me = self.identity.peer_id
         self._round = 0
         self._peers: tuple[PeerId, ...] = ()
         self._is_due = asyncio.Event()
@@ -87,7 +83,7 @@ class Evidence:
         await self._show_all(caller, LAST_CALL_LIMIT_S)
 
     async def _show_all(self, caller: Caller, limit_s: float) -> None:
-        head = await self._heads.sign(self._round, self._wall_clock())
+        head = await self._heads.sign(self._round, self.wall_clock())
         if head is not None:
             await asyncio.gather(*(self._show(caller, peer, head, limit_s) for peer in self._peers))
 
@@ -102,7 +98,7 @@ class Evidence:
                         self._receipts.taken(peer)
                         self._keep_receipts(stream.remote, asked.receipts)
                         small, large = sorted((asked.size, TreeHead.read(head).size))
-                        await stream.send(wire.HeadProof(tuple(self._ledger.proof(small, large))))
+                        await stream.send(wire.HeadProof(tuple(self.ledger.proof(small, large))))
         except (StreamLostError, ProtocolError, TimeoutError):
             return  # the next round's head says all that this one says
 
@@ -112,7 +108,7 @@ class Evidence:
         """Keeps the head and receipts that another peer shows. Raises ProtocolError, StreamLostError, or StateError
         when the disk refuses."""
         head = TreeHead.read(request.head)
-        if request.head.author != stream.remote or head.run_id != self._run_id:
+        if request.head.author != stream.remote or head.run_id != self.run_id:
             raise ProtocolError("a tree head of another peer, or of another run")
         if not self._witnesses.has_room(stream.remote):
             raise ProtocolError("more witnessed peers than are kept here")
@@ -131,7 +127,7 @@ class Evidence:
             self._witnesses.keep(request.head, head)
         elif self._witnesses.keep_fork(request.head):
             assert known is not None
-            self._sink(
+            self.sink(
                 events.LedgerForked(
                     peer=stream.remote, known_entries=known.size, shown_entries=head.size, reason=verdict.reason
                 )
@@ -140,11 +136,11 @@ class Evidence:
     # --- receipts -----------------------------------------------------------------------------------------------------
 
     def _countersign(self, peer: PeerId) -> tuple[Signed, ...]:
-        assert self._ledger.inbox is not None, "evidence needs a ledger that is kept"
-        return self._receipts.countersign(self._ledger.inbox, peer, self._wall_clock())
+        assert self.ledger.inbox is not None, "evidence needs a ledger that is kept"
+        return self._receipts.countersign(self.ledger.inbox, peer, self.wall_clock())
 
     def _keep_receipts(self, author: PeerId, receipts: Sequence[Signed]) -> None:
         if len(receipts) > MAX_AT_ONCE or any(receipt.author != author for receipt in receipts):
             raise ProtocolError("receipts of another peer, or more than go at once")
         for receipt in receipts:
-            self._receipts.keep(receipt, self._ledger.size)
+            self._receipts.keep(receipt, self.ledger.size)

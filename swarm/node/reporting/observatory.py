@@ -8,6 +8,7 @@ each observer and for all together: rounds come first. A bootstrap node answers 
 
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import msgspec
 
@@ -122,26 +123,20 @@ class PeerStatus:
         return told
 
 
+@dataclass(kw_only=True, eq=False)
 class Observatory:
     """One node's answers to observers."""
 
-    def __init__(
-        self,
-        *,
-        run: Run,
-        gate: Gate,
-        head: Callable[[], int],
-        load_record: LoadRecord,
-        portrait: PeerStatus | None,
-        wall_clock: WallClock,
-    ) -> None:
-        """`head` returns the newest round with a record here; `portrait` has this node's own figures, if any."""
-        self._run = run
-        self._gate = gate
-        self._head = head
-        self._load_record = load_record
-        self._portrait = portrait
-        self._wall_clock = wall_clock
+    run: Run
+    gate: Gate
+    head: Callable[[], int]
+    """Returns the newest round with a record here."""
+    load_record: LoadRecord
+    portrait: PeerStatus | None
+    """This node's own figures, if it has any."""
+    wall_clock: WallClock
+
+    def __post_init__(self) -> None:
         self._asked_s: OrderedDict[PeerId, float] = OrderedDict()
         self._second = 0
         self._answered = 0
@@ -155,8 +150,8 @@ class Observatory:
         """
         if not 0 <= request.first <= wire.MAX_ROUND:
             raise ProtocolError(f"there is no round {request.first}")
-        permit = self._gate.check_observation(
-            recipient=stream.remote, is_admitted=is_admitted, admission=self._run.charter.admission.kind
+        permit = self.gate.check_observation(
+            recipient=stream.remote, is_admitted=is_admitted, admission=self.run.charter.admission.kind
         )
         if isinstance(permit, Denied):
             await stream.send(wire.Refusal(permit.code, permit.reason))
@@ -164,16 +159,16 @@ class Observatory:
         if not self._has_turn(stream.remote):
             await stream.send(wire.Refusal(TOO_OFTEN, f"at most once in {EVERY_S:g} s"))
             return
-        head, sent_bytes = self._head(), 0
+        head, sent_bytes = self.head(), 0
         sealed = None
-        if self._portrait is not None:
-            sealed = self._portrait.sealed(
-                self._wall_clock(), may_tell_loss=self._gate.may_tell_loss, with_links=is_admitted
+        if self.portrait is not None:
+            sealed = self.portrait.sealed(
+                self.wall_clock(), may_tell_loss=self.gate.may_tell_loss, with_links=is_admitted
             )
         await stream.send(wire.Observed(sealed, head, growing.THIS), permit)
         if request.first:
             for number in range(request.first, min(head, request.first + MOST_RECORDS - 1) + 1):
-                record = self._load_record(number)
+                record = self.load_record(number)
                 if record is None or (sent_bytes and sent_bytes + len(record) > MAX_RECORDS_BYTES):
                     break
                 await stream.send(wire.ObservedRecord(record), permit)
