@@ -173,9 +173,7 @@ def _types_in(kind: type[msgspec.Struct]) -> set[type[msgspec.Struct]]:
             case msgspec.inspect.StructType(cls=cls, fields=fields) if cls not in found:
                 found.add(cls)
                 waiting += [field.type for field in fields]
-            case msgspec.inspect.UnionType(types=types):
-                waiting += types
-            case msgspec.inspect.TupleType(item_types=types):
+            case msgspec.inspect.UnionType(types=types) | msgspec.inspect.TupleType(item_types=types):
                 waiting += types
             case msgspec.inspect.VarTupleType(item_type=one) | msgspec.inspect.ListType(item_type=one):
                 waiting.append(one)

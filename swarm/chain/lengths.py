@@ -98,7 +98,7 @@ class Limits:
 
         An owner's update also carries the loss from quantising a whole mean, times W / w (`swarm.reduce.delivery`).
         """
-        usual, _ = self._effort(self._everybody)
+        usual, _ = self._effort(self._roster.givers)
         carried = usual * self._weight / max(1, self._roster.weights[seat])
         return 2 * self._ceiling(max(usual, self._reach(self._roster.seats[seat].tokens))) + _CARRIED * carried
 
@@ -110,7 +110,7 @@ class Limits:
                 scale = self._effort(bitmap)[0] * self._risen
                 code = bisect_left(_RATIOS, rms / scale) if scale and rms >= ZERO_RMS else 0
                 ratios[there] = min(max(code, ratios[there] - 1), len(_RATIOS) - 1)
-        reach, peers = self._effort(self._everybody)
+        reach, peers = self._effort(self._roster.givers)
         peers = max(peers, self._before.peers * self._kept)
         return Lengths(bytes(ratios), reach, peers, self._tokens, self._run.rules.epoch, self._loose_until)
 
@@ -166,10 +166,6 @@ class Limits:
     @cached_property
     def _tokens(self) -> int:
         return min(self._before.tokens + sum(min(claim, self._most_tokens) for claim in self._claims), 2**62)
-
-    @cached_property
-    def _everybody(self) -> bytes:
-        return self._roster.bitmap(number for number, seat in enumerate(self._roster.seats) if seat.contributes)
 
     @cached_property
     def _weight(self) -> int:

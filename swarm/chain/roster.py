@@ -121,7 +121,12 @@ class Roster:
         """Seat numbers in a bitmap. Raises ProtocolError for a wrong length or a seat that contributes nothing."""
         numbers = self._named.get(bitmap)
         if numbers is None:
-            numbers = self._read_bitmap(bitmap)
+            if len(bitmap) != self.bitmap_bytes:
+                raise ProtocolError(f"a contributor bitmap of {len(bitmap)} bytes, expected {self.bitmap_bytes}")
+            bits = int.from_bytes(bitmap, "little")
+            if bits & ~int.from_bytes(self.givers, "little"):
+                raise ProtocolError("a contributor bitmap names a peer that contributes nothing")
+            numbers = tuple([number for number, digit in enumerate(f"{bits:b}"[::-1]) if digit == "1"])
             if len(self._named) < _REMEMBERED_BITMAPS:
                 self._named[bitmap] = numbers
         return numbers
@@ -133,14 +138,6 @@ class Roster:
             for bitmap in set(bitmaps)
         }
         return tuple(known[bitmap] for bitmap in bitmaps)
-
-    def _read_bitmap(self, bitmap: bytes) -> tuple[int, ...]:
-        if len(bitmap) != self.bitmap_bytes:
-            raise ProtocolError(f"a contributor bitmap of {len(bitmap)} bytes, expected {self.bitmap_bytes}")
-        bits = int.from_bytes(bitmap, "little")
-        if bits & ~int.from_bytes(self.givers, "little"):
-            raise ProtocolError("a contributor bitmap names a peer that contributes nothing")
-        return tuple([number for number, digit in enumerate(f"{bits:b}"[::-1]) if digit == "1"])
 
     @cached_property
     def givers(self) -> bytes:

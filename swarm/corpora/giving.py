@@ -56,8 +56,7 @@ class Giver:
         permit = self._gate.check_corpus(corpus=request.corpus, shared=shared, recipient=stream.remote, is_text=is_text)
         if isinstance(permit, Denied):
             await stream.send(wire.Refusal(permit.code, permit.reason))
-            return
-        if folder is None:
+        elif folder is None:
             await stream.send(wire.Missing())
         elif isinstance(request, wire.GetCorpus):
             await stream.send(wire.CorpusIs(folder.encoded), permit)

@@ -70,9 +70,7 @@ def unpack(state0: Path, digest: str, state: Path) -> CorpusFolder | None:
 def verified(state: Path, digest: str) -> CorpusFolder | None:
     """An adopted model's files in a state folder; None if one is missing or changed. Raises StateError."""
     folder = CorpusFolder.open(state / FOLDER_NAME, digest)
-    if folder is None or not all(map(folder.is_intact, range(len(folder.files)))):
-        return None
-    return folder
+    return folder if folder and all(map(folder.is_intact, range(len(folder.files)))) else None
 
 
 async def fetch(

@@ -256,15 +256,12 @@ class ShardSupply:
         held = [(digest, number) for digest, folder in self._folders.items() for number in folder.held_shards()]
         size = {shard: self._folders[shard[0]].shard_bytes(shard[1]) for shard in {*held, wanted}}
         total = sum(size[shard] for shard in {*held, wanted})
-        for shard in sorted(set(held) - kept - {wanted}, key=self._age):
+        for shard in sorted(set(held) - kept - {wanted}, key=lambda shard: self._folders[shard[0]].written_s(shard[1])):
             if total <= self.limit_bytes:
                 break
             self._folders[shard[0]].drop_shard(shard[1])
             total -= size[shard]
         return total <= self.limit_bytes
-
-    def _age(self, shard: ShardId) -> float:
-        return self._folders[shard[0]].written_s(shard[1])
 
     # --- fetching -------------------------------------------------------------------------------------------------
 

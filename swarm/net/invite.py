@@ -87,10 +87,8 @@ def encode(invite: Invite | Invitation) -> str:
     pieces: list[bytes] = []
     if isinstance(invite, Invitation):
         name = invite.name.encode()
-        pieces, invite = (
-            [_MEMBER.pack(_INVITATION, invite.secret, invite.country.encode(), len(name)), name],
-            invite.invite,
-        )
+        pieces = [_MEMBER.pack(_INVITATION, invite.secret, invite.country.encode(), len(name)), name]
+        invite = invite.invite
     if not 1 <= len(invite.addresses) <= MAX_ADDRESSES:
         raise UsageError(f"an invite holds 1 to {MAX_ADDRESSES} addresses, not {len(invite.addresses)}")
     pieces += [bytes((_VERSION,)), bytes.fromhex(invite.run_id)]

@@ -33,7 +33,11 @@ class PrivateFolder:
             StateError: the system's folder for temporary files cannot be written.
         """
         temporary = place_for_sockets()
-        _remove_left_behind(temporary)
+        for lock in temporary.glob(f"{_PREFIX}*/{_LOCK}"):
+            with suppress(OSError):  # a living process's folder, another user's, or one that is just being removed
+                with os.fdopen(os.open(lock, os.O_WRONLY), "wb") as file:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(lock.parent, ignore_errors=True)
         with disk_errors(temporary, "make a folder in"):
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=temporary))
             unnamed = self.path / f"{_LOCK}.new"
@@ -55,22 +59,3 @@ def place_for_sockets(below: str = "") -> Path:
     temporary = Path(tempfile.gettempdir())
     fits = len(os.fsencode(temporary / below / _LONGEST_SOCKET)) <= _MAX_SOCKET_PATH
     return temporary if fits else Path("/tmp")  # batch systems name TMPDIR after project, person and job
-
-
-def _remove_left_behind(temporary: Path) -> None:
-    for lock in temporary.glob(f"{_PREFIX}*/{_LOCK}"):
-        with suppress(OSError):  # another user's folder, or one that is just being removed
-            if _is_free(lock):
-                shutil.rmtree(lock.parent, ignore_errors=True)
-
-
-def _is_free(lock: Path) -> bool:
-    """Whether no living process holds the lock. Raises OSError."""
-    descriptor = os.open(lock, os.O_WRONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    finally:
-        os.close(descriptor)
-    return True

@@ -17,7 +17,7 @@ async def all_of(*works: Coroutine[Any, Any, None]) -> None:
         raise errors.exceptions[0] from None
 
 
-async def first_of(*works: Coroutine[Any, Any, None]) -> None:
+async def first_of(*works: Coroutine[Any, Any, object]) -> None:
     """Runs all at once until one is done; then cancels the rest. An error in any is raised."""
     tasks = [asyncio.create_task(work) for work in works]
     try:

@@ -159,7 +159,7 @@ class ChainSwitch:
         if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
             return await self._follow_unknown(donors)
         lost = ctx.head.round - mark.round
-        followers = partial(donors_in_term, ctx.peer, ctx.replica, ballot_term(ctx.run, newest), donors)
+        followers = partial(donors_in_term, ctx.peer, ballot_term(ctx.run, newest), donors)
         if not await self._switch(mark, mark.restarted(ctx.run, ctx.news.restarts), followers):
             text = f"nobody gives the state of round {mark.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
@@ -199,7 +199,7 @@ class ChainSwitch:
             if not is_named and ChainPosition.after(ctx.run, fork.theirs[-1]).electorate.term < ctx.electorate.term:
                 continue
             before = ctx.head.record_digest
-            followers = partial(donors_in_term, ctx.peer, ctx.replica, term, list(heads))
+            followers = partial(donors_in_term, ctx.peer, term, list(heads))
             if await self._switch(fork.at, fork.at, followers) and ctx.head.record_digest != before:
                 if fork.ours:
                     self._report(fork.at, len(fork.ours), 0, 0, f"the chain of the founders' term {restart.term}")

@@ -115,7 +115,7 @@ class ChainSync:
         self.seeds = few_of(seeds, MOST_DONORS, self.me)
         began_s = monotonic_s()
         met = list(seeds)
-        on_disk = await resume(self.run, self.store, self._say)
+        on_disk = await resume(self.run, self.store, lambda text: self.sink(events.Note(text=text)))
         catching, fruitless = self._catching(met), 0
         for attempt in count():
             received = catching.received_bytes
@@ -242,9 +242,6 @@ class ChainSync:
         named = sorted(voters) if last.round else ()
         others = [peer for peer in dict.fromkeys((*known, *named, *met)) if peer != self.me]
         return choose_donors(others, voters, known, f"{self.me}/{self._tries}")
-
-    def _say(self, text: str) -> None:
-        self.sink(events.Note(text=text))
 
 
 def _must_leave_chain(ctx: Context) -> bool:

@@ -234,14 +234,14 @@ class Engine:
             else:
                 await first_of(loop.train(trainer, self._report_round), keep_polling(ctx), handover.until_alone(ctx))
             if handover.is_over(self._context) or handover.ends_as_planned(self._context):
-                self._enter("finished")
+                self._presence.enter("finished")
         finally:
             self._is_running = False
 
     async def until_taken_back(self) -> None:
         """Stays in a finished run until founders restart it. Its phase tells them that this peer can vote again."""
         await self.run(None, None)
-        self._enter("auxiliary")
+        self._presence.enter("auxiliary")
         await handover.until_taken_back(self._context)
 
     async def hand_over(self) -> None:
@@ -267,7 +267,7 @@ class Engine:
 
     async def leave(self) -> None:
         """Says goodbye, waits for the last checkpoint, and stops everything."""
-        self._enter("leaving")
+        self._presence.enter("leaving")
         if self.training is not None and self.ctx is not None:
             self.training.updates.leave(self.ctx.round, self._presence.mine.tokens)
         if self.ctx is not None:
@@ -367,9 +367,6 @@ class Engine:
                 await serve_round(self.ctx, stream, request, passport.region)
 
     # --- DHT ----------------------------------------------------------------------------------------------------------
-
-    def _enter(self, phase: str) -> None:
-        self._presence.enter(phase)
 
     def _open_round(self) -> int:
         return 0 if self.ctx is None else self.ctx.round

@@ -73,7 +73,7 @@ def _next_term(replica: Replica) -> int:
 
 
 async def donors_in_term(
-    local: LocalPeer, replica: Replica, term: int, donors: Sequence[PeerId], last: ChainPosition
+    local: LocalPeer, term: int, donors: Sequence[PeerId], last: ChainPosition
 ) -> Sequence[PeerId]:
     """Peers that have gone over to a term already; `donors` as long as none has.
 

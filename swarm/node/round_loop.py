@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 
 from swarm import events
@@ -269,10 +269,6 @@ class LossAlarm:
             self._curve = curve_at(self._archive.roster, head.round)
         self._digest, jump = head.record_digest, self._curve.jump
         if jump is not None and (before is None or before.good_round != jump.good_round):
-            self._sink(
-                events.LossJumped(
-                    round=jump.round, loss=jump.loss, good_round=jump.good_round, good_loss=jump.good_loss
-                )
-            )
+            self._sink(events.LossJumped(**asdict(jump)))
         elif jump is None and before is not None:
             self._sink(events.LossRecovered(round=head.round))

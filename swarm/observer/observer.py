@@ -69,9 +69,6 @@ async def observe(
 
         watcher: Watcher | None = None
 
-        def run_now() -> Run:
-            return run if watcher is None else watcher.run_now
-
         async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
             try:
                 parsed = [parse_join_address(text) for text in addresses]
@@ -80,7 +77,7 @@ async def observe(
             if all(peer_of(address) == peer for address in parsed):
                 await transport.connect(parsed)
 
-        dht = await network.join_dht(run_now, seeds, is_dialable=False)
+        dht = await network.join_dht(lambda: run if watcher is None else watcher.run_now, seeds, is_dialable=False)
         trust = "as the invite or --run-id asked" if run_id else "trusted because it was found there: --run-id pins it"
         take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
         watcher = Watcher(

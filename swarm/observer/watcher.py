@@ -50,6 +50,10 @@ _FOLLOW_LIMIT_S = 30.0
 _LONGEST_TEXT = 80
 _MOST_BARRED = 8
 _MOST_LISTED = 128
+_WITHOUT_PASSPORT = (
+    "without one (--passport and --identity) only the charter and the DHT are shown, that is regions, peers, phases "
+    "and tokens/s"
+)
 NO_PASSPORT = "admission"
 """Subject of the remark that an observer without a passport is told little."""
 
@@ -198,10 +202,8 @@ class Watcher:
         if self._dialled.get(peer) == entry.addresses or not entry.addresses:
             return
         self._dialled[peer] = entry.addresses
-        try:
+        with suppress(StreamLostError, TimeoutError):  # asking the peer will show it
             await self.connect(peer, entry.addresses)
-        except (StreamLostError, TimeoutError):
-            return  # asking the peer will show it
 
     # --- asking -------------------------------------------------------------------------------------------------------
 
@@ -227,7 +229,7 @@ class Watcher:
                     answer = await stream.receive(wire.Observed | wire.Refusal, MAX_SUMMARY_BYTES)
                     if isinstance(answer, wire.Refusal):
                         if answer.code != TOO_OFTEN:
-                            self._remark(NO_PASSPORT, _refused(_text(answer.reason)))
+                            self._remark(NO_PASSPORT, f"{_text(answer.reason)}: {_WITHOUT_PASSPORT}")
                         return []
                     self._remark(NO_PASSPORT, "")
                     self._heads[peer] = answer.head
@@ -320,13 +322,6 @@ def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
         links=tuple(
             seen.Recipient(peer=_text(each.peer), region=_text(each.region), bytes=each.bytes) for each in summary.links
         ),
-    )
-
-
-def _refused(reason: str) -> str:
-    return (
-        f"{reason}: without one (--passport and --identity) only the charter and the DHT are shown, that is "
-        "regions, peers, phases and tokens/s"
     )
 
 

@@ -14,6 +14,7 @@ in order:
 
 from collections.abc import Set
 from dataclasses import dataclass
+from functools import partial
 
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.sovereignty.gate import InForce, licence_fault
@@ -37,32 +38,24 @@ class Request:
 
 def check_dispatch(policy: InForce, request: Request) -> Denied | None:
     """The refusal by the first rule that forbids the work; None if it may begin."""
-    bound = policy.restrictions
+    bound, deny = policy.restrictions, partial(Denied, policy=policy.digest)
     if request.use not in bound.uses:
         allowed = ", ".join(sorted(bound.uses)) or "no use that all of it allows"
-        return _deny(policy, Reason.PURPOSE_MISMATCH, f"the data may be used for {allowed}, not for {request.use}")
+        return deny(Reason.PURPOSE_MISMATCH, f"the data may be used for {allowed}, not for {request.use}")
     refused = None if request.charter is None else licence_fault(bound, request.charter.data.licences)
     if refused is not None:
-        return _deny(policy, Reason.LICENCE_NOT_ACCEPTED, refused)
+        return deny(Reason.LICENCE_NOT_ACCEPTED, refused)
     if not bound.may_be_used_in(request.jurisdiction):
         homes = " and of ".join(sorted(bound.residency or ())) or "different jurisdictions"
-        return _deny(
-            policy,
-            Reason.OUTSIDE_RESIDENCY,
-            f"{bound.label} data of {homes} may not be used by a peer in {request.jurisdiction}",
-        )
+        reason = f"{bound.label} data of {homes} may not be used by a peer in {request.jurisdiction}"
+        return deny(Reason.OUTSIDE_RESIDENCY, reason)
     needs = None if request.charter is None else _needs_open(request.charter)
     if needs is not None and bound.label is not Label.OPEN:
-        return _deny(
-            policy, Reason.NEEDS_OPEN_DATA, f"{needs}, so it takes open data only, and this peer's is {bound.label}"
-        )
+        return deny(Reason.NEEDS_OPEN_DATA, f"{needs}, so it takes open data only, and this peer's is {bound.label}")
     missing = sorted(bound.privacy - request.protections)
     if missing and request.use is Use.SHARED_BASE:
-        return _deny(
-            policy,
-            Reason.PRIVACY_MISSING,
-            f"the policy demands {' and '.join(missing)}, which this run and this machine do not give",
-        )
+        reason = f"the policy demands {' and '.join(missing)}, which this run and this machine do not give"
+        return deny(Reason.PRIVACY_MISSING, reason)
     return None
 
 
@@ -77,7 +70,3 @@ def _needs_open(charter: Charter) -> str | None:
     if charter.training.mode == "gradient":
         return "this run averages gradients (training.mode gradient)"
     return None
-
-
-def _deny(policy: InForce, code: Reason, reason: str) -> Denied:
-    return Denied(code, reason, policy.digest)

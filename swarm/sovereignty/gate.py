@@ -132,11 +132,6 @@ class Gate:
         """
         self._weighed = update_N, await rms_by_turns(update_N, grid)
 
-    def _take_weighed(self, update_N: Readable) -> float | None:
-        """The result of `weigh` for this update. It serves one judgement: the memory may hold another update later."""
-        weighed, self._weighed = self._weighed, None
-        return weighed[1] if weighed is not None and weighed[0] is update_N else None
-
     def check_update(
         self,
         *,
@@ -159,8 +154,7 @@ class Gate:
             basis: the attempt that the update is for (`permit.basis_of`), for the record of this decision.
             masked_among: distinct members that sum it under masks, this one included; 0 if its owners read it.
         """
-        rms = self._take_weighed(update_N)
-        denied = self._unpaid(receipt) or self._refusal(update_N, grid, max_rms, rms)
+        denied = self._refusal(update_N, grid, max_rms, receipt)
         if denied is None and masked_among < max(SECURE_MEMBERS, self._min_contributors):
             denied = self._border(recipients, regions)
         self._record("update", round_number, denied, basis)
@@ -177,8 +171,7 @@ class Gate:
         For callers that say in advance what this peer gives to a round. A refusal is recorded. The arguments are those
         of `check_update`.
         """
-        rms = self._take_weighed(update_N)
-        denied = self._unpaid(receipt) or self._refusal(update_N, grid, max_rms, rms)
+        denied = self._refusal(update_N, grid, max_rms, receipt)
         if denied is not None:
             self._record("update", round_number, denied)
         return denied
@@ -188,7 +181,10 @@ class Gate:
         wrong = None if self._budget is None else judge(receipt, self._budget)
         return None if wrong is None else self._deny(*wrong)
 
-    def _refusal(self, update_N: Readable, grid: Grid, max_rms: float, weighed_rms: float | None) -> Denied | None:
+    def _refusal(self, update_N: Readable, grid: Grid, max_rms: float, receipt: Receipt | None) -> Denied | None:
+        weighed, self._weighed = self._weighed, None  # for one judgement: the memory may hold another update later
+        if unpaid := self._unpaid(receipt):
+            return unpaid
         bound = self._policy.restrictions
         if Use.SHARED_BASE not in bound.uses:
             return self._deny(
@@ -198,11 +194,8 @@ class Gate:
         refused = licence_fault(bound, self._charters().licences)
         if refused is not None:
             return self._deny(Reason.LICENCE_NOT_ACCEPTED, refused)
-        if not is_enough(self._isolation, bound.isolation):
-            return self._deny(
-                Reason.ISOLATION_TOO_LOW,
-                f'the policy demands isolation "{bound.isolation}", the trainer has reported "{self._isolation}"',
-            )
+        if exposed := self._too_exposed(bound):
+            return exposed
         given = self._protections if self._budget is None else self._protections | {Privacy.DP}
         missing = sorted(bound.privacy - given)
         if missing:
@@ -213,7 +206,7 @@ class Gate:
             return self._deny(
                 Reason.PRIVATE_DATA, "the data is labelled private and no privacy tier allows it to leave"
             )
-        largest = largest_rms(update_N, grid) if weighed_rms is None else weighed_rms
+        largest = weighed[1] if weighed is not None and weighed[0] is update_N else largest_rms(update_N, grid)
         if not largest <= max_rms:  # a NaN fails every comparison
             # Squares of numbers that are too large to travel are infinite.
             if not (math.isfinite(largest) or all(all_fit(update_N[grid.bounds(n)]) for n in range(grid.chunks))):
@@ -226,6 +219,10 @@ class Gate:
                 "(reduce.max_rms): did it diverge?",
             )
         return None
+
+    def _too_exposed(self, bound: Restrictions) -> Denied | None:
+        reason = f'the policy demands isolation "{bound.isolation}", the trainer has reported "{self._isolation}"'
+        return None if is_enough(self._isolation, bound.isolation) else self._deny(Reason.ISOLATION_TOO_LOW, reason)
 
     def _border(self, recipients: Mapping[PeerId, str], regions: Collection[str]) -> Denied | None:
         """The refusal if a single update that can be read may not go to these recipients or regions."""
@@ -287,11 +284,8 @@ class Gate:
             denied = self._deny(
                 Reason.PRIVATE_DATA, "the data it was scored on is private, and its policy lets no vote out (votes)"
             )
-        elif not is_enough(self._isolation, bound.isolation):
-            denied = self._deny(
-                Reason.ISOLATION_TOO_LOW,
-                f'the policy demands isolation "{bound.isolation}", the trainer has reported "{self._isolation}"',
-            )
+        else:
+            denied = self._too_exposed(bound)
         allowed = Reason.ALLOWED if self.may_tell_change else Reason.VERDICT_ONLY
         self._record("verdict", round_number, denied, allowed=allowed)
         return denied or self._permit(f"verdict/{round_number}", frozenset({Kind.VERDICT}), None)
@@ -359,16 +353,10 @@ class Gate:
     def _record(
         self, subject: str, round_number: int, denied: Denied | None, basis: str = "", allowed: Reason = Reason.ALLOWED
     ) -> None:
-        code = allowed if denied is None else denied.code
-        decision = Decision(
-            "permit" if denied is None else "denied",
-            subject,
-            round_number,
-            code,
-            self._policy.digest,
-            basis,
-            "" if denied is None else denied.reason,
-        )
+        if denied is None:
+            decision = Decision("permit", subject, round_number, allowed, self._policy.digest, basis)
+        else:
+            decision = Decision("denied", subject, round_number, denied.code, self._policy.digest, basis, denied.reason)
         if self._decided is None or decision == self._last_denied:
             return
         if subject == "aggregate":

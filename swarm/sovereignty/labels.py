@@ -23,10 +23,7 @@ class Label(StrEnum):
     @property
     def tightness(self) -> int:
         """0 for the loosest. (As strings the labels compare alphabetically, which means nothing.)"""
-        return _ORDER.index(self)
-
-
-_ORDER = tuple(Label)
+        return list(Label).index(self)
 
 
 def strictest(labels: Iterable[Label]) -> Label:

@@ -135,10 +135,8 @@ class Ledger:
         """Frames that arrived; None in a ledger that keeps totals only."""
         if path is not None:
             try:
-                self._open(path)
-            except OSError as error:
-                self.close()
-                raise StateError(f"cannot write the ledger {path}: {error.strerror}") from None
+                with disk_errors(path, "write the ledger"):
+                    self._open(path)
             except StateError:
                 self.close()
                 raise
@@ -199,12 +197,14 @@ class Ledger:
     def root(self, size: int) -> bytes | None:
         """The Merkle root of the first `size` entries; None where fewer are in the log."""
         assert self._log is not None
-        return self._log.root(size)
+        return root_of(self._log.tree.node, size) if size <= self._log.edge.size else None
 
     def proof(self, old_size: int, new_size: int) -> list[bytes]:
         """The proof that the first `old_size` entries begin the first `new_size`; empty if there is none."""
         assert self._log is not None
-        return self._log.proof(old_size, new_size)
+        if not old_size <= new_size <= self._log.edge.size:
+            return []
+        return consistency_proof(self._log.tree.node, old_size, new_size)
 
     def _salt(self) -> bytes:
         """Two salts for an entry, from the system's generator. Many are drawn at once, since each call is slow."""
@@ -247,13 +247,13 @@ class _Log:
         """Opens the ledger, and the tree that an earlier process has made of it. Raises OSError."""
         self._path = path
         self._lines = path.open("rb")
-        self._tree = TreeFile(path.with_suffix(".tree"))
-        self.last = self._find(self._tree.size - 1)
+        self.tree = TreeFile(path.with_suffix(".tree"))
+        self.last = self._find(self.tree.size - 1)
         """The entry taken in last."""
         if self.last is None:
             self._lines.seek(0)
-        self._tree.cut(0 if self.last is None else self.last.n + 1)
-        self.edge = Frontier(self._tree.size, peaks_of(self._tree.node, self._tree.size))
+        self.tree.cut(0 if self.last is None else self.last.n + 1)
+        self.edge = Frontier(self.tree.size, peaks_of(self.tree.node, self.tree.size))
 
     def grow(self) -> Generator[None]:
         """Takes in what was appended, some lines at a time. Raises OSError or StateError."""
@@ -265,24 +265,16 @@ class _Log:
                     raise StateError(
                         f"the ledger {self._path} was edited or is damaged: see `tapestry audit verify {self._path}`"
                     )
-                self._tree.add(self.edge.append(event_of(entry).leaf()))
+                self.tree.add(self.edge.append(event_of(entry).leaf()))
                 self.last = entry
             taken += 1
             if not taken % _LINES_AT_ONCE:
                 yield
-        self._tree.flush()
-
-    def root(self, size: int) -> bytes | None:
-        return root_of(self._tree.node, size) if size <= self.edge.size else None
-
-    def proof(self, old_size: int, new_size: int) -> list[bytes]:
-        if not old_size <= new_size <= self.edge.size:
-            return []
-        return consistency_proof(self._tree.node, old_size, new_size)
+        self.tree.flush()
 
     def close(self) -> None:
         self._lines.close()
-        self._tree.close()
+        self.tree.close()
 
     def _find(self, number: int) -> Entry | None:
         """Finds an entry and leaves the file at its end; None if it is not near the file's end, or not the tree's."""
@@ -292,7 +284,7 @@ class _Log:
         while line := self._lines.readline():
             entry = whole(line)
             if entry is not None and entry.n == number:
-                return entry if event_of(entry).leaf() == self._tree.node(0, number) else None
+                return entry if event_of(entry).leaf() == self.tree.node(0, number) else None
         return None
 
 

@@ -128,8 +128,7 @@ def read_decision(line: str) -> Decision | None:
     verdict, subject, round_text, code, policy, basis = ("" if part == _NONE else part for part in parts)
     if verdict not in ("permit", "denied"):
         return None
-    known = "permit" if verdict == "permit" else "denied"
-    return Decision(known, subject, int(round_text), Reason(code), policy, basis)
+    return Decision(verdict, subject, int(round_text), Reason(code), policy, basis)
 
 
 def basis_of(state_digest: bytes, term: int, attempt: int) -> str:

@@ -41,16 +41,11 @@ def replace(path: Path, statements: Iterable[Signed]) -> None:
 
 def read(path: Path, offset: int = 0) -> Iterator[Signed]:
     """The statements in a file from a byte on, signatures not yet checked; none without a file. Raises StateError."""
-    with disk_errors(path):
-        try:
-            lines = path.open("rb")
-        except FileNotFoundError:
-            return
-        with lines:
-            lines.seek(offset)
-            for line in lines:
-                with suppress(ProtocolError):
-                    yield decode_line(line)
+    with disk_errors(path), suppress(FileNotFoundError), path.open("rb") as lines:
+        lines.seek(offset)
+        for line in lines:
+            with suppress(ProtocolError):
+                yield decode_line(line)
 
 
 def opened(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:

@@ -9,7 +9,6 @@ the oldest proven and unproven heads are dropped, and a fork's first pairs stay.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.errors import disk_errors
@@ -24,28 +23,14 @@ MAX_FORK_LINES = 32
 MAX_WITNESSED = 4096
 
 
-@dataclass(frozen=True)
-class Continues:
-    """The head shown is the known one, or the two are of one growing ledger."""
-
-
-@dataclass(frozen=True)
-class Forks:
-    """No single ledger can have both heads."""
-
-    reason: str
-
-
-def judge(known: TreeHead | None, shown: TreeHead, proof: Sequence[bytes]) -> Continues | Forks:
-    """Whether a head follows from the one that is known, by a consistency proof between the two sizes."""
-    if known is None:
-        return Continues()
+def fork_between(known: TreeHead, shown: TreeHead, proof: Sequence[bytes]) -> str | None:
+    """Why no single ledger can have both heads; None if a consistency proof shows that they are of one."""
     old, new = sorted((known, shown), key=lambda head: head.size)
     if is_extension(old.size, old.root, new.size, new.root, proof):
-        return Continues()
+        return None
     if old.size == new.size:
-        return Forks(f"two heads over {old.size} entries with different roots")
-    return Forks(f"no proof that its first {old.size} of {new.size} entries are the ones it had signed")
+        return f"two heads over {old.size} entries with different roots"
+    return f"no proof that its first {old.size} of {new.size} entries are the ones it had signed"
 
 
 class Witnesses:

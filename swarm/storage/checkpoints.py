@@ -117,9 +117,9 @@ class Checkpoints:
         every_rounds = max(least_rounds, usual_rounds(self._run))
         # A head that is being written keeps its chunks, so each later round takes room for one more fragment.
         is_old = self._states.writing is not None and head.round - self._states.writing.round >= _MARGIN_ROUNDS
-        if is_old or self._unwritten(head) >= every_rounds + _MARGIN_ROUNDS:
+        if is_old or head.round - self._newest >= every_rounds + _MARGIN_ROUNDS:
             await self._states.at_rest.wait()
-        if self._unwritten(head) >= every_rounds and self._states.at_rest.is_set():
+        if head.round - self._newest >= every_rounds and self._states.at_rest.is_set():
             self.keep_state(head)
 
     def keep_last(self, head: Head | None, carried_tokens: int) -> None:
@@ -163,10 +163,6 @@ class Checkpoints:
             self._say(f"what was left over of this peer's last updates is dropped: {cause}")
             return nothing
         return found
-
-    def _unwritten(self, head: Head) -> int:
-        """Rounds since the newest checkpoint."""
-        return head.round - self._newest
 
     @property
     def _newest(self) -> int:

@@ -68,7 +68,27 @@ async def write_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644
 def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) -> None:
     """`write_file` for callers that may block. Raises StateError likewise."""
     with disk_errors(path, "write"):
-        _write_now(path, parts, mode)
+        # Every write has its own name: if its task is cancelled, its thread goes on beside the next write.
+        beside = path.with_name(f"{path.name}.{next(_WRITES)}.new")
+        try:
+            with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
+                unsynced_bytes = 0
+                for part in parts:
+                    if _is_hole(part):
+                        file.truncate(file.seek(len(part), os.SEEK_CUR))
+                        continue
+                    file.write(part)
+                    unsynced_bytes += len(part)
+                    if unsynced_bytes >= _SYNC_EVERY_BYTES:
+                        file.flush()
+                        os.fsync(file.fileno())
+                        unsynced_bytes = 0
+                file.flush()
+                os.fsync(file.fileno())
+            beside.rename(path)
+        finally:
+            beside.unlink(missing_ok=True)  # does nothing after the rename
+        _sync(path.parent)
 
 
 def move_file(source: Path, path: Path) -> None:
@@ -142,30 +162,6 @@ def remove_half_written(folder: Path) -> None:
     """Removes files that a crash left half written. Raises OSError."""
     for path in folder.glob("*.new"):
         path.unlink()
-
-
-def _write_now(path: Path, parts: "Iterable[Buffer]", mode: int) -> None:
-    # Every write has its own name: if its task is cancelled, its thread goes on beside the next write.
-    beside = path.with_name(f"{path.name}.{next(_WRITES)}.new")
-    try:
-        with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
-            unsynced_bytes = 0
-            for part in parts:
-                if _is_hole(part):
-                    file.truncate(file.seek(len(part), os.SEEK_CUR))
-                    continue
-                file.write(part)
-                unsynced_bytes += len(part)
-                if unsynced_bytes >= _SYNC_EVERY_BYTES:
-                    file.flush()
-                    os.fsync(file.fileno())
-                    unsynced_bytes = 0
-            file.flush()
-            os.fsync(file.fileno())
-        beside.rename(path)
-    finally:
-        beside.unlink(missing_ok=True)  # does nothing after the rename
-    _sync(path.parent)
 
 
 def _is_hole(part: "Buffer") -> bool:

@@ -92,12 +92,7 @@ class History:
     """Takes the removal of old checkpoints over from a store. `keep` is a task of its own."""
 
     def __init__(
-        self,
-        run: Run,
-        store: Store,
-        budget_bytes: int | None,
-        free_bytes: Callable[[], int],
-        sink: events.Sink,
+        self, run: Run, store: Store, budget_bytes: int | None, free_bytes: Callable[[], int], sink: events.Sink
     ) -> None:
         """Without a budget, a share of the free space is taken. Raises StateError."""
         self._run = run

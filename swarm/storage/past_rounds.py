@@ -90,12 +90,7 @@ def copies(state: Path, since: int) -> tuple[Path, ...]:
         path
         for folder in ("snapshots", "results")
         for path in sorted((state / folder).glob("*"))
-        if _round_in(path.name) >= since
+        if path.name[:9].isdecimal() and int(path.name[:9]) >= since
     ]
     found += [path for name in ("residual", "trainer", "download") if (path := state / name).exists()]
     return (*found, *exports(state))
-
-
-def _round_in(name: str) -> int:
-    digits = name[:9]
-    return int(digits) if digits.isdecimal() else -1

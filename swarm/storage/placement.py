@@ -89,9 +89,7 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
 def choose(charter: Charter, memory_bytes: int | None, *, has_trainer: bool) -> Placement:
     """The placement with the fewest files whose vectors take at most so much memory; None is no limit."""
 
-    def fits(placement: Placement) -> bool:
-        return (
-            memory_bytes is None or footprint(charter, placement, has_trainer=has_trainer).memory_bytes <= memory_bytes
-        )
-
-    return next(filter(fits, PLACEMENTS), IN_FILES)
+    for placement in PLACEMENTS:
+        if memory_bytes is None or footprint(charter, placement, has_trainer=has_trainer).memory_bytes <= memory_bytes:
+            return placement
+    return IN_FILES

@@ -93,7 +93,7 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
     found, grid = await store.fetch_snapshot(round_number), run.fragments.whole
     if found is None or not _is_whole(run, found):
         return None
-    mark = kept_mark(run, store.load_record, round_number) if round_number else ChainPosition.genesis(run)
+    mark = kept_mark(run, store.load_record, round_number)
     if mark is None:
         return None
     try:

@@ -69,16 +69,12 @@ class FileVector:
     is_on_disk = True
 
     def __init__(self, path: Path, fd: int, begin: int, size: int) -> None:
-        self._path, self._fd, self._begin, self._size = path, os.dup(fd), begin, size
+        self._path, self._fd, self._begin, self.size = path, os.dup(fd), begin, size
         weakref.finalize(self, os.close, self._fd)
-
-    @property
-    def size(self) -> int:
-        return self._size
 
     def __getitem__(self, part: slice, /) -> Vector:
         """Raises StateError if the file cannot be read."""
-        start, stop, step = part.indices(self._size)
+        start, stop, step = part.indices(self.size)
         assert step == 1, part
         values_n = np.empty(max(0, stop - start), np.float32)
         left, offset = values_n.data.cast("B"), self._begin + 4 * start

@@ -286,10 +286,7 @@ class CatchUp:
         target, liars = Target(mark.round, mark.state_digest), set(self._partials.liars)
         download = Download(self._run, self._caller, self._partials, target, liars, self._sink, follows=follows)
 
-        async def fetch() -> None:
-            await download.run(self.answers.donors)
-
-        await first_of(fetch(), self._until_outdated(download))
+        await first_of(download.run(self.answers.donors), self._until_outdated(download))
         self._state_bytes += download.received_bytes
         self.is_in_line = download.is_in_line
         if download.vectors is not None:

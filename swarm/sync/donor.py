@@ -171,12 +171,10 @@ class Donor:
 
     async def _hold(self, round_number: int, head: Head) -> _Held | wire.Missing | wire.Refusal:
         """The state after a round of this peer's chain, with its leaves, or the answer if it cannot be given."""
-        digest = head.state_digest
-        if round_number != head.round:
-            kept = kept_state(self._run, self._store.load_record, round_number)
-            if kept is None:
-                return wire.Missing()
-            digest = kept
+        is_head = round_number == head.round
+        digest = head.state_digest if is_head else kept_state(self._run, self._store.load_record, round_number)
+        if digest is None:
+            return wire.Missing()
         async with self._holding:  # many newcomers come at once, and the state is hashed once
             self._let_go()
             held = self._held.get(digest)

@@ -50,17 +50,10 @@ class Fork:
 
     @property
     def is_theirs_better(self) -> bool:
-        if not self.theirs:
-            return False
-        if not self.ours:
-            return True
-        terms = self.their_term, _term_of(self.ours)
-        weights = self.weight_won, self.weight_lost
-        if terms[0] != terms[1]:
-            return terms[0] > terms[1]
-        if weights[0] != weights[1]:
-            return weights[0] > weights[1]
-        return self.theirs[0].digest < self.ours[0].digest
+        if not (self.theirs and self.ours):
+            return bool(self.theirs)
+        theirs, ours = (self.their_term, self.weight_won), (_term_of(self.ours), self.weight_lost)
+        return theirs > ours or (theirs == ours and self.theirs[0].digest < self.ours[0].digest)
 
 
 def weight_of(run: Run, decided: Decided) -> int:

@@ -93,9 +93,6 @@ class DownloadFile:
         offset = self._begin + 4 * (vector * self._grid.elements + self._grid.bounds(chunk).start)
         write_at(self.path(target), data, offset, mode=_OWNER_ONLY)
 
-    def rename(self, before: Target, after: Target) -> None:
-        self.path(before).rename(self.path(after))
-
     def remove_all_but(self, kept: Target | None) -> None:
         for target in self.targets():
             if target != kept:
@@ -251,18 +248,15 @@ class Partials:
         # Half of state 0 is zeros, which take no room.
         if vector_N.version.is_written(chunk) or piece_n.view(np.uint32).any():
             vector_N.write(chunk, piece_n)
-            await self._write(partial, index, chunk_bytes(piece_n))
-
-    async def _write(self, partial: Partial, index: int, data: Buffer) -> None:
-        if self._file is not None:
-            with self._or_without_file():
-                await asyncio.to_thread(self._file.write, partial.target, index, data)
+            if self._file is not None:
+                with self._or_without_file():
+                    await asyncio.to_thread(self._file.write, partial.target, index, chunk_bytes(piece_n))
 
     def _rename(self, partial: Partial, target: Target) -> None:
         before, partial.target = partial.target, target
         if self._file is not None:
             with self._or_without_file():
-                self._file.rename(before, target)
+                self._file.path(before).rename(self._file.path(target))
 
     async def _as_snapshot(self, target: Target) -> Path | None:
         """The file, if it is a snapshot of the state. A write that was cancelled may be missing in it."""

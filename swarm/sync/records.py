@@ -127,23 +127,20 @@ class OldRecords:
         for task in asking:
             task.add_done_callback(lambda _: self._changed.fire())
         try:
-            await self._keep_checking(asking)
+            while self._next in self._arrived or self._next <= max(self._until.values(), default=0):
+                for task in filter(asyncio.Task[None].done, asking):
+                    task.result()  # the ledger's disk may be full
+                if self._next in self._arrived:
+                    await self._check_next()
+                    self._changed.fire()
+                else:
+                    await self._changed.wait()
         finally:
             await cancel_all(*asking)
 
     @property
     def _next(self) -> int:
         return self._chain.mark.round + 1
-
-    async def _keep_checking(self, asking: list[asyncio.Task[None]]) -> None:
-        while self._next in self._arrived or self._next <= max(self._until.values(), default=0):
-            for task in filter(asyncio.Task[None].done, asking):
-                task.result()  # the ledger's disk may be full
-            if self._next in self._arrived:
-                await self._check_next()
-                self._changed.fire()
-            else:
-                await self._changed.wait()
 
     async def _check_next(self) -> None:
         """Checks and saves the next records, as far as they come from one donor."""

@@ -168,7 +168,8 @@ class Sources(ABC):
         self._giving: set[PeerId] = set()
         self._refused: set[PeerId] = set()
         """Donors whose refusal was reported: once each, though a busy donor is asked again and again."""
-        self._received = 0
+        self.received_bytes = 0
+        """Bytes of all pieces that came, second copies and wrong pieces included."""
         self._beat_s = 0.0
         """`Run.beat_s`, where a subclass knows it: long downloads ask busy donors less often."""
         self.is_refused = False
@@ -207,11 +208,6 @@ class Sources(ABC):
 
     # --- fetching -----------------------------------------------------------------------------------------------------
 
-    @property
-    def received_bytes(self) -> int:
-        """Bytes of all pieces that came, second copies and wrong pieces included."""
-        return self._received
-
     async def gather(self, donors: Sequence[PeerId]) -> bool:
         """Fetches all pieces; returns False if these donors cannot complete them."""
         await first_of(self._until_complete(), all_of(*(self._from(donor) for donor in donors)))
@@ -230,14 +226,14 @@ class Sources(ABC):
         until_s = monotonic_s() + _BUSY_PATIENCE_S
         lost = 0
         while donor not in self._liars and lost < _LOST_TRIES and monotonic_s() < until_s:
-            before = self._received
+            before = self.received_bytes
             match await self._visit(donor):
                 case "busy":
                     self.is_in_line = True
                     await asyncio.sleep(max(_BUSY_PAUSE_S, _BUSY_BEATS * self._beat_s))
                     self.is_refused |= monotonic_s() >= until_s
                 case "lost":
-                    lost = 1 if self._received > before else lost + 1
+                    lost = 1 if self.received_bytes > before else lost + 1
                     until_s = monotonic_s() + _BUSY_PATIENCE_S
                     await asyncio.sleep(_LOST_PAUSE_S)
                 case "over":
@@ -306,7 +302,7 @@ class Sources(ABC):
                 return
             index, data = answer
             came_s = monotonic_s()
-            self._received += len(data)
+            self.received_bytes += len(data)
             if index not in self._pieces.asked_of(donor):
                 raise LieError(f"it sent piece {index}, which it was not asked for")
             if not self._is_right(index, data):

@@ -85,17 +85,7 @@ def apply(facts: Facts, seen: Seen) -> Facts:
         case Logged():
             return _logged(facts, seen)
         case Announced():
-            return _with_peer(
-                facts,
-                seen.peer,
-                seen.at,
-                region=seen.region,
-                member=seen.member,
-                phase=seen.phase,
-                round=seen.round,
-                tokens_per_s=seen.tokens_per_s,
-                reach=seen.reach,
-            )
+            return _with_peer(facts, **msgspec.structs.asdict(seen))
         case Decided():
             known = facts.rounds.get(seen.round, RoundFacts())
             best = max(known.decided or seen, seen, key=lambda each: (each.chain, _content(each)))
@@ -156,7 +146,10 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.CaughtUp():
             return _with_peer(facts, peer, at, round=event.to_round)
         case events.BytesOut():
-            return _traffic(facts, peer, at, event)
+            links = tuple(Recipient(peer=each.peer, region=each.region, bytes=each.bytes) for each in event.sent_to)
+            facts = _with_peer(facts, peer, at, bytes_by_kind=event.by_kind, links=links)
+            part = RoundPart(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
+            return _with_part(facts, event.round, peer, part) if links else facts
         case events.FrameRefused():
             return _counted(facts, peer, at, "refused")
         case events.RoundRejected():
@@ -210,13 +203,6 @@ def _raised(facts: Facts, number: int, **fields: object) -> Facts:
     known = facts.rounds.get(number, RoundFacts())
     larger = {name: _larger(getattr(known, name), value) for name, value in fields.items()}
     return _with_round(facts, number, replace(known, **larger))
-
-
-def _traffic(facts: Facts, peer: str, at: float, event: events.BytesOut) -> Facts:
-    links = tuple(Recipient(peer=each.peer, region=each.region, bytes=each.bytes) for each in event.sent_to)
-    facts = _with_peer(facts, peer, at, bytes_by_kind=event.by_kind, links=links)
-    part = RoundPart(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
-    return _with_part(facts, event.round, peer, part) if links else facts
 
 
 def _told(facts: Facts, seen: Told) -> Facts:

@@ -6,6 +6,7 @@ identity.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -38,7 +39,12 @@ class AddressBook:
     def __init__(self, path: Path, me: PeerId, say: Callable[[str], None]) -> None:
         self._path = path
         self._me = me
-        self._page = _read(path, say)
+        self._page = _Page()
+        try:
+            if (data := read_file(path)) is not None:
+                self._page = msgspec.msgpack.decode(data, type=_Page)
+        except (StateError, msgspec.DecodeError) as error:
+            say(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
         self._entries: dict[PeerId, tuple[wire.Announcement, bytes]] = {}
         self._is_changed = False
 
@@ -94,23 +100,11 @@ class AddressBook:
             await write_file(self._path, [growing.to_msgpack(page)])
 
 
-def _read(path: Path, say: Callable[[str], None]) -> _Page:
-    try:
-        data = read_file(path)
-        return _Page() if data is None else msgspec.msgpack.decode(data, type=_Page)
-    except (StateError, msgspec.DecodeError) as error:
-        say(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
-        return _Page()
-
-
 def addresses_of(entry: wire.Announcement) -> Sequence[Multiaddr]:
     """The addresses in an announcement that parse and name its author."""
     parsed: list[Multiaddr] = []
     for text in entry.addresses:
-        try:
-            address = parse_join_address(text)
-        except UsageError:
-            continue
-        if peer_of(address) == entry.peer:
-            parsed.append(address)
+        with suppress(UsageError):
+            if peer_of(address := parse_join_address(text)) == entry.peer:
+                parsed.append(address)
     return parsed

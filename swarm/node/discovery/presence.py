@@ -166,16 +166,12 @@ class Presence:
         if mine is not None:
             fresh[self.identity.peer_id] = mine
         self.known = fresh
-        self._report_passed_over(passed_over, len(found))
-
-    def _report_passed_over(self, count: int, entries: int) -> None:
-        """Reports unusable entries, once each time that they begin."""
-        if count and not self._passed_over:
+        if passed_over and not self._passed_over:  # reported once each time that they begin
             self.say(
-                f"{count} of {entries} entries in the DHT are passed over: not signed or admitted, or of another "
-                f"time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
+                f"{passed_over} of {len(found)} entries in the DHT are passed over: not signed or admitted, or of "
+                f"another time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
             )
-        self._passed_over = count
+        self._passed_over = passed_over
 
 
 class LookupTransport:

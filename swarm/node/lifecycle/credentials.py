@@ -115,7 +115,8 @@ class Credentials:
         else:
             raise PassportError(f"{NO_PASSPORT}: ask one for a passport and give --passport FILE")
         jurisdiction = signed.payload.jurisdiction
-        request = Request(Use.SHARED_BASE, jurisdiction, run.charter, self._protections(run.charter))
+        protections = protections_of(run.charter).union(() if self._config.dp is None else (Privacy.DP,))
+        request = Request(Use.SHARED_BASE, jurisdiction, run.charter, protections)
         denied = check_dispatch(InForce(self._config.policy, self._config.restrictions), request)
         if denied is not None and self._config.has_trainer:  # an auxiliary peer has no data
             raise PolicyError(denied.reason, denied.code)
@@ -143,10 +144,6 @@ class Credentials:
             refusal = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
             raise PassportError(f"{refusal}; the members have banned this peer: {why}" if why else refusal)
         return signed
-
-    def _protections(self, charter: Charter) -> frozenset[Privacy]:
-        given = frozenset[Privacy]() if self._config.dp is None else frozenset({Privacy.DP})
-        return protections_of(charter) | given
 
     def _read_kept(self) -> Charter:
         """The charter that the state folder remembers. Raises StateError if it is damaged."""

@@ -139,7 +139,7 @@ class Preflight:
         genesis = run_before(self._state)
         assert genesis is not None, "a look comes before a wait"
         run = await governed(genesis, (), DiskStore(self._state))
-        clocks = ClockCheck(unix_s, _unheard)
+        clocks = ClockCheck(unix_s, lambda event: None)  # the first look has reported the clock
         await clocks.check(caller, peers)  # peers that answer also tell what they can read
         if all(growing.is_newer(growing.release_of(wire.AskPassport), transport.reads(peer)) for peer in peers):
             raise NetworkError(
@@ -207,7 +207,3 @@ def check_goes_on(run: Run) -> None:
     if unix_s() >= expires:
         day = datetime.fromtimestamp(expires, UTC).date().isoformat()
         raise CharterError(f"the run {run.charter.run.name} ended on {day}: `tapestry export` still takes its model")
-
-
-def _unheard(event: events.AnyEvent) -> None:
-    """Ignores the event: the first look has reported the clock."""

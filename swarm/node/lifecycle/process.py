@@ -54,6 +54,7 @@ from swarm.node.lifecycle import session
 from swarm.node.lifecycle.config import NodeConfig, require_label
 from swarm.node.lifecycle.credentials import Credentials, adopt_state_zero, run_before
 from swarm.node.lifecycle.full_disk import outlast_full_disk
+from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
@@ -90,14 +91,14 @@ class Node:
         self._log = EventLog(self._state, tell)
         self._startup = Startup(config.began_s or process_began_s(), process_s)
         self._ledger = self._stack.enter_context(Ledger(self._state / LEDGER_NAME, unix_s))
-        self._identity, self._identity_path = self._load_identity()
+        self._identity_path = Path(config.identity or self._state / IDENTITY_NAME)
+        self._identity = (Identity.load if config.identity else Identity.load_or_make)(self._identity_path)
         self._book = AddressBook(self._state / "addresses", self._identity.peer_id, self._say)
         self._entries: list[Multiaddr] = []
         """Addresses to join through that answered."""
         self._clocks = ClockCheck(unix_s, self._sink)
         self._run_at_start: Run | None = None
         """The run under the amendments and revocations that were known at the start."""
-        self._engine_for_progress: Engine | None = None
         self._portrait: PeerStatus | None = None
         """This peer's published figures, once there is a run."""
         self._services = Services(config, self._ledger, self._say)
@@ -156,7 +157,7 @@ class Node:
         )
         store = session.open_store(self._config, None if link is None else link.shared.bases)
         engine = await self._engine(network, run, passport, charter_bytes, store)
-        self._engine_for_progress = self._reports.engine = engine
+        self._reports.engine = engine
         return engine, link
 
     async def _link(self, run: Run, charter_bytes: bytes) -> NodeEnd:
@@ -169,11 +170,6 @@ class Node:
             self._reports,
             None if self._private is None else self._private.of_trainer(charter),
         )
-
-    def _load_identity(self) -> tuple[Identity, Path]:
-        path = Path(self._config.identity) if self._config.identity else self._state / "identity.key"
-        made = Identity.load(path) if self._config.identity else Identity.load_or_make(path)
-        return made, path
 
     async def _reach_swarm(self, transport: LibP2PTransport) -> None:
         transport.tunnels.warn = lambda text: self._sink(events.Note(text=text, is_warning=True))
@@ -195,7 +191,7 @@ class Node:
         seeds = [peer_of(address) for address in self._entries]
 
         def run_now() -> Run:
-            engine = self._engine_for_progress
+            engine = self._reports.engine
             return (self._run_at_start if engine is None else engine.run_now) or run
 
         reaching = Reaching(

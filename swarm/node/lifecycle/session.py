@@ -15,7 +15,6 @@ from swarm.sovereignty import trained
 from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.privacy import Budget
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import disk_errors
@@ -64,16 +63,13 @@ def policy_of(config: NodeConfig) -> InForce:
 def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:
     """Makes the gate under this peer's policy and the run's rules. It records decisions before they take effect."""
 
-    def decided(decision: Decision) -> None:
-        ledger.note(decision.reason.encode(), decision.line)
-
     gate = Gate(
         region=region,
         label=config.restrictions.label,
         min_contributors=run.least_members,
         policy=policy_of(config),
         budget=budget,
-        decided=decided,
+        decided=lambda decision: ledger.note(decision.reason.encode(), decision.line),
         held_out=config.held_out,
     )
     for protection in protections_of(run.charter):

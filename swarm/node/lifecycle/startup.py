@@ -8,6 +8,8 @@ from collections.abc import Callable
 
 from swarm import events
 
+_PARTS = ("imports", "daemon", "charter", "directory", "state", "steps", "round")
+
 
 class Startup:
     """One start, from `began_s` on `clock` to the first `RoundCommitted` that counts this peer."""
@@ -40,7 +42,12 @@ class Startup:
                 self._end("steps")
             case events.RoundCommitted() if self._peer in event.trained and "round" not in self._parts_s:
                 self._end("round")
-                return self._counted(event.round)
+                return events.FirstCounted(
+                    round=event.round,
+                    seconds=self._lap_s - self._began_s,
+                    trainer_imports_s=self.trainer_imports_s,
+                    **{f"{part}_s": self._parts_s.get(part, 0.0) for part in _PARTS},
+                )
             case _:
                 pass
         return None
@@ -49,18 +56,3 @@ class Startup:
         now_s = self._clock()
         self._parts_s[part] = now_s - self._lap_s
         self._lap_s = now_s
-
-    def _counted(self, round_number: int) -> events.FirstCounted:
-        part_s = self._parts_s
-        return events.FirstCounted(
-            round=round_number,
-            seconds=self._lap_s - self._began_s,
-            imports_s=part_s["imports"],
-            daemon_s=part_s.get("daemon", 0.0),
-            charter_s=part_s.get("charter", 0.0),
-            directory_s=part_s.get("directory", 0.0),
-            state_s=part_s.get("state", 0.0),
-            steps_s=part_s.get("steps", 0.0),
-            round_s=part_s["round"],
-            trainer_imports_s=self.trainer_imports_s,
-        )

@@ -27,7 +27,7 @@ from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.receipts import MAX_AT_ONCE, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
-from swarm.sovereignty.witness import Forks, Witnesses, judge
+from swarm.sovereignty.witness import Witnesses, fork_between
 
 MOST_SHOWN = 16
 """Peers that are shown a head each round, others the next time: a fork has to fool all of them for ever."""
@@ -122,15 +122,11 @@ class Evidence:
             self._witnesses.keep_unproven(request.head)
             return
         self._receipts.taken(stream.remote)
-        verdict = judge(known, head, proof.hashes)
-        if not isinstance(verdict, Forks):
+        if known is None or (fork := fork_between(known, head, proof.hashes)) is None:
             self._witnesses.keep(request.head, head)
         elif self._witnesses.keep_fork(request.head):
-            assert known is not None
             self.sink(
-                events.LedgerForked(
-                    peer=stream.remote, known_entries=known.size, shown_entries=head.size, reason=verdict.reason
-                )
+                events.LedgerForked(peer=stream.remote, known_entries=known.size, shown_entries=head.size, reason=fork)
             )
 
     # --- receipts -----------------------------------------------------------------------------------------------------

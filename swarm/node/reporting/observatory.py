@@ -63,9 +63,6 @@ class PeerStatus:
         told = sorted(facts.rounds)[-ROUNDS_KEPT:]
         self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in told})
 
-        self._note_trouble(event)
-
-    def _note_trouble(self, event: events.AnyEvent) -> None:
         if isinstance(event, events.HardwareFault) and event.peer == self._identity.peer_id:
             self._fault = event.round, event.is_repaired
         elif isinstance(event, events.TooSlow):

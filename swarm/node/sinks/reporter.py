@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NoReturn, Protocol, runtime_checkable
 
-from swarm.net.web import Post, WebLostError, WebRefusedError
+from swarm.net.web import AuditedWeb, WebLostError, WebRefusedError
 from swarm.telemetry.figures import Figures
 
 MOST_WAITING = 1000
@@ -23,14 +23,6 @@ SILENCE_S = 30.0
 """As often as W&B's own library says that a run goes on."""
 END_LIMIT_S = 1.5
 """For the last lines, when the peer ends."""
-
-
-class Poster(Protocol):
-    """Sends requests, as `swarm.net.web.AuditedWeb` does."""
-
-    async def post(self, post: Post) -> bytes:
-        """Sends a request and returns the answer's body. Raises WebLostError or WebRefusedError."""
-        ...
 
 
 @dataclass(frozen=True)
@@ -54,7 +46,7 @@ class Author:
 class Client(Protocol):
     """The client of one service."""
 
-    async def tell(self, web: Poster, lines: Sequence[Figures]) -> None:
+    async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
         """Sends some rounds' figures, in order. After an error the same lines may be given again.
 
         Raises:
@@ -63,7 +55,7 @@ class Client(Protocol):
         """
         ...
 
-    async def end(self, web: Poster) -> None:
+    async def end(self, web: AuditedWeb) -> None:
         """Says that no more will come. Raises as `tell`."""
         ...
 
@@ -72,7 +64,7 @@ class Client(Protocol):
 class Patient(Protocol):
     """A client whose service takes a long silence for a crash."""
 
-    async def stay(self, web: Poster) -> None:
+    async def stay(self, web: AuditedWeb) -> None:
         """Says that there is nothing new. Raises as `Client.tell`."""
         ...
 
@@ -80,7 +72,7 @@ class Patient(Protocol):
 class Reporter:
     """The figures for one service. The owner runs `run` as a task."""
 
-    def __init__(self, name: str, client: Client, web: Poster, say: Callable[[str], None]) -> None:
+    def __init__(self, name: str, client: Client, web: AuditedWeb, say: Callable[[str], None]) -> None:
         self._name = name
         self._client = client
         self._web = web

@@ -5,7 +5,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -133,20 +133,17 @@ class Services:
                 self._permits.append(permit)
                 permitted.append(each)
         if permitted:
-            self._start(Author(run.id, run.charter.run.name, peer, region), permitted)
+            settings = Settings(
+                parent_pid=os.getpid(),
+                author=Author(run.id, run.charter.run.name, peer, region),
+                services=tuple(permitted),
+                readable=sandbox.readable_to_sinks(self._config),
+            )
+            try:
+                self.process = MetricsProcess(settings, self._keys, self._record, self._say)
+            except OSError as error:
+                self._say(f"no figures for metrics services: their process cannot be started ({error.strerror})")
         self._keys.clear()
-
-    def _start(self, author: Author, permitted: Sequence[Service]) -> None:
-        settings = Settings(
-            parent_pid=os.getpid(),
-            author=author,
-            services=tuple(permitted),
-            readable=sandbox.readable_to_sinks(self._config),
-        )
-        try:
-            self.process = MetricsProcess(settings, self._keys, self._record, self._say)
-        except OSError as error:
-            self._say(f"no figures for metrics services: their process cannot be started ({error.strerror})")
 
     def see(self, event: events.AnyEvent) -> None:
         if self._gate is None or self.process is None:

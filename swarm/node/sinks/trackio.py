@@ -12,7 +12,7 @@ import blake3
 import msgspec
 
 from swarm.net.web import Post, WebRefusedError
-from swarm.node.sinks.reporter import Author, Poster
+from swarm.node.sinks.reporter import AuditedWeb, Author
 from swarm.telemetry.figures import Figures
 
 _NAME_CHARACTERS = 32
@@ -36,7 +36,7 @@ class Trackio:
             self._headers = {"Authorization": f"Bearer {key}"} if is_space else {"x-trackio-write-token": key}
         self._id = blake3.blake3(f"{author.run_id}/{author.peer}".encode()).hexdigest()[:_NAME_CHARACTERS]
 
-    async def tell(self, web: Poster, lines: Sequence[Figures]) -> None:
+    async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
         if self._is_space and self._hf_token is None:
             raise WebRefusedError("a Hugging Face Space wants a token that may write to it: set HF_TOKEN")
         logs = [
@@ -60,5 +60,5 @@ class Trackio:
         if answer.error is not None:
             raise WebRefusedError(f"Trackio says: {answer.error[:200]}")
 
-    async def end(self, web: Poster) -> None:
+    async def end(self, web: AuditedWeb) -> None:
         """Trackio's runs have no end."""

@@ -15,7 +15,7 @@ import blake3
 import msgspec
 
 from swarm.net.web import Post, WebRefusedError
-from swarm.node.sinks.reporter import Author, Poster
+from swarm.node.sinks.reporter import AuditedWeb, Author
 from swarm.telemetry.figures import Figures
 
 _NAME_CHARACTERS = 16
@@ -70,7 +70,7 @@ class Wandb:
         self._lines = 0
         """Lines that the server has."""
 
-    async def tell(self, web: Poster, lines: Sequence[Figures]) -> None:
+    async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
         if not self._path:
             await self._begin(web)
         content = [_line(each, self._lines + number) for number, each in enumerate(lines)]
@@ -86,16 +86,16 @@ class Wandb:
         )
         self._lines += len(lines)
 
-    async def stay(self, web: Poster) -> None:
+    async def stay(self, web: AuditedWeb) -> None:
         """Sends an empty request: after some minutes of silence W&B shows a run as crashed."""
         if self._path:
             await self._stream(web, {})
 
-    async def end(self, web: Poster) -> None:
+    async def end(self, web: AuditedWeb) -> None:
         if self._path:
             await self._stream(web, {"files": {}, "uploaded": [], "complete": True, "exitcode": 0})
 
-    async def _begin(self, web: Poster) -> None:
+    async def _begin(self, web: AuditedWeb) -> None:
         name = blake3.blake3(f"{self._author.run_id}/{self._author.peer}".encode()).hexdigest()[:_NAME_CHARACTERS]
         config = {field: {"value": value} for field, value in self._author.config.items()}
         variables = {
@@ -118,7 +118,7 @@ class Wandb:
         self._path = f"/files/{'/'.join(quote(part, safe='') for part in parts)}/file_stream"
         self._lines = max(0, bucket.history_line_count or 0)
 
-    async def _stream(self, web: Poster, content: object) -> None:
+    async def _stream(self, web: AuditedWeb, content: object) -> None:
         await web.post(Post(self._path, msgspec.json.encode(content), self._headers))
 
 

@@ -101,11 +101,9 @@ class TrainerEnd:
             return True
         if not select.select([self._control], [], [], limit_s)[0]:
             return False
-        try:
+        with suppress(OSError):
             if self._control.recv(1, socket.MSG_PEEK):
                 return True
-        except OSError:
-            pass
         raise _node_gone()
 
     def poll(self) -> FromNode | None:
@@ -192,19 +190,11 @@ class NodeEnd:
                             "the trainer's parameters (names and shapes) are not those the charter was made for"
                         )
                     self.hello.set_result(message)
-                case UpdateMade():
+                case UpdateMade(tokens=tokens, tokens_per_s=pace, step_s=step_s, receipt=receipt):
                     if not self._releases:
                         self._is_free.set()
                     if self._update is not None and not self._update.done():
-                        self._update.set_result(
-                            Update(
-                                self.shared.update_F,
-                                message.tokens,
-                                message.tokens_per_s,
-                                message.step_s,
-                                message.receipt,
-                            )
-                        )
+                        self._update.set_result(Update(self.shared.update_F, tokens, pace, step_s, receipt))
                 case Released():
                     self._releases = max(0, self._releases - 1)
                     if not self._releases:

@@ -98,9 +98,9 @@ class HeldOut(Message, frozen=True):
     round: int
     """Committed rounds that are in the base."""
     loss: float | None
+    """In nats a token; None if it is no finite number."""
     is_shared: bool = False
     """Whether the text is the run's held-out text, which all peers score."""
-    """In nats a token; None if it is no finite number."""
 
 
 class Scored(Message, frozen=True):

@@ -126,7 +126,7 @@ class PrivateTraining:
                 "the policy's [dp] table, which protects each row in the same way"
             )
         step_tokens = charter.training.batch_size * charter.training.sequence_length
-        self._spending = Spending(self._state, self._say)
+        self._spending = Spending(self._state, lambda text: self._sink(events.Note(text=text)))
         return Private(self._spending, step_tokens)
 
     async def heed_records(self, load_record: LoadRecord, head: int, me: PeerId) -> None:
@@ -159,9 +159,6 @@ class PrivateTraining:
         if made.receipt.update_steps == 0:
             self._is_spent = True
             self._sink(events.PrivacyBudgetSpent(round=made.round, epsilon=spent.epsilon, budget=self._rules.epsilon))
-
-    def _say(self, text: str) -> None:
-        self._sink(events.Note(text=text))
 
 
 def newest_spending(load_record: LoadRecord, head: int, peer: PeerId) -> Spent | None:

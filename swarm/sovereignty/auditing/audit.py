@@ -20,7 +20,7 @@ from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
 from swarm.sovereignty.entry import Entry, decode_line, event_of, follows
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import read_lines
-from swarm.sovereignty.merkle import EMPTY_ROOT, Frontier
+from swarm.sovereignty.merkle import Frontier
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
 from swarm.sovereignty.witness import WITNESS_NAME
@@ -173,7 +173,8 @@ def audit(
     """
     own, notes = _own_heads(ledger)
     owner = owner or _owner(own, ledger)
-    faults = _strangers(own, owner)
+    others = [each for each in own if each.author != owner]
+    faults = [Fault(Code.WRONG_SIGNER, f"wrong signer: {each.file} has a head by {each.author}") for each in others]
     own = [held for held in own if held.author == owner]
     run_ids = {held.head.run_id for held in own}
     if witnesses and owner is None:
@@ -189,8 +190,7 @@ def audit(
     faults += replay.faults
     faults += _against(own, replay, "its own head")
     faults += _forks([*held, *later])
-    binding = _against(held, replay, "a witnessed head")
-    faults += binding
+    faults += _against(held, replay, "a witnessed head")
     witnessed = max((each.head.size for each in held), default=0)
     if witnesses and not held:
         notes.append("no witness holds a head of this peer")
@@ -240,7 +240,9 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
             entry = decode_line(line)
         except ValueError:
             replay.torn += 1
-            replay.faults += _torn_faults(number, line)
+            if line.rstrip().endswith(b"}"):  # a line that a crash cut short has no end
+                text = f"line {number}: not as a ledger writes its lines, so it was edited"
+                replay.faults.append(Fault(Code.EDITED, text))
             continue
         replay.faults += _line_faults(number, line, entry, replay.entries, check)
         check = entry.check
@@ -256,15 +258,8 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
     if not edge.size and replay.torn:
         replay.faults.append(Fault(Code.NOT_A_LEDGER, "no line of it is a ledger's"))
     replay.entries = edge.size
-    replay.roots[edge.size] = edge.root() if edge.size else EMPTY_ROOT
+    replay.roots[edge.size] = edge.root()
     return replay
-
-
-def _torn_faults(number: int, line: bytes) -> list[Fault]:
-    """A fault for a bad line that is complete, since it was edited. A line that a crash cut short has no end."""
-    is_complete = line.rstrip().endswith(b"}")
-    text = f"line {number}: not as a ledger writes its lines, so it was edited"
-    return [Fault(Code.EDITED, text)] if is_complete else []
 
 
 def _line_faults(number: int, line: bytes, entry: Entry, expected: int, check: int) -> list[Fault]:
@@ -301,11 +296,6 @@ def _forks(held: Sequence[HeldHead]) -> list[Fault]:
             text = f"forked: {other.file} and {each.file} hold different heads over {each.head.size} entries"
             faults.append(Fault(Code.FORKED, text))
     return faults
-
-
-def _strangers(own: Sequence[HeldHead], owner: PeerId | None) -> list[Fault]:
-    others = [each for each in own if each.author != owner]
-    return [Fault(Code.WRONG_SIGNER, f"wrong signer: {each.file} has a head by {each.author}") for each in others]
 
 
 def _owner(own: Sequence[HeldHead], ledger: Path) -> PeerId | None:

@@ -133,12 +133,10 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
         StateError: it cannot be read, or is not an export.
     """
     try:
-        with path.open("rb") as lines:
+        with disk_errors(path, "read"), path.open("rb") as lines:
             header = msgspec.json.decode(next(lines), type=Header)
             revealed = [_LINE.decode(line) for line in lines]
         head = TreeHead.read(header.head)
-    except OSError as error:
-        raise StateError(f"cannot read {path}: {error.strerror}") from None
     except (StopIteration, msgspec.DecodeError, UnicodeDecodeError, RecursionError, ProtocolError) as error:
         raise StateError(f"{path} is not an export: {error}") from None
     faults: list[str] = []

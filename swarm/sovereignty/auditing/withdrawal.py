@@ -108,19 +108,14 @@ def impact(dataset: str, trails: Sequence[Trail], chain: Sequence[Round], zero: 
     )
 
 
-def session_of(sessions: Sequence[Session], entry: int) -> Session | None:
-    """The session that an entry of the ledger falls into."""
-    begun = [session for session in sessions if session.entry <= entry]
-    return max(begun, key=lambda session: session.entry, default=None)
-
-
 def _is_affected(dataset: str, trail: Trail, round_: Round) -> bool:
     if trail.peer is not None and trail.peer not in round_.counted:
         return False
     for entry, decision in trail.updates:
         if (decision.round, decision.basis) != (round_.number, round_.basis):
             continue
-        session = session_of(trail.sessions, entry)
+        begun = [session for session in trail.sessions if session.entry <= entry]
+        session = max(begun, key=lambda session: session.entry, default=None)
         if session is None or session.uses(dataset):  # an update outside every session may be of any data
             return True
     return False

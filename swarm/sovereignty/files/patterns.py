@@ -14,6 +14,7 @@ import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
+from itertools import chain
 
 Owned = tuple[int, str]
 """The number of a pattern's owner, and the pattern."""
@@ -45,11 +46,12 @@ class Patterns:
         written = Counter(alike(path) for path in _with_folders(names))
         matching = {name: frozenset((*self._by_name(name, written), *self._by_wildcard(name))) for name in names}
         used: set[Owned] = set().union(*matching.values())
-        return Assigned(matching, tuple(one for one in self._every() if one not in used))
+        every = (*chain.from_iterable(self._exact.values()), *(each[:2] for each in self._wild))
+        return Assigned(matching, tuple(one for one in every if one not in used))
 
     def _by_name(self, name: str, written: Counter[str]) -> Iterator[Owned]:
         for path in _itself_and_above(name):
-            if path != name and _is_hidden(name[len(path) + 1 :]):
+            if path != name and "/." in name[len(path) :]:  # hidden below that folder
                 continue
             yield from self._exact.get(path, ())
             if self._alike and written[other := alike(path)] == 1:
@@ -61,12 +63,6 @@ class Patterns:
             for owner, pattern, exact, loose in self._wild:
                 if exact.fullmatch(name) or loose.fullmatch(other):
                     yield owner, pattern
-
-    def _every(self) -> Iterator[Owned]:
-        for found in self._exact.values():
-            yield from found
-        for owner, pattern, _, _ in self._wild:
-            yield owner, pattern
 
 
 class Assigned:
@@ -114,10 +110,6 @@ def _itself_and_above(name: str) -> Iterator[str]:
     while name:
         yield name
         name = name.rpartition("/")[0]
-
-
-def _is_hidden(name: str) -> bool:
-    return any(part.startswith(".") for part in name.split("/"))
 
 
 def _expression(pattern: str) -> re.Pattern[str]:

@@ -290,7 +290,7 @@ def test_the_tree_on_disk_is_the_one_in_memory(tmp_path: Path) -> None:
             ledger.record(*FRAMES[1])
         asyncio.run(ledger.grow())
         levels = Levels(leaves(tmp_path / "ledger.jsonl"))
-        tree = ledger._log._tree  # type: ignore[union-attr]
+        tree = ledger._log.tree  # type: ignore[union-attr]
         for level in range(5):
             for index in range(21 >> level):
                 assert tree.node(level, index) == levels.node(level, index)
