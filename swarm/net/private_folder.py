@@ -14,7 +14,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from swarm.errors import StateError
+from swarm.errors import disk_errors
 
 _PREFIX = "tapestry-"
 _LOCK = "owner.lock"
@@ -33,15 +33,17 @@ class PrivateFolder:
             StateError: the system's folder for temporary files cannot be written.
         """
         temporary = place_for_sockets()
-        _remove_left_behind(temporary)
-        try:
+        for lock in temporary.glob(f"{_PREFIX}*/{_LOCK}"):
+            with suppress(OSError):  # a living process's folder, another user's, or one that is just being removed
+                with os.fdopen(os.open(lock, os.O_WRONLY), "wb") as file:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(lock.parent, ignore_errors=True)
+        with disk_errors(temporary, "make a folder in"):
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=temporary))
             unnamed = self.path / f"{_LOCK}.new"
             self._lock = os.open(unnamed, os.O_WRONLY | os.O_CREAT, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
             unnamed.rename(self.path / _LOCK)
-        except OSError as error:
-            raise StateError(f"cannot make a folder in {temporary}: {error.strerror}") from None
 
     def remove(self) -> None:
         shutil.rmtree(self.path, ignore_errors=True)
@@ -57,22 +59,3 @@ def place_for_sockets(below: str = "") -> Path:
     temporary = Path(tempfile.gettempdir())
     fits = len(os.fsencode(temporary / below / _LONGEST_SOCKET)) <= _MAX_SOCKET_PATH
     return temporary if fits else Path("/tmp")  # batch systems name TMPDIR after project, person and job
-
-
-def _remove_left_behind(temporary: Path) -> None:
-    for lock in temporary.glob(f"{_PREFIX}*/{_LOCK}"):
-        with suppress(OSError):  # another user's folder, or one that is just being removed
-            if _is_free(lock):
-                shutil.rmtree(lock.parent, ignore_errors=True)
-
-
-def _is_free(lock: Path) -> bool:
-    """Whether no living process holds the lock. Raises OSError."""
-    descriptor = os.open(lock, os.O_WRONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    finally:
-        os.close(descriptor)
-    return True

@@ -6,7 +6,7 @@ winner always has a voter with its state, although the other one discards checkp
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.electorate import few_of
@@ -73,7 +73,7 @@ def _next_term(replica: Replica) -> int:
 
 
 async def donors_in_term(
-    local: LocalPeer, replica: Replica, term: int, donors: Sequence[PeerId], last: ChainPosition
+    local: LocalPeer, term: int, donors: Sequence[PeerId], last: ChainPosition
 ) -> Sequence[PeerId]:
     """Peers that have gone over to a term already; `donors` as long as none has.
 
@@ -87,7 +87,7 @@ async def donors_in_term(
     return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors
 
 
-def say_rollback(run: Run, documents: Sequence[bytes], sink: Callable[[events.AnyEvent], None]) -> None:
+def say_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> None:
     """Reports the newest of these restarts, if it is a rollback."""
     restart = read_restarts(documents, run)
     if restart.undoes:

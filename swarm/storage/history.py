@@ -92,12 +92,7 @@ class History:
     """Takes the removal of old checkpoints over from a store. `keep` is a task of its own."""
 
     def __init__(
-        self,
-        run: Run,
-        store: Store,
-        budget_bytes: int | None,
-        free_bytes: Callable[[], int],
-        sink: Callable[[events.AnyEvent], None],
+        self, run: Run, store: Store, budget_bytes: int | None, free_bytes: Callable[[], int], sink: events.Sink
     ) -> None:
         """Without a budget, a share of the free space is taken. Raises StateError."""
         self._run = run
@@ -186,6 +181,5 @@ class History:
 
     def _roster(self, round_number: int) -> Roster | None:
         with suppress(ProtocolError):  # a damaged record
-            decided = Archive(self._run, self._store).committed(round_number)
-            return decided and decided.roster
+            return Archive(self._run, self._store).roster(round_number)
         return None

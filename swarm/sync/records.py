@@ -18,7 +18,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.net.tasks import Signal
+from swarm.net.tasks import Signal, cancel_all
 from swarm.net.transport import StreamLostError
 from swarm.storage.store import RECORDS_AT_ONCE
 from swarm.storage.stored_chain import StoredChain
@@ -127,25 +127,20 @@ class OldRecords:
         for task in asking:
             task.add_done_callback(lambda _: self._changed.fire())
         try:
-            await self._keep_checking(asking)
+            while self._next in self._arrived or self._next <= max(self._until.values(), default=0):
+                for task in filter(asyncio.Task[None].done, asking):
+                    task.result()  # the ledger's disk may be full
+                if self._next in self._arrived:
+                    await self._check_next()
+                    self._changed.fire()
+                else:
+                    await self._changed.wait()
         finally:
-            for task in asking:
-                task.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+            await cancel_all(*asking)
 
     @property
     def _next(self) -> int:
         return self._chain.mark.round + 1
-
-    async def _keep_checking(self, asking: list[asyncio.Task[None]]) -> None:
-        while self._next in self._arrived or self._next <= max(self._until.values(), default=0):
-            for task in filter(asyncio.Task[None].done, asking):
-                task.result()  # the ledger's disk may be full
-            if self._next in self._arrived:
-                await self._check_next()
-                self._changed.fire()
-            else:
-                await self._changed.wait()
 
     async def _check_next(self) -> None:
         """Checks and saves the next records, as far as they come from one donor."""
@@ -200,11 +195,9 @@ class OldRecords:
         left_bytes, until_s = 2 * _BATCH_BYTES, monotonic_s() + _BATCH_S
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             stream = await self._caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
-            try:
+            with closing(stream):
                 while not found or (len(found) < len(rounds) and left_bytes > 0 and monotonic_s() < until_s):
                     async with asyncio.timeout(_STALL_LIMIT_S):
                         found.append((await stream.receive(wire.RecordIs, wire.MAX_CONTROL_BYTES)).record)
                     left_bytes -= len(found[-1])
-            finally:
-                stream.close()
         return found

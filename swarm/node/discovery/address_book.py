@@ -5,7 +5,8 @@ other peers find it again. Old announcements do no harm: they are only dialled, 
 identity.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -17,7 +18,6 @@ from swarm.errors import StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.transport import DHT, Some
 from swarm.node.discovery.announcements import read_announcement, read_old_announcement
 from swarm.storage.disk import read_file, write_file
 
@@ -39,7 +39,12 @@ class AddressBook:
     def __init__(self, path: Path, me: PeerId, say: Callable[[str], None]) -> None:
         self._path = path
         self._me = me
-        self._page = _read(path, say)
+        self._page = _Page()
+        try:
+            if (data := read_file(path)) is not None:
+                self._page = msgspec.msgpack.decode(data, type=_Page)
+        except (StateError, msgspec.DecodeError) as error:
+            say(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
         self._entries: dict[PeerId, tuple[wire.Announcement, bytes]] = {}
         self._is_changed = False
 
@@ -95,44 +100,11 @@ class AddressBook:
             await write_file(self._path, [growing.to_msgpack(page)])
 
 
-class Remembering:
-    """A DHT that also hands every entry it finds to the address book."""
-
-    def __init__(self, dht: DHT, learn: Callable[[Sequence[bytes]], None]) -> None:
-        self._dht = dht
-        self._learn = learn
-
-    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        await self._dht.announce(sealed, lifetime_s)
-
-    async def announcements(self) -> Sequence[bytes]:
-        found = await self._dht.announcements()
-        self._learn(found)
-        return found
-
-    async def some(self, named: Collection[PeerId] = ()) -> Some:
-        found = await self._dht.some(named)
-        self._learn(found.entries)
-        return found
-
-
-def _read(path: Path, say: Callable[[str], None]) -> _Page:
-    try:
-        data = read_file(path)
-        return _Page() if data is None else msgspec.msgpack.decode(data, type=_Page)
-    except (StateError, msgspec.DecodeError) as error:
-        say(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
-        return _Page()
-
-
 def addresses_of(entry: wire.Announcement) -> Sequence[Multiaddr]:
     """The addresses in an announcement that parse and name its author."""
     parsed: list[Multiaddr] = []
     for text in entry.addresses:
-        try:
-            address = parse_join_address(text)
-        except UsageError:
-            continue
-        if peer_of(address) == entry.peer:
-            parsed.append(address)
+        with suppress(UsageError):
+            if peer_of(address := parse_join_address(text)) == entry.peer:
+                parsed.append(address)
     return parsed

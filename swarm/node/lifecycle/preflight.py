@@ -37,10 +37,9 @@ from swarm.net.transport import StreamLostError
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_documents, governed, quiet
-from swarm.node.discovery.client_network import from_outside, strangers_door
 from swarm.node.discovery.clocks import ClockCheck
 from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, by_peer, no_way_in, reach
-from swarm.node.discovery.network import Network, open_peer_network
+from swarm.node.discovery.network import Network, from_outside, open_peer_network, strangers_door
 from swarm.node.discovery.reachability import Reaching
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials, run_before
@@ -140,7 +139,7 @@ class Preflight:
         genesis = run_before(self._state)
         assert genesis is not None, "a look comes before a wait"
         run = await governed(genesis, (), DiskStore(self._state))
-        clocks = ClockCheck(unix_s, _unheard)
+        clocks = ClockCheck(unix_s, lambda event: None)  # the first look has reported the clock
         await clocks.check(caller, peers)  # peers that answer also tell what they can read
         if all(growing.is_newer(growing.release_of(wire.AskPassport), transport.reads(peer)) for peer in peers):
             raise NetworkError(
@@ -172,11 +171,8 @@ class Preflight:
 
 async def _open_round(caller: Caller, node: PeerId) -> int:
     """The round after a node's newest record; 0 if it tells of none."""
-    try:
-        seen = await caller.ask(node, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
-    except (StreamLostError, ProtocolError):
-        return 0
-    return seen.head + 1 if 0 < seen.head < wire.MAX_ROUND else 0
+    seen = await caller.try_ask(node, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
+    return seen.head + 1 if seen is not None and 0 < seen.head < wire.MAX_ROUND else 0
 
 
 async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.Missing | None:
@@ -211,7 +207,3 @@ def check_goes_on(run: Run) -> None:
     if unix_s() >= expires:
         day = datetime.fromtimestamp(expires, UTC).date().isoformat()
         raise CharterError(f"the run {run.charter.run.name} ended on {day}: `tapestry export` still takes its model")
-
-
-def _unheard(event: events.AnyEvent) -> None:
-    """Ignores the event: the first look has reported the clock."""

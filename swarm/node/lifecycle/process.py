@@ -39,37 +39,34 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import Relayed
 from swarm.net.offered import parse_announced
 from swarm.node import proposals, provided
-from swarm.node.discovery.address_book import AddressBook, Remembering
+from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.charters import ask_documents, governed
-from swarm.node.discovery.client_network import strangers_door
 from swarm.node.discovery.clocks import ClockCheck
 from swarm.node.discovery.contacts import Contacts
 from swarm.node.discovery.entry import enter
-from swarm.node.discovery.key_in_use import KeyInUse
 from swarm.node.discovery.naming import Naming
-from swarm.node.discovery.network import Network, open_peer_network
+from swarm.node.discovery.network import Network, open_peer_network, report_traffic, strangers_door
 from swarm.node.discovery.reachability import Reach, Reaching
+from swarm.node.discovery.watched_dht import WatchedDHT
 from swarm.node.engine import Engine
-from swarm.node.hosting import Hosting
 from swarm.node.lifecycle import session
-from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig, require_label
 from swarm.node.lifecycle.credentials import Credentials, adopt_state_zero, run_before
 from swarm.node.lifecycle.full_disk import outlast_full_disk
+from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
-from swarm.node.lifecycle.unlabelled import require_label
-from swarm.node.reporting import traffic
+from swarm.node.provided import Hosting
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observatory import Observatory
-from swarm.node.reporting.peer_status import PeerStatus
+from swarm.node.reporting.observatory import Observatory, PeerStatus
 from swarm.node.sinks.services import Services
 from swarm.node.training.link import NodeEnd
-from swarm.node.training.privacy import PrivateTraining
 from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.node.training.spending import PrivateTraining
 from swarm.round import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
@@ -94,14 +91,14 @@ class Node:
         self._log = EventLog(self._state, tell)
         self._startup = Startup(config.began_s or process_began_s(), process_s)
         self._ledger = self._stack.enter_context(Ledger(self._state / LEDGER_NAME, unix_s))
-        self._identity, self._identity_path = self._load_identity()
+        self._identity_path = Path(config.identity or self._state / IDENTITY_NAME)
+        self._identity = (Identity.load if config.identity else Identity.load_or_make)(self._identity_path)
         self._book = AddressBook(self._state / "addresses", self._identity.peer_id, self._say)
         self._entries: list[Multiaddr] = []
         """Addresses to join through that answered."""
         self._clocks = ClockCheck(unix_s, self._sink)
         self._run_at_start: Run | None = None
         """The run under the amendments and revocations that were known at the start."""
-        self._engine_for_progress: Engine | None = None
         self._portrait: PeerStatus | None = None
         """This peer's published figures, once there is a run."""
         self._services = Services(config, self._ledger, self._say)
@@ -160,7 +157,7 @@ class Node:
         )
         store = session.open_store(self._config, None if link is None else link.shared.bases)
         engine = await self._engine(network, run, passport, charter_bytes, store)
-        self._engine_for_progress = self._reports.engine = engine
+        self._reports.engine = engine
         return engine, link
 
     async def _link(self, run: Run, charter_bytes: bytes) -> NodeEnd:
@@ -173,11 +170,6 @@ class Node:
             self._reports,
             None if self._private is None else self._private.of_trainer(charter),
         )
-
-    def _load_identity(self) -> tuple[Identity, Path]:
-        path = Path(self._config.identity) if self._config.identity else self._state / "identity.key"
-        made = Identity.load(path) if self._config.identity else Identity.load_or_make(path)
-        return made, path
 
     async def _reach_swarm(self, transport: LibP2PTransport) -> None:
         transport.tunnels.warn = lambda text: self._sink(events.Note(text=text, is_warning=True))
@@ -199,7 +191,7 @@ class Node:
         seeds = [peer_of(address) for address in self._entries]
 
         def run_now() -> Run:
-            engine = self._engine_for_progress
+            engine = self._reports.engine
             return (self._run_at_start if engine is None else engine.run_now) or run
 
         reaching = Reaching(
@@ -241,11 +233,8 @@ class Node:
             passport=passport,
             charter_bytes=charter_bytes,
             transport=relayed,
-            dht=KeyInUse(
-                Remembering(dht, lambda found: self._book.learn(found, run, unix_s())),
-                self._identity.peer_id,
-                unix_s,
-                self._say,
+            dht=WatchedDHT(
+                dht, self._identity.peer_id, unix_s, self._say, lambda found: self._book.learn(found, run, unix_s())
             ),
             ledger=self._ledger,
             gate=gate,
@@ -313,7 +302,7 @@ class Node:
 
         standing = reaching.keep(contacts.dialable, stand, contacts.undialable)
         works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
-        works.append(traffic.keep_reporting(network, run.charter.training.round_seconds, self._sink))
+        works.append(report_traffic(network, run.charter.training.round_seconds, self._sink))
         works.append(contacts.keep_passing_on())
         if payload.member != OPEN_MEMBER:
             works.append(proposals.keep_sharing(engine, proposals.open_board(engine, self._state / BOARD_NAME)))

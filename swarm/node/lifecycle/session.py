@@ -2,7 +2,6 @@
 
 import math
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -16,7 +15,6 @@ from swarm.sovereignty import trained
 from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.privacy import Budget
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import disk_errors
@@ -26,7 +24,7 @@ from swarm.storage.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
 
 
-def placed(config: NodeConfig, charter: Charter, sink: Callable[[events.AnyEvent], None]) -> NodeConfig:
+def placed(config: NodeConfig, charter: Charter, sink: events.Sink) -> NodeConfig:
     """The settings with a placement that fits `vectors_bytes`, if they name that."""
     if config.vectors_bytes is None:
         return config
@@ -48,7 +46,7 @@ def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore
     return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
 
 
-def history(config: NodeConfig, run: Run, store: DiskStore, sink: Callable[[events.AnyEvent], None]) -> History | None:
+def history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -> History | None:
     """An auxiliary peer's keeper of older checkpoints. Raises StateError."""
 
     def free_bytes() -> int:
@@ -65,16 +63,13 @@ def policy_of(config: NodeConfig) -> InForce:
 def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:
     """Makes the gate under this peer's policy and the run's rules. It records decisions before they take effect."""
 
-    def decided(decision: Decision) -> None:
-        ledger.note(decision.reason.encode(), decision.line)
-
     gate = Gate(
         region=region,
         label=config.restrictions.label,
         min_contributors=run.least_members,
         policy=policy_of(config),
         budget=budget,
-        decided=decided,
+        decided=lambda decision: ledger.note(decision.reason.encode(), decision.line),
         held_out=config.held_out,
     )
     for protection in protections_of(run.charter):
@@ -82,9 +77,7 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
     return gate
 
 
-def begin(
-    config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: Callable[[events.AnyEvent], None]
-) -> None:
+def begin(config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: events.Sink) -> None:
     """Records the data that this peer trains on from now on, before anything made from it can leave."""
     begun = trained.begin(
         Path(config.state),

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarm.errors import ProtocolError, StateError
+from swarm.errors import ProtocolError, StateError, disk_errors
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.auditing.audit import listed, newest_head
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
@@ -122,11 +122,8 @@ def reveal(entry: Entry, tier: Tier, proof: tuple[bytes, ...] | None) -> Reveale
 
 def is_export(path: Path) -> bool:
     """Whether a file begins as an export does. Raises StateError when it cannot be read."""
-    try:
-        with path.open("rb") as file:
-            return file.read(len(_MAGIC)) == _MAGIC
-    except OSError as error:
-        raise StateError(f"cannot read {path}: {error.strerror}") from None
+    with disk_errors(path, "read"), path.open("rb") as file:
+        return file.read(len(_MAGIC)) == _MAGIC
 
 
 def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
@@ -136,12 +133,10 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
         StateError: it cannot be read, or is not an export.
     """
     try:
-        with path.open("rb") as lines:
+        with disk_errors(path, "read"), path.open("rb") as lines:
             header = msgspec.json.decode(next(lines), type=Header)
             revealed = [_LINE.decode(line) for line in lines]
         head = TreeHead.read(header.head)
-    except OSError as error:
-        raise StateError(f"cannot read {path}: {error.strerror}") from None
     except (StopIteration, msgspec.DecodeError, UnicodeDecodeError, RecursionError, ProtocolError) as error:
         raise StateError(f"{path} is not an export: {error}") from None
     faults: list[str] = []
