@@ -221,7 +221,7 @@ def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
     options = StepOptions(
         ranks=run.ranks,
         is_sharded=run.is_sharded,
-        inner_state=run.options.inner_state,
+        typed=run.options,
         boundary=packed.boundary,
         bos=run.reading.bos,
         frozen=run.frozen,
@@ -242,7 +242,7 @@ def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
 def _kept(run: TrainerContext, step: InnerStep) -> StateKeeper:
     """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
     run.when_it_fits(step.make_states)
-    files, states = [file.path for file in run.given.trained], step.options.inner_state
+    files, states = [file.path for file in run.given.trained], run.options.inner_state
     mark = made_with(run.charter, files, states)
     alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
     size_bytes = inner_state_bytes(run.charter, run.options, step.rung)

@@ -15,15 +15,16 @@ Shapes: B sequences of L tokens each, plus the token to predict.
 
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch import Tensor
 
-from peers.machine.accelerator import Device, Precision, Rung, States
+from peers.machine.accelerator import Device, Precision, Rung
 from peers.machine.device import NoMemoryError, keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
+from peers.machine.trainer_options import TrainerOptions
 from peers.models.loss import Loss, loss_for
 from peers.models.model import build
 from peers.models.packing import after_bos, within_documents
@@ -66,7 +67,7 @@ class StepOptions:
     """Names the rung instead, and lets the step go to a lower one when memory runs out."""
     host_bytes: int = 0
     """On the streamed rung: host memory for the layers' inputs that the device has no room for."""
-    inner_state: States = "full"
+    typed: TrainerOptions = field(default_factory=TrainerOptions)
     precision: Precision | None = None
     """By default the device's own choice."""
     boundary: int | None = None
@@ -246,7 +247,8 @@ class InnerStep:
         require("the model", move, self.device, self.options.ranks)
 
     def _optimizer(self) -> torch.optim.Optimizer:
-        return inner_optimizer(self.model, self.training, self.options.inner_state, self.device, self.options.ranks)
+        options = self.options
+        return inner_optimizer(self.model, self.training, options.typed.inner_state, self.device, options.ranks)
 
     # --- passes -------------------------------------------------------------------------------------------------------
 
