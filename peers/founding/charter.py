@@ -15,7 +15,7 @@ from peers.founding import first_model
 from peers.founding.corpora import with_shares
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
-from peers.founding.recipe import usual_decay, usual_recipe
+from peers.founding.recipe import DAY_S, usual_decay, usual_recipe, with_spare_days
 from peers.models.lora.options import wished
 from peers.terminal.option_names import said_with_options
 from swarm.charter import files, manifest
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 MIN_MEMBERS_FOR_A_CAP = 3
 """With fewer members, a cap of 50 % leaves no choice."""
-_DAY_S = 86_400
 OPTIONS = {
     "run.name": "--name",
     "run.expires": "--valid-days",
@@ -104,7 +103,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
 
     with new_state0(state0_beside(out)) as file:
         charter, start = first_weights(drafted, options, lora, file.room, say)
-        charter = without_older_peers(preset.complete(charter, options))
+        charter = without_older_peers(with_spare_days(preset.complete(charter, options), options))
         if preset.tries_new_models or charter.model.checkpoint_digest:
             say("trying a training step")
             start.try_with(charter)
@@ -136,7 +135,7 @@ def draft(options: RunOptions) -> manifest.Charter:
     has_cap = len(options.members) + (options.is_open or options.mixed) >= MIN_MEMBERS_FOR_A_CAP
     codec = options.codec or manifest.Reduce().codec
     charter = manifest.Charter(
-        run=manifest.RunTable(name=options.name, created=created, expires=created + options.valid_days * _DAY_S),
+        run=manifest.RunTable(name=options.name, created=created, expires=created + options.valid_days * DAY_S),
         model=_model(options),
         training=_training(options),
         lr_decay=usual_decay(options.rounds),

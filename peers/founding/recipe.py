@@ -26,6 +26,9 @@ GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
 """Speeds in training: of a gaming GPU, and of one or two cores."""
 USUAL_SWARM, _USUAL_PEERS = f"{PEERS} PCs for 8 hours a day", PEERS / 3
 """Assumed without `--peers`: in words, and as machines that train at once."""
+SPARE_SHARE = 0.1
+"""Of a plan's time. In `tapestry bench home`, downloads and outages delay its end by 2 to 8 %."""
+DAY_S = 86_400
 _CPU_STEP_S, _LEAST_LENGTH = 5.0, 128
 """A CPU's step is cut to this time, since Ctrl+C and every round wait for a whole step."""
 _MASKED_BITS = 32
@@ -102,6 +105,15 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
     if options.is_secure and not options.tokens:  # its trainers wait for the links
         tokens = max(1, min(tokens, int(tokens_per_s(charter, options) * (charter.run.expires - charter.run.created))))
     return replace(charter, lr_decay=RateDecay(tokens=tokens))
+
+
+def with_spare_days(charter: Charter, options: RunOptions) -> Charter:
+    """A charter that outlasts the plan for a named swarm. Without one, or with typed tokens, the days stay as typed."""
+    if options.tokens or not (options.peers or options.tflops):
+        return charter
+    planned_days = min(options.valid_days, charter.lr_decay.tokens / tokens_per_s(charter, options) / DAY_S)
+    days = max(options.valid_days, math.ceil(round((1 + SPARE_SHARE) * planned_days, 2)))
+    return replace(charter, run=replace(charter.run, expires=charter.run.created + days * DAY_S))
 
 
 def with_safe_rate(charter: Charter, options: RunOptions) -> Charter:

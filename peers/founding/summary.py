@@ -12,7 +12,7 @@ from peers.founding.enough import in_words, predicted
 from peers.founding.first_model import usual_memory_gb
 from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds, transfer_seconds
-from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
+from peers.founding.recipe import DAY_S, MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
 from peers.machine import wear
 from peers.machine.accelerator import Rung
 from peers.machine.fit import Fit, described
@@ -22,7 +22,6 @@ from peers.terminal.figures import counted, in_bytes, in_time
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, Outer
 from swarm.charter.model import Adapter, text_config
 
-_DAY_S = 86_400
 _OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
 _SWARMS = (50, 200, 1000)
 """Numbers of PCs for which a founder learns the servers."""
@@ -102,7 +101,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
 
 def plan_document(charter: Charter, options: RunOptions) -> dict[str, Any]:
     """The expected swarm, and the predicted days at which its rate begins and ends to decay, for `--json`."""
-    daily = recipe.tokens_per_s(charter, options) * _DAY_S
+    daily = recipe.tokens_per_s(charter, options) * DAY_S
     return {
         "peers": recipe.peers_at_once(options),
         "tflops": options.tflops or recipe.GPU_TFLOPS,
@@ -116,7 +115,7 @@ def plan_document(charter: Charter, options: RunOptions) -> dict[str, Any]:
 def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
     """The same in words, with the text's repeats, and the remedy if the tokens do not fit the days."""
     planned, days, tokens = plan_document(charter, options), _days(charter), charter.lr_decay.tokens
-    from_s, to_s = planned["decay_day"] * _DAY_S, planned["decayed_day"] * _DAY_S
+    from_s, to_s = planned["decay_day"] * DAY_S, planned["decayed_day"] * DAY_S
     swarm = f"{counted(options.peers, 'peer')} at once" if options.peers else recipe.USUAL_SWARM
     assumed = " and ".join(f"--{name}" for name in planned["assumed"])
     said = [
@@ -126,7 +125,7 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
     ]
     if round(planned["decayed_day"], 1) > days:
         said.append(f"  the run ends before that, after {counted(days, 'day')}: lower --tokens, or raise --days")
-    elif planned["decayed_day"] < (1 - DECAY_SHARE) * days:
+    elif planned["decayed_day"] < (1 - DECAY_SHARE) * options.valid_days:
         said.append("  later rounds teach little: end the run then with `tapestry run finish`, or plan more tokens")
     if corpora := charter.data.corpora:
         repeats = zip(corpora, epochs(corpora, tokens), strict=True)
@@ -253,7 +252,7 @@ def _outer_rate(outer: Outer) -> str:
 
 
 def _days(charter: Charter) -> int:
-    return (charter.run.expires - charter.run.created) // _DAY_S
+    return (charter.run.expires - charter.run.created) // DAY_S
 
 
 def _of_machines(charter: Charter, options: RunOptions) -> list[str]:

@@ -1,6 +1,7 @@
 """`found` asks for the expected swarm, and plans tokens and steps for it."""
 
 import io
+import json
 import math
 import sys
 from dataclasses import replace as changed
@@ -10,8 +11,10 @@ from msgspec.structs import replace
 
 from peers.founding import plan, summary
 from peers.founding.options import RunOptions
-from swarm.charter.manifest import Corpus, Data, SecureSum
+from peers.founding.recipe import with_spare_days
+from swarm.charter.manifest import DECAY_SHARE, Corpus, Data, SecureSum
 from swarm.errors import UsageError
+from tests.tables import RESULTS
 from tests.unit.peers.founding.test_presets import founded
 
 
@@ -84,3 +87,17 @@ def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
     assert "after everybody's steps" in said and "trainers wait" in said and "--round-seconds" not in said
     assert fields["plan"]["tokens_per_day"] == pytest.approx(3 * 30 * 65_536 * 86_400 / (1180 + 1600), rel=0.01)
     assert fields["plan"]["decay_day"] == pytest.approx(72)
+
+
+def days_of(options: RunOptions) -> int:
+    return summary.document(with_spare_days(founded(1e9, options), options))["days"]
+
+
+@pytest.mark.parametrize("peers", [8, 50, 200])
+def test_the_charter_outlasts_the_simulated_decay(peers: int) -> None:
+    simulated = json.loads((RESULTS / f"home/decay-{peers}.json").read_text())
+    assert simulated["decay_day"] / (1 - DECAY_SHARE) < days_of(RunOptions(peers=peers, tflops=30)) == 99
+
+
+def test_the_days_stay_without_a_named_swarm_and_with_typed_tokens() -> None:
+    assert days_of(RunOptions()) == days_of(RunOptions(peers=8, tokens=10**13)) == 90
