@@ -59,7 +59,8 @@ def effects(document: proposal.Document, rules: Rules) -> list[str]:
 
 def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: Rules) -> list[str]:
     """The names of those who may still sign."""
-    names = {each.key: each.name for each in rules.charter.members}
+    gone = " (has left, and signs by file)"
+    names = {each.key: each.name + gone * rules.revoked.has_key(each.key) for each in rules.charter.members}
     return sorted(names.get(key, f"…{key[-8:]}") for key in proposal.may_sign(document, rules).difference(signers))
 
 

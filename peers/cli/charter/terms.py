@@ -33,7 +33,7 @@ def terms(rules: Rules, country: str) -> list[str]:
         else "goes to all, and may repeat passages of your text unless your policy asks for differential privacy",
         "changes": f"{rules.threshold} of {len(voters)} members can change who takes part, "
         f"{'' if is_masked else 'who reads updates, '}the voting, the weights, the rate and the end",
-        "rollbacks": f"need {founders.threshold} of the {len(founders.keys)} founding members",
+        "rollbacks": f"need {founders.threshold} of the {len(founders.keys)} founding members, even if some have left",
         "fixed": f"the model{', the masking' * is_masked}{', epsilon' * bool(epsilon)} and your own policy. "
         "You can leave at any time, with the model",
         "fingerprint": fingerprint(rules.digest),

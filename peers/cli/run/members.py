@@ -7,15 +7,17 @@ from typing import Annotated
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag
+from peers.cli.output import JsonFlag, say
 from peers.cli.run.enacting import Outcome, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Visit, YesFlag, asks, board_of, check_member, visit
 from swarm.charter import proposal
 from swarm.charter.checks import folded
+from swarm.charter.epochs import Rules
 from swarm.charter.manifest import SecureSum
 from swarm.charter.revocation import LEAVES, Revocation, SignedRevocation
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import CharterError, NetworkError, StateError
+from swarm.identity.peer_id import PeerId
 
 
 def invite(
@@ -73,8 +75,14 @@ async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> 
 def leave(invite: InviteArgument, identity: KeyOption, yes: YesFlag = False, as_json: JsonFlag = False) -> None:
     """Leave the run as a member. Nobody else has to agree. Your peers write their newest model, and end."""
     if asks(yes=yes):
+        for line in visit(invite, identity, check_member, cost_of_leaving):
+            say(line)
         typer.confirm("only a new invitation can bring you back. Leave the run?", abort=True, err=True)
     visit(invite, identity, check_member, leave_run).show(as_json=as_json)
+
+
+async def cost_of_leaving(at: Visit) -> list[str]:
+    return _costs((await steering_of(at)).rules, at.key.peer_id)
 
 
 async def leave_run(at: Visit) -> Outcome:
@@ -93,8 +101,20 @@ async def leave_run(at: Visit) -> Outcome:
     await steering.deliver([proposal.encode(proposal.signed(document, rules, at.key))])
     outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.voters) - 1})
     outcome.add(f"{name} has left the run. Its peers end, and keep the model, the records and their ledgers")
-    if isinstance(rules.charter.aggregation, SecureSum) and len(rules.voters) <= SECURE_MEMBERS:
-        outcome.add("secure sums need three members, so training pauses until the others invite a new one")
-    if key in rules.charter.founders.keys:
-        outcome.add("keep your key: a rollback or a recovery may still need its signature, as that of a founder")
+    outcome.add(*_costs(rules, key))
     return outcome
+
+
+def _costs(rules: Rules, key: PeerId) -> list[str]:
+    """To the others, if this member leaves. Founders stay founders, since a restart verifies from the charter alone."""
+    founders, lines = rules.charter.founders, list[str]()
+    if isinstance(rules.charter.aggregation, SecureSum) and len(rules.voters) <= SECURE_MEMBERS:
+        lines.append("secure sums need three members, so training pauses until the others invite a new one")
+    if key in founders.keys:
+        staying = sum(each != key and not rules.revoked.has_key(each) for each in founders.keys)
+        when = "from now on" if staying < founders.threshold else "if more of them leave"
+        lines.append(
+            f"keep your key: a rollback or a recovery needs {founders.threshold} founders, and {staying} stay. So "
+            f"{when}, one that has left must sign its file with `tapestry charter restart sign`"
+        )
+    return lines

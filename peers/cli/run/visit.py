@@ -121,6 +121,11 @@ def check_founder(run: "Run", key: PeerId) -> None:
     charter = run.charter
     if key not in charter.founders.keys:
         raise CharterError(f"{key} is no founder of run {charter.run.name}: give --identity with the founder's key")
+    if run.rules.revoked.has_key(key):
+        raise CharterError(
+            "this founder has left the run, so peers do not answer it: ask for the proposal's file, and sign it with "
+            "`tapestry charter restart sign FILE --charter STATE/charter.toml --identity KEY`"
+        )
     if not charter.admits_volunteers and all(member.key != key for member in charter.members):
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
 

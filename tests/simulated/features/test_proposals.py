@@ -11,8 +11,9 @@ from benchmarks.memory_network import run_virtual
 from peers.cli.run import members, restart, sign
 from peers.cli.run.enacting import Outcome
 from peers.cli.run.set_ import SetOptions, set_values
-from peers.cli.run.visit import Visit
+from peers.cli.run.visit import Visit, check_founder
 from swarm import events, growing
+from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Founders, SecureSum
 from swarm.charter.restart import SignedRestart
 from swarm.errors import CharterError, StateError, UsageError
@@ -134,6 +135,32 @@ def test_members_leave_while_the_others_keep_a_quorum() -> None:
         await sim.until_round(sim.committed(0) + 1, 0, 1)
         with pytest.raises(StateError, match="no quorum"):
             await command(sim, members.leave_run, member=1)
+        await end(sim)
+
+    run_virtual(main())
+
+
+@LONG
+def test_a_founder_is_warned_before_it_leaves_and_then_signs_by_file() -> None:
+    async def main() -> None:
+        founders = Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:3]), threshold=3)
+        sim = await started(replace(make_charter(3, members=3), founders=founders), 3)
+        await sim.until_round(1)
+        (warning,) = await command(sim, members.cost_of_leaving, member=2)
+        assert "needs 3 founders, and 2 stay. So from now on" in warning
+        assert warning in (await command(sim, members.leave_run, member=2)).lines
+        await more_rounds(sim, 2, 0, 1)
+        with pytest.raises(CharterError, match="charter restart sign FILE"):
+            check_founder(context(sim, 0).run, founders.keys[2])
+        sim.kill(2)
+        sim.kill(1)
+        await command(sim, partial(restart._recover, anyway=False))
+        await command(sim, signs, member=1)
+        await until_all_show(sim, "not signed yet: m2 (has left, and signs by file)")
+        (file,) = Path().glob("proposal-*")
+        signed = restarts.sign_restart(restarts.decode(file.read_bytes()), sim.charter, MEMBER_KEYS[2])
+        assert (await command(sim, partial(sign.sign_restart, [signed], file))).fields["in_force"]
+        await more_rounds(sim, 1, 0)
         await end(sim)
 
     run_virtual(main())
