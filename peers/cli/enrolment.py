@@ -239,7 +239,7 @@ def _restrictions(options: Options, invitation: Invitation) -> Restrictions:
 
 
 def _typed_fingerprint(text: str | None) -> str:
-    digits = re.sub(r"[\W_]", "", text or "").lower()
+    digits = re.sub(r"[\W_]", "", text or "").lower().removeprefix("fingerprint")  # the summary's whole line
     if text is not None and not re.fullmatch(f"[0-9a-f]{{{FINGERPRINT_DIGITS},64}}", digits):
         raise UsageError(f"--fingerprint takes all {FINGERPRINT_DIGITS} digits that the other members see, 0-9 and a-f")
     return digits

@@ -63,6 +63,8 @@ def code_of(text: str, option: str, known: Collection[str] = ()) -> str:
     key = _key(text)
     if is_jurisdiction(code := key.upper()):
         return code if code in known else TAKEN_FOR_CODES.get(code, code)
+    if is_jurisdiction(code := text.strip()[:2].upper()) and "(" in text and key == _key(named(code)):
+        return code_of(code, option, known)  # as our own messages write it
     meant = _meant(text)
     if len(meant) == 1:
         return meant[0]

@@ -60,7 +60,7 @@ def signed(document: D, rules: Rules, key: Identity) -> D:
         return replace(document, signatures=restarts.sign_restart(document, _founding(rules), key).signatures)
     if key.peer_id not in rules.voters:
         raise CharterError(f"{key.peer_id} is not the key of a member in force")
-    _check(document, rules)
+    check(document, rules)
     return replace(document, signatures=with_signature(document.signatures, key, *_message(document)))
 
 
@@ -79,7 +79,7 @@ def with_valid(document: D, signatures: Iterable[Signature], among: Container[Pe
 def is_open(documents: Sequence[Document], rules: Rules, next_term: int) -> bool:
     """Whether enough signatures would still put a proposal in force. Raises CharterError if it breaks a rule."""
     for document in documents:
-        _check(document, rules)
+        check(document, rules)
     match documents:
         case [SignedRestart(restart=restart)]:
             return restart.term >= next_term
@@ -90,7 +90,8 @@ def is_open(documents: Sequence[Document], rules: Rules, next_term: int) -> bool
             return len(revocations) == len(documents) and not rules.revoked.entries.issuperset(revocations)
 
 
-def _check(document: Document, rules: Rules) -> None:
+def check(document: Document, rules: Rules) -> None:
+    """Judges the payload alone. Raises CharterError."""
     match document:
         case SignedRestart(restart=payload):
             restarts.check_restart(payload, _founding(rules))

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from swarm.charter import files
 from swarm.charter.checks import folded
 from swarm.charter.cosigning import Signature, holds, is_plain
+from swarm.charter.documents import read_document
 from swarm.charter.manifest import CROSSING_MEMBERS, Charter, Founders, Genesis, Mean, Member, Region
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, run_id
@@ -26,7 +27,7 @@ from swarm.governance.invitations import UNKNOWN, USED, VALID_S, read_reply, tic
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.invite import SECRET_BYTES
-from swarm.storage.disk import read_file, replace_file
+from swarm.storage.disk import replace_file
 
 INVITATIONS_NAME = "invitations.json"
 
@@ -74,9 +75,11 @@ class Draft:
         self._path, self._wall_clock, self._drafted = path, wall_clock, files.read(path).charter
         listed = path.with_name(INVITATIONS_NAME)
         try:
-            kept = msgspec.json.decode(read_file(listed) or b"", type=list[Invitee])
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            kept = msgspec.json.decode(read_document(listed, files.MAX_CHARTER_BYTES, CharterError), type=list[Invitee])
+        except msgspec.DecodeError as error:
             raise StateError(f"{listed} is damaged ({error}): found the run again") from None
+        if lost := next((each for each in kept if not self._drafted.region_of(each.country)), None):
+            raise UsageError(f"{path} has no region for {lost.name}'s country {lost.country!r} in {listed}: mend one")
         # A member that an earlier start has dropped may still be on the command line.
         for name, known in (*((name, kept) for name in renew), *((name, self._drafted.members) for name in drop)):
             if all(folded(name) != folded(each.name) for each in known):

@@ -1,0 +1,42 @@
+"""Drafts, proposals and members as people edit, paste and type them."""
+
+from pathlib import Path
+
+import pytest
+
+from peers.cli.arguments import member_in
+from peers.cli.enrolment import _typed_fingerprint
+from peers.cli.run.enacting import described
+from swarm.charter import proposal
+from swarm.charter.epochs import Rules
+from swarm.errors import CharterError, UsageError
+from swarm.governance.invitations import admitting
+from tests.simulation import MEMBER_KEYS, make_charter
+from tests.unit.governance.test_draft import STRANGER, Node
+
+
+def test_invitations_survive_an_editor_but_no_country_outside_the_charter(tmp_path: Path) -> None:
+    node, listed = Node(tmp_path), tmp_path / "invitations.json"
+    before, text = node.draft.invitees, listed.read_text()
+    listed.write_text(text, "utf-16")
+    node.restart()
+    assert node.draft.invitees == before
+    listed.write_text(text.replace('"DE"', '"de"'))
+    with pytest.raises(UsageError, match="no region for m0's country 'de'"):
+        node.restart()
+
+
+def test_a_signer_learns_that_a_proposal_was_edited() -> None:
+    rules = Rules.genesis(make_charter(3, members=3))
+    data = proposal.encode(proposal.signed(admitting(rules, "bern", "CH", STRANGER.peer_id), rules, MEMBER_KEYS[0]))
+    assert "warning" not in str(described(proposal.decode(data), rules).lines)
+    assert "may have been changed" in described(proposal.decode(data.replace(b"bern", b"Bern")), rules).lines[-1]
+    with pytest.raises(CharterError, match=r"run\.expires"):
+        described(proposal.decode(data.replace(b'"expires":', b'"expires":1000')), rules)
+
+
+def test_lines_of_our_own_screens_can_be_pasted() -> None:
+    assert member_in("berlin = DE (Germany)", "--member") == ("berlin", "DE")
+    assert _typed_fingerprint("  fingerprint " + "-".join(["ab12"] * 10)) == "ab12" * 10
+    with pytest.raises(UsageError, match="is no country"):
+        member_in("berlin=DE (Denmark)", "--member")
