@@ -33,7 +33,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
     if all(file.with_name(name).is_file() for name in (CONFIG_NAME, TOKENIZER_NAME)):
         raise UsageError(
             f"{file} lies beside a language model's config and tokenizer: give the model's whole folder. For a "
-            "training loop of your own, copy the file to another folder"
+            "training loop of your own, write the model to another folder with safetensors.torch.save_model"
         )
     for option, value in (("--corpus", options.corpus), ("--peers", options.peers), ("--tflops", options.tflops)):
         if value:

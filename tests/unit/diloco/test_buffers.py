@@ -13,7 +13,9 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file, load_model, save_file, save_model
 from torch import Tensor, nn
+from transformers import AutoModelForCausalLM
 
+from peers.models.model import build
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.run import Run
 from swarm.charter import files
@@ -33,6 +35,7 @@ from swarm.vector.grid import Fragments, Grid
 from swarm.vector.secure_codes import SecureCodes
 from tests.processes.processes import done, in_process
 from tests.unit.diloco.fake_node import FakeNode
+from tests.unit.peers.models.architectures import CONFIGS
 
 
 class Net(nn.Module):
@@ -70,8 +73,8 @@ class Founded:
 class Loop:
     """Hands over after every second step, and does not wait."""
 
-    def __init__(self, run: Founded) -> None:
-        self.node, self.model = FakeNode(run.base_N.size), Net()
+    def __init__(self, run: Founded, model: nn.Module | None = None) -> None:
+        self.node, self.model = FakeNode(run.base_N.size), model or Net()
         named, buffers = vector_by_layout(self.model, run.layout)
         self.node.give_base(1, run.base_N)
         inner, training = torch.optim.SGD(self.model.parameters()), Training(inner_steps=2, waits=False)
@@ -117,6 +120,20 @@ def test_buffers_are_averaged_and_exported(run: Founded, loop: Loop, tmp_path: P
     for model in (loop.model, exported):
         assert _buffers(model) == [50, 40**2, 1 / 8]
         assert model.order.equal(run.model.get_buffer("order"))
+
+
+def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(tmp_path: Path) -> None:
+    config = json.dumps({"model_type": "deepseek_v3"} | CONFIGS["deepseek_v3"])
+    run, name, updates = Founded(tmp_path, build(config)), "model.layers.1.mlp.gate.e_score_correction_bias", []
+    for change in ([1.0, -1, 0, 1], [1.0, 0, -1, -1]):
+        with closing((loop := Loop(run, build(config, seed=1))).node):
+            for _ in range(2):
+                loop.model.get_buffer(name).add_(torch.tensor(change) / 8)
+                loop.optimizer.step()
+            updates.append(loop.node.hear_update())
+    folder = run.exported(run.base_N - np.mean(updates, axis=0), tmp_path / "out").parent
+    exported = AutoModelForCausalLM.from_pretrained(folder, config=run.model.config).state_dict()
+    torch.testing.assert_close(exported, run.model.state_dict() | {name: torch.tensor([2.0, -1, -1, 0]) / 8})
 
 
 def test_an_outer_step_that_overshoots_leaves_no_negative_variance(run: Founded, loop: Loop) -> None:

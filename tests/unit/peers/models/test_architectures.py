@@ -3,21 +3,25 @@
 import asyncio
 import json
 import shutil
+from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from msgspec.structs import replace
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from peers.machine.accelerator import cpu
 from peers.models.files import files_of
 from peers.models.loss import loss_for
 from peers.models.model import build, load_vector
 from peers.models.packing import after_bos, within_documents
 from peers.models.reading import read_as
-from peers.models.weights import adopted_buffers
+from peers.models.weights import adopted_buffers, buffers_of
+from peers.training.step import InnerStep
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -101,6 +105,16 @@ def test_loss_and_gradients_are_those_of_transformers(adopted: Adopted, memory_b
     torch.testing.assert_close(*gradients, rtol=1e-3, atol=1e-5)
     released = loss_for(model, 64, memory_bytes, router=False)(model, tokens)
     assert released.item() == pytest.approx((wanted.loss - 0.1 * wanted.get("aux_loss", 0)).item(), abs=1e-5)
+
+
+def test_training_changes_no_buffer(adopted: Adopted) -> None:
+    """So rounds need not average any, and the export is right to keep the adopted ones."""
+    model = deepcopy(adopted.trained)
+    before, training = deepcopy(buffers_of(model)), replace(adopted.charter.training, batch_size=2, sequence_length=8)
+    InnerStep(model, training, cpu())(torch.randint(256, (2, 9)))
+    assert not model.get_input_embeddings().weight.equal(adopted.trained.get_input_embeddings().weight)
+    assert before or model.config.model_type != "deepseek_v3"
+    torch.testing.assert_close(buffers_of(model), before, rtol=0, atol=0)
 
 
 def test_lineage_verifies_the_export_and_no_changed_one(adopted: Adopted, tmp_path: Path) -> None:
