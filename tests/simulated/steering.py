@@ -4,8 +4,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from typing import Any, cast
 
-from peers.cli.run.enacting import Outcome
-from peers.cli.run.visit import Visit
+from peers.cli.run.visit import Outcome, Visit
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.restart import Restart, SignedRestart

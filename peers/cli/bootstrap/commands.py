@@ -177,20 +177,15 @@ def bootstrap(
         join, invite = offered.addresses[0], invite_to(entrance.run_id, offered)
         with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
             replace_file(folder / INVITE_NAME, [invite.encode()])
-        document: dict[str, object] = {
-            "join": join,
-            "run_id": entrance.run_id,
-            "serves_state_0": entrance.serves_state_0,
-        }
-        notes = [
-            "serves the charter" + (" and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it")
-        ]
+        document = {"join": join, "run_id": entrance.run_id, "invite": invite, "corpora": list(map(str, served))}
+        roles = {"serves_state_0": entrance.serves_state_0, "auxiliary": is_peer, "witness": entrance.is_witness}
+        state0 = " and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it"
+        notes = [f"serves the charter{state0}"]
         notes += [f"gives the shards of {each.name}" for each in served]
         if has_frozen:
             notes.append("gives the frozen weights")
         if is_peer:
             notes.append("keeps the model as an auxiliary peer")
-        document["auxiliary"] = is_peer
         if entrance.is_witness:
             notes.append("votes as a witness")
         if offered.limits:
@@ -202,11 +197,10 @@ def bootstrap(
             f"the run's public page: tapestry page {shlex.quote(str(shown))} --serve 8471\n"
             f"others take part with this line:\n{way_in}"
         )
-        document |= {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]}
         if was_draft:  # the invitations were this command's result
             _say(f"{', '.join(notes)}. Ctrl+C to stop.\nthe run's invite: {invite}")
         else:
-            show(document, text, as_json=as_json)
+            show(document | roles, text, as_json=as_json)
 
     if is_peer:
         from bootstrap.auxiliary import serve

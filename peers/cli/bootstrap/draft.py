@@ -35,11 +35,8 @@ async def serve_draft(draft: Draft, opening: AbstractAsyncContextManager[Network
             if not said:
                 if offered.limits:
                     say(limits_of(offered))
-                show(
-                    {"draft": True, "join": offered.addresses[0], "invitations": made},
-                    "\n".join(lines),
-                    as_json=as_json,
-                )
+                document = {"draft": True, "join": offered.addresses[0], "invitations": made}
+                show(document, "\n".join(lines), as_json=as_json)
             if [missing := who_is_missing(draft.statuses)] != said:
                 said[:] = [missing]
                 say(missing)

@@ -1,9 +1,8 @@
 """`tapestry charter`: makes, signs, checks and prints the document that fixes a run."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
-import msgspec
 import typer
 
 from peers.cli.charter import amend, new, restart, text
@@ -34,12 +33,8 @@ def sign(
     """Add a founder's signature to a charter file."""
     signed = sign_charter(files.read(file), Identity.load(identity))
     files.write_signatures(file, signed)
-    valid, needed = len(valid_signers(signed)), signed.charter.founders.threshold
-    show(
-        {"run_id": run_id(signed.charter), "signatures": valid, "threshold": needed},
-        f"signed: {valid} valid signatures, {needed} needed",
-        as_json=json,
-    )
+    found = _signatures(signed)
+    show(found, f"signed: {found['signatures']} valid signatures, {found['threshold']} needed", as_json=json)
 
 
 @app.command("verify")
@@ -48,18 +43,8 @@ def verify(file: File, json: JsonFlag = False) -> None:
     signed = files.read(file)
     charter = verify_charter(signed)
     check_not_expired(charter, unix_s())
-    show(
-        {
-            "valid": True,
-            "run_id": run_id(charter),
-            "name": charter.run.name,
-            "signatures": len(valid_signers(signed)),
-            "threshold": charter.founders.threshold,
-            "expires": charter.run.expires,
-        },
-        run_id(charter),
-        as_json=json,
-    )
+    document = {"valid": True, "name": charter.run.name, "expires": charter.run.expires}
+    show(document | _signatures(signed), run_id(charter), as_json=json)
 
 
 @app.command("show")
@@ -73,15 +58,13 @@ def show_charter(file: File, documents: DocumentsOption = None, json: JsonFlag =
         return
     signed = files.read(file)
     check_charter(signed.charter)
-    cause = _cause_of_invalidity(signed)
+    try:
+        check_not_expired(verify_charter(signed), unix_s())
+        cause = None
+    except CharterError as error:
+        cause = str(error)
     if json:
-        charter: dict[str, Any] = msgspec.to_builtins(signed.charter)
-        document = {
-            "run_id": run_id(signed.charter),
-            "valid": cause is None,
-            "cause": cause,
-            "charter": charter,
-        }
+        document = {"run_id": run_id(signed.charter), "valid": cause is None, "cause": cause, "charter": signed.charter}
         show(document | {"warnings": text.warnings(signed.charter)}, "", as_json=True)
     else:
         text.print_charter(signed, cause)
@@ -89,7 +72,7 @@ def show_charter(file: File, documents: DocumentsOption = None, json: JsonFlag =
 
 def _show_governed(found: Governed, *, as_json: bool) -> None:
     rules = found.rules
-    revocations = [msgspec.to_builtins(entry) for entry in sorted(rules.revoked.entries, key=revocation_digest)]
+    revocations = sorted(rules.revoked.entries, key=revocation_digest)
     if as_json:
         document = {
             "run_id": rules.run_id,
@@ -97,7 +80,7 @@ def _show_governed(found: Governed, *, as_json: bool) -> None:
             "epoch_digest": rules.digest,
             "revocation_list": rules.in_force.revocations.hex(),
             "revocations": revocations,
-            "charter": msgspec.to_builtins(rules.charter),
+            "charter": rules.charter,
         }
         show(document | {"warnings": text.warnings(rules.charter)}, "", as_json=True)
         return
@@ -108,9 +91,6 @@ def _show_governed(found: Governed, *, as_json: bool) -> None:
     text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id)
 
 
-def _cause_of_invalidity(signed: SignedCharter) -> str | None:
-    try:
-        check_not_expired(verify_charter(signed), unix_s())
-    except CharterError as error:
-        return str(error)
-    return None
+def _signatures(signed: SignedCharter) -> dict[str, object]:
+    valid, needed = len(valid_signers(signed)), signed.charter.founders.threshold
+    return {"run_id": run_id(signed.charter), "signatures": valid, "threshold": needed}

@@ -42,7 +42,8 @@ def new(
     from peers.founding.presets import RELEASED
 
     state_file = arguments.new_file(state0_beside(arguments.new_file(out)))
-    members = tuple(_member(text) for text in member or [])
+    named = (arguments.named(text, "--member") for text in member or [])
+    members = tuple(manifest.Member(name=each, key=arguments.peer_id(key, "--member")) for each, key in named)
     keys = tuple(arguments.peer_id(text, "--founder") for text in founder or [each.key for each in members])
     if not keys:
         raise UsageError("somebody must sign the charter: give --member or --founder")
@@ -103,11 +104,6 @@ def _genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
         members=tuple(name for name, _ in electors) if any(name for name, _ in electors) else (),
         witnesses=tuple(arguments.peer_id(text, "--witness") for text in witnesses),
     )
-
-
-def _member(text: str) -> manifest.Member:
-    name, key = arguments.named(text, "--member")
-    return manifest.Member(name=name, key=arguments.peer_id(key, "--member"))
 
 
 def _small_regions(charter: manifest.Charter) -> list[str]:

@@ -95,7 +95,7 @@ def new(
         print(f"warning: {doubt}. If no peer has that state, all peers wait for ever", file=sys.stderr)
     needed, founders = rules.founders.threshold, len(rules.founders.keys)
     show(
-        {"file": str(out), "run_id": document.run_id, "term": document.term, "round": number, "record": digest},
+        {"file": str(out), **fields_of(document)},
         f"restart of term {document.term} after round {number} in {out}\n"
         f"next: {needed} of {founders} founders run `tapestry charter restart sign {out} --charter {charter} "
         "--identity KEY`, and every surviving peer is started again with `tapestry peer --restart`",
@@ -127,19 +127,15 @@ def verify(file: File, charter: CharterOption, json: JsonFlag = False) -> None:
     """Print what a valid restart does; exit 1 with the cause of an invalid one."""
     restart = restarts.verify_restart(_read(file), verify_charter(files.read(charter)))
     show(
-        {
-            "valid": True,
-            "run_id": restart.run_id,
-            "term": restart.term,
-            "round": restart.round,
-            "record": restart.record,
-            "peers": list(restart.peers),
-            "witnesses": list(restart.witnesses),
-        },
+        {"valid": True, **fields_of(restart), "peers": list(restart.peers), "witnesses": list(restart.witnesses)},
         f"term {restart.term} of run {restart.run_id}: after round {restart.round}, "
         f"{len(restart.peers)} peers and {len(restart.witnesses)} witnesses vote",
         as_json=json,
     )
+
+
+def fields_of(restart: restarts.Restart) -> dict[str, object]:
+    return {"run_id": restart.run_id, "term": restart.term, "round": restart.round, "record": restart.record}
 
 
 def _read(file: Path) -> SignedRestart:

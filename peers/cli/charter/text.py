@@ -4,18 +4,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from swarm.charter import countries
-from swarm.charter.manifest import (
-    Aggregation,
-    Charter,
-    Corpus,
-    Deadlines,
-    Mean,
-    Nesterov,
-    NoFloor,
-    Quality,
-    RateDecay,
-    Recipe,
-)
+from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov, NoFloor, Quality, RateDecay, Recipe
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, run_id, valid_signers
 
@@ -76,7 +66,7 @@ def print_charter(signed: SignedCharter, cause: str | None, run: str | None = No
 
 
 def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
-    charter = signed.charter
+    charter, signers = signed.charter, valid_signers(signed)
     training, outer, reduce, deadlines = charter.training, charter.outer, charter.reduce, charter.deadlines
     if isinstance(outer, Nesterov):
         step = f"Nesterov, lr {outer.lr:g}, momentum {outer.momentum:g}"
@@ -84,6 +74,8 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
             step += f"; lr is 1 for a lone peer, and full from {outer.full_lr_peers} peers on"
     else:
         step = f"AdamW, lr {outer.lr:g}, betas {outer.beta1:g} {outer.beta2:g}, decay {outer.weight_decay:g}"
+    amending = f"{Rules.genesis(charter).threshold} of {len(charter.members)} members sign"
+    links = f", and what links of {deadlines.slowest_bps / 1e6:g} Mbit/s need for the model"
     crossing = "single updates may cross borders" if reduce.least_members == 1 else "to cross a border"
     return [
         ("valid", "yes" if cause is None else f"no: {cause}"),
@@ -110,11 +102,11 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
         ("min contributors", f"{reduce.min_contributors} ({crossing})"),
         ("aggregation", _aggregation(charter.aggregation)),
         ("weights", f"{charter.weights.policy}, at most {charter.weights.cap_percent} % per member"),
-        ("deadlines", _waiting(deadlines)),
+        ("deadlines", f"{deadlines.floor_s:g} s to {deadlines.ceiling_s:g} s" + links * bool(deadlines.slowest_bps)),
         ("quorum", f"{charter.quorum.kind}, {'trains on' if charter.quorum.island else 'waits'} while cut off"),
         ("quality", _quality(charter.quality)),
         ("admission", charter.admission.kind),
-        ("amendments", _amending(charter)),
+        ("amendments", amending if charter.members else "none: there are no members"),
         ("privacy", _privacy(charter)),
         ("licences of data", ", ".join(charter.data.licences) or "any"),
         *((f"corpus {corpus.name}", _corpus(corpus)) for corpus in charter.data.corpora),
@@ -122,8 +114,8 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
         *((f"member {member.name}", member.key) for member in charter.members),
         *(("genesis peer", peer) for peer in charter.genesis.peers),
         *(("witness", peer) for peer in charter.genesis.witnesses),
-        *((f"founder{_mark(signed, key)}", key) for key in charter.founders.keys),
-        ("signatures", f"{len(valid_signers(signed))} valid, {charter.founders.threshold} needed"),
+        *((f"founder{' (signed)' * (key in signers)}", key) for key in charter.founders.keys),
+        ("signatures", f"{len(signers)} valid, {charter.founders.threshold} needed"),
     ]
 
 
@@ -168,12 +160,6 @@ def _corpus(corpus: Corpus) -> str:
     return f"{share}{corpus.tokens:,} tokens, {corpus.bytes / 1e6:,.1f} MB, {licences}; peers get it from each other"
 
 
-def _waiting(deadlines: Deadlines) -> str:
-    fixed = f"{deadlines.floor_s:g} s to {deadlines.ceiling_s:g} s"
-    slowest_bps = deadlines.slowest_bps
-    return f"{fixed}, and what links of {slowest_bps / 1e6:g} Mbit/s need for the model" if slowest_bps else fixed
-
-
 def _recipe(charter: Charter) -> list[tuple[str, str]]:
     """Empty for charters without a recipe."""
     recipe, decay = charter.training.recipe, charter.lr_decay
@@ -201,12 +187,8 @@ def _round_rule(charter: Charter) -> str:
 
 def _aggregation(rule: Aggregation) -> str:
     if isinstance(rule, Mean):
-        guards = (
-            "; they shorten long updates, and leave out a peer that contradicts all others or sends noise"
-            if rule.guarded
-            else ""
-        )
-        return f"owners of chunks read the single updates of their region{guards}"
+        guards = "; they shorten long updates, and leave out a peer that contradicts all others or sends noise"
+        return "owners of chunks read the single updates of their region" + guards * rule.guarded
     who = "all members of a round" if rule.across_regions else "the members of each region"
     return (
         f"secure sums: {who} mask {rule.bits}-bit codes, blocks of {rule.block_elements:,}, clipped at {rule.kappa:g} "
@@ -221,17 +203,6 @@ def _quality(rule: Quality) -> str:
         f"members score every new base on their own data; {rule.tolerance_percent:g} % more loss is worse, and saying "
         f"nothing counts as to {rule.silence}"
     )
-
-
-def _amending(charter: Charter) -> str:
-    if not charter.members:
-        return "none: there are no members"
-    threshold = charter.governance.amend_threshold
-    return f"{threshold or 2 * len(charter.members) // 3 + 1} of {len(charter.members)} members sign"
-
-
-def _mark(signed: SignedCharter, key: str) -> str:
-    return " (signed)" if key in valid_signers(signed) else ""
 
 
 def _day(unix_s: int) -> str:

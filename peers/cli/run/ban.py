@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from peers.cli.output import JsonFlag
-from peers.cli.run.enacting import Outcome, enact, steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
+from peers.cli.run.enacting import enact, steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
 from swarm.charter.amendment import check_reason
 from swarm.charter.epochs import Rules
 from swarm.charter.proposal import MOST_DOCUMENTS

@@ -1,40 +1,18 @@
 """Takes the amendments and revocations of a command from their first signature to the record that carries them."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from peers.cli.output import show
-from peers.cli.run.visit import Unsigned, Visit, sign_here
+from peers.cli.run.visit import Outcome, Visit, sign_here
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import SignedRestart
 from swarm.errors import CharterError, StateError
-from swarm.printable import printable
 
 if TYPE_CHECKING:
     from swarm.observer.steering import Steering
-
-
-@dataclass
-class Outcome:
-    """A command's result, for programs and for people."""
-
-    fields: dict[str, object] = field(default_factory=dict[str, object])
-    lines: list[str] = field(default_factory=list[str])
-
-    def add(self, *lines: str, **fields: object) -> None:
-        self.lines += lines
-        self.fields |= fields
-
-    def show(self, *, as_json: bool) -> None:
-        show(
-            self.fields,
-            "\n".join(printable(line) for text in self.lines for line in text.splitlines()),
-            as_json=as_json,
-        )
 
 
 async def steering_of(at: Visit) -> "Steering":
@@ -78,8 +56,8 @@ async def enact(
     from swarm.observer.steering import NoQuorum
 
     signed = await sign_here(at, documents, steering.rules, file)
-    if isinstance(signed, Unsigned):
-        outcome.add(signed.text, in_force=False, **signed.fields)
+    if isinstance(signed, Outcome):
+        outcome.add(*signed.lines, **signed.fields)
         return
     await steering.deliver(signed)
     end = await steering.carried()
@@ -104,8 +82,8 @@ async def _restart(at: Visit, steering: "Steering", voters: int, outcome: Outcom
         raise CharterError(f"{cause}: a founder must type `tapestry run recover {at.invite} --identity KEY --anyway`")
     recovery, plan = await steering.plan_restart()
     signed = await sign_here(at, [SignedRestart(restart=plan.restart)], steering.rules)
-    if isinstance(signed, Unsigned):
-        outcome.add(f"{cause}. The restart that names other voters is", signed.text, in_force=False, **signed.fields)
+    if isinstance(signed, Outcome):
+        outcome.add(f"{cause}. The restart that names other voters is", *signed.lines, **signed.fields)
         return False
     await recovery.deliver(*signed)
     restart = plan.restart

@@ -7,8 +7,8 @@ import typer
 from msgspec.structs import replace
 
 from peers.cli.output import JsonFlag
-from peers.cli.run.enacting import Outcome, described, enact, steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
+from peers.cli.run.enacting import described, enact, steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
 from peers.terminal.figures import counted, in_time
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter

@@ -8,8 +8,8 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, say
-from peers.cli.run.enacting import Outcome, steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Visit, YesFlag, asks, board_of, check_member, visit
+from peers.cli.run.enacting import steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, YesFlag, asks, board_of, check_member, visit
 from swarm.charter import proposal
 from swarm.charter.checks import folded
 from swarm.charter.epochs import Rules

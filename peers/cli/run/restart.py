@@ -10,21 +10,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, show
-from peers.cli.run.visit import InviteArgument, KeyOption, Unsigned, Visit, check_founder, sign_here, visit
+from peers.cli.charter.restart import fields_of
+from peers.cli.output import JsonFlag
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_founder, sign_here, visit
 from peers.terminal.figures import counted, in_time
 from swarm.charter import restart as restarts
 from swarm.charter.restart import MAX_RESTART_ROUND, SignedRestart
 from swarm.errors import UsageError
-from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
-    from swarm.observer.recovery import Plan
     from swarm.observer.rollback import Rollback
 
 
-Said = tuple[dict[str, object], str]
-"""A command's result for `--json`, and for people."""
 _TRIES = 3
 
 
@@ -40,21 +37,19 @@ def recover(
 
     Later rounds are lost, also if their voters return. While the voters have a quorum, nothing is changed.
     """
-    plan, following = visit(invite, identity, check_founder, partial(_recover, anyway=anyway))
-    if isinstance(following, Unsigned):
-        show(following.fields, following.text, as_json=as_json)
-        return
-    restart = plan.restart
-    document = {
-        "run_id": restart.run_id,
-        "term": restart.term,
-        "round": restart.round,
-        "record": restart.record,
-        "voters": list(restart.peers),
-        "following": following,
-        "lost_voters": list(plan.lost_voters),
-        "lost_rounds": plan.lost_rounds,
-    }
+    visit(invite, identity, check_founder, partial(_recover, anyway=anyway)).show(as_json=as_json)
+
+
+async def _recover(at: Visit, *, anyway: bool) -> Outcome:
+    from swarm.observer.recovery import Recovery
+
+    recovery = Recovery(at.entrance, at.say)
+    plan = await recovery.plan(anyway=anyway)
+    signed = await sign_here(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
+    if isinstance(signed, Outcome):
+        return signed
+    restart, following = plan.restart, await recovery.deliver(*signed)
+    fields = {"following": following, "lost_voters": list(plan.lost_voters), "lost_rounds": plan.lost_rounds}
     lines = [
         f"the run goes on after round {restart.round}, in term {restart.term}",
         f"voting on the next record: {', '.join(restart.peers)}",
@@ -62,17 +57,7 @@ def recover(
         f"lost voters: {', '.join(plan.lost_voters) or 'none'}",
         f"lost rounds: {plan.lost_rounds} known, and any more that those voters committed after round {restart.round}",
     ]
-    show(document, "\n".join(lines), as_json=as_json)
-
-
-async def _recover(at: Visit, *, anyway: bool) -> "tuple[Plan, list[PeerId] | Unsigned]":
-    """Returns the plan, and the peers that follow it."""
-    from swarm.observer.recovery import Recovery
-
-    recovery = Recovery(at.entrance, at.say)
-    plan = await recovery.plan(anyway=anyway)
-    signed = await sign_here(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
-    return plan, signed if isinstance(signed, Unsigned) else await recovery.deliver(*signed)
+    return Outcome(fields_of(restart) | {"voters": list(restart.peers)} | fields, lines)
 
 
 def rollback(
@@ -96,15 +81,10 @@ def rollback(
         raise UsageError("give --round or --before, not both")
     wanted = round_number if before is None else before - 1
     work = _list if wanted is None else partial(_go_back, wanted, or_earlier=before is not None)
-    show(*visit(invite, identity, check_founder, work), as_json=as_json)
+    visit(invite, identity, check_founder, work).show(as_json=as_json)
 
 
-async def deliver_signed(at: Visit, document: bytes) -> Said:
-    """Delivers a rollback that the last of several founders has signed."""
-    return await _deliver(await _looked(at), document)
-
-
-async def _looked(at: Visit) -> "Rollback":
+async def rollback_of(at: Visit) -> "Rollback":
     from swarm.observer.rollback import Rollback
 
     found = Rollback(at.entrance, at.say)
@@ -112,14 +92,15 @@ async def _looked(at: Visit) -> "Rollback":
     return found
 
 
-async def _list(at: Visit) -> Said:
-    found = await _looked(at)
+async def _list(at: Visit) -> Outcome:
+    found = await rollback_of(at)
     head, states = found.head, await found.states()
     figures = found.figures([past.round for past in states])
     rows = [asdict(past) | asdict(figures[past.round]) for past in states]
     document: dict[str, object] = {"run_id": at.entrance.run.id, "head": head, "restorable": rows}
     if not states:
-        return document, f"the run stands at round {head}, and no peer that answers can restore an earlier one"
+        none = f"the run stands at round {head}, and no peer that answers can restore an earlier one"
+        return Outcome(document, [none])
     lines = [f"{'round':>9} {'age':>9} {'tokens':>19}  held-out loss"]
     for past in states:
         of = figures[past.round]
@@ -128,41 +109,34 @@ async def _list(at: Visit) -> Said:
         age = "-" if past.age_s is None else in_time(past.age_s)
         lines.append(f"{past.round:>9} {age:>9} {of.tokens:>19,}  {loss}")
     lines.append(f"the run stands at round {head}. To go back, type this command again with --round N")
-    return document, "\n".join(lines)
+    return Outcome(document, lines)
 
 
-async def _go_back(wanted: int, at: Visit, *, or_earlier: bool) -> Said:
+async def _go_back(wanted: int, at: Visit, *, or_earlier: bool) -> Outcome:
     from swarm.observer.rollback import GoneError
 
-    found = await _looked(at)
+    found = await rollback_of(at)
     for tries_left in reversed(range(_TRIES)):
         restart = await found.plan(wanted, or_earlier=or_earlier)
         signed = await sign_here(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
-        if isinstance(signed, Unsigned):
-            return signed.fields | {"round": restart.round}, f"rollback to round {restart.round}: {signed.text}"
+        if isinstance(signed, Outcome):
+            signed.lines[0] = f"rollback to round {restart.round}: {signed.lines[0]}"
+            signed.add(round=restart.round)
+            return signed
         try:
-            return await _deliver(found, *signed)
+            return await deliver_rollback(found, *signed)
         except GoneError:  # rounds go on, and peers thin their checkpoints
             if not tries_left:
                 raise
     raise AssertionError("the last try returns or raises")
 
 
-async def _deliver(found: "Rollback", document: bytes) -> Said:
+async def deliver_rollback(found: "Rollback", document: bytes) -> Outcome:
     restart, head = restarts.decode(document).restart, found.head
     committed = await found.deliver(document)
     figures = found.figures([restart.round, head])
     lost_rounds, lost_tokens = head - restart.round, figures[head].tokens - figures[restart.round].tokens
-    fields: dict[str, object] = {
-        "run_id": restart.run_id,
-        "term": restart.term,
-        "round": restart.round,
-        "record": restart.record,
-        "voters": list(restart.peers),
-        "committed": committed,
-        "lost_rounds": lost_rounds,
-        "lost_tokens": lost_tokens,
-    }
+    fields = {"committed": committed, "lost_rounds": lost_rounds, "lost_tokens": lost_tokens}
     lines = [
         f"the run went back to round {restart.round}, and has committed round {committed} on top of it",
         f"given up: {counted(lost_rounds, 'round')} with {counted(lost_tokens, 'token')}, and any after round {head}",
@@ -174,4 +148,4 @@ async def _deliver(found: "Rollback", document: bytes) -> Said:
         )
     if silent := sorted(found.witnesses.difference(restart.witnesses, restart.peers)):
         lines.append(f"witnesses that did not answer, and vote no more: {', '.join(silent)}")
-    return fields | {"lost_witnesses": silent}, "\n".join(lines)
+    return Outcome(fields_of(restart) | {"voters": list(restart.peers), "lost_witnesses": silent} | fields, lines)

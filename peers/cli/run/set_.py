@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag
-from peers.cli.run.enacting import Outcome, described, enact, steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
+from peers.cli.run.enacting import described, enact, steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
 from peers.founding.corpora import named
 from peers.terminal.figures import counted, in_bytes
 from swarm import growing

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.output import JsonFlag, say
-from peers.cli.run.enacting import Outcome, described, enact, steering_of
-from peers.cli.run.restart import deliver_signed
+from peers.cli.run.enacting import described, enact, steering_of
+from peers.cli.run.restart import deliver_rollback, rollback_of
 from peers.cli.run.visit import (
     InviteArgument,
     KeyOption,
-    Unsigned,
+    Outcome,
     Visit,
     YesFlag,
     asks,
@@ -126,13 +126,12 @@ async def sign_restart(documents: list[proposal.Document], file: Path | None, at
     entrance = at.entrance
     outcome = described(documents, entrance.run.rules)
     signed = await sign_here(at, documents, entrance.run.rules, file)
-    if isinstance(signed, Unsigned):
-        outcome.add(signed.text, in_force=False, **signed.fields)
-        return outcome
-    if any(isinstance(document, SignedRestart) and document.restart.undoes for document in documents):
-        fields, text = await deliver_signed(at, *signed)
-        outcome.add(text, in_force=True, **fields)
-        return outcome
-    following = await Recovery(entrance, at.say).deliver(*signed)
-    outcome.add(f"peers that have taken the restart: {len(following)}; they pass it on", in_force=True)
+    if isinstance(signed, Outcome):
+        outcome.add(*signed.lines, **signed.fields)
+    elif any(isinstance(document, SignedRestart) and document.restart.undoes for document in documents):
+        done = await deliver_rollback(await rollback_of(at), *signed)
+        outcome.add(*done.lines, in_force=True, **done.fields)
+    else:
+        following = await Recovery(entrance, at.say).deliver(*signed)
+        outcome.add(f"peers that have taken the restart: {len(following)}; they pass it on", in_force=True)
     return outcome

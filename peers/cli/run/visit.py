@@ -9,13 +9,14 @@ import hashlib
 import shlex
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
 from peers.cli.long_work import Doing, ended_by_signals
+from peers.cli.output import show
 from peers.terminal.figures import counted
 from swarm.charter import passport as passports
 from swarm.charter import proposal
@@ -27,6 +28,7 @@ from swarm.clock import WallClock, unix_s
 from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.printable import printable
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run
@@ -40,6 +42,22 @@ T = TypeVar("T")
 InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]
 KeyOption = Annotated[Path, typer.Option("--identity", metavar="KEY", help="The founder's or a member's key file.")]
 YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before signing.")]
+
+
+@dataclass
+class Outcome:
+    """A command's result, for programs and for people."""
+
+    fields: dict[str, object] = field(default_factory=dict[str, object])
+    lines: list[str] = field(default_factory=list[str])
+
+    def add(self, *lines: str, **fields: object) -> None:
+        self.lines += lines
+        self.fields |= fields
+
+    def show(self, *, as_json: bool) -> None:
+        lines = (printable(line) for text in self.lines for line in text.splitlines())
+        show(self.fields, "\n".join(lines), as_json=as_json)
 
 
 @dataclass(frozen=True)
@@ -130,45 +148,6 @@ def check_founder(run: "Run", key: PeerId) -> None:
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
 
 
-@dataclass(frozen=True)
-class Unsigned:
-    """A proposal that waits for signatures."""
-
-    file: Path | None
-    missing: int
-    signers: list[str]
-    """Those who have not signed."""
-    invite: str
-    posted: str
-    """Its short id; empty if no node has taken it."""
-
-    @property
-    def _line(self) -> str:
-        if self.file is None:
-            return f"tapestry run sign {self.invite} --identity KEY --proposal {self.posted}"
-        return f"tapestry run sign {self.invite} --identity KEY {shlex.quote(self.file.name)}"
-
-    @property
-    def fields(self) -> dict[str, object]:
-        """For `--json`."""
-        found = {"file": self.file and str(self.file), "missing_signatures": self.missing, "next": self._line}
-        return {**found, "proposal": self.posted or None, "not_signed": self.signers}
-
-    @property
-    def text(self) -> str:
-        from swarm.governance.wording import some
-
-        needs = f"signed, and not in force yet: it needs {counted(self.missing, 'more signature')}"
-        needs += f"; not signed yet: {some(self.signers)}\n"
-        if not self.posted:
-            return f"{needs}send {self.file} to one of them, who types this with their key for KEY:\n{self._line}"
-        offline = f"for a key that is kept offline, it is also in {self.file}\n" if self.file else ""
-        return (
-            f"{needs}{offline}their peers show proposal {self.posted}. They type this with their key for KEY:\n"
-            f"tapestry run sign {self.invite} --identity KEY"
-        )
-
-
 async def board_of(at: Visit, rules: Rules, next_term: int = 0) -> "Board":
     """The run's open proposals and invitations."""
     from swarm.governance.board import Board
@@ -181,16 +160,17 @@ async def board_of(at: Visit, rules: Rules, next_term: int = 0) -> "Board":
 
 async def sign_here(
     at: Visit, documents: Sequence[proposal.Document], rules: Rules, file: Path | None = None
-) -> list[bytes] | Unsigned:
+) -> list[bytes] | Outcome:
     """The encoded documents, if this key's signature and those in the run complete them.
 
     Otherwise the run gets the signature, and so does `file`. A new proposal gets a file in the current folder.
+    The outcome then says how the others sign.
 
     Raises:
         CharterError: the key may not sign.
     """
     from swarm.governance.board import id_of
-    from swarm.governance.wording import SHORT_ID, unsigned_by
+    from swarm.governance.wording import SHORT_ID, some, unsigned_by
 
     signed = [proposal.signed(document, rules, at.key) for document in documents]
     if not proposal.missing(signed, rules):
@@ -212,4 +192,15 @@ async def sign_here(
                 raise
             file = None
     others = unsigned_by(signed[0], (each.key for each in signed[0].signatures), rules)
-    return Unsigned(file, missing, others, at.invite, name[:SHORT_ID] if holders else "")
+    posted, command = name[:SHORT_ID] if holders else None, f"tapestry run sign {at.invite} --identity KEY"
+    line = f"{command} {shlex.quote(file.name)}" if file else f"{command} --proposal {posted}"
+    outcome = Outcome({"file": file and str(file), "next": line, "proposal": posted, "not_signed": others})
+    needs = f"it needs {counted(missing, 'more signature')}; not signed yet: {some(others)}"
+    outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)
+    if not posted:
+        outcome.add(f"send {file} to one of them, who types this with their key for KEY:", line)
+        return outcome
+    if file:
+        outcome.add(f"for a key that is kept offline, it is also in {file}")
+    outcome.add(f"their peers show proposal {posted}. They type this with their key for KEY:", command)
+    return outcome

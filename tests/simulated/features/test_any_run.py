@@ -12,10 +12,9 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from peers.cli.run import sign
-from peers.cli.run.enacting import Outcome
 from peers.cli.run.finish import finish_run
 from peers.cli.run.set_ import SetOptions, set_values, upload_corpus
-from peers.cli.run.visit import Visit
+from peers.cli.run.visit import Outcome, Visit
 from swarm import events
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter, Governance, QualityVotes, SecureSum

@@ -9,9 +9,8 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from peers.cli.run import members, restart, sign
-from peers.cli.run.enacting import Outcome
 from peers.cli.run.set_ import SetOptions, set_values
-from peers.cli.run.visit import Visit, check_founder
+from peers.cli.run.visit import Outcome, Visit, check_founder
 from swarm import events, growing
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Founders, SecureSum
@@ -154,11 +153,11 @@ def test_a_founder_is_warned_before_it_leaves_and_then_signs_by_file() -> None:
             check_founder(context(sim, 0).run, founders.keys[2])
         sim.kill(2)
         sim.kill(1)
-        await command(sim, partial(restart._recover, anyway=False))
+        proposed = await command(sim, partial(restart._recover, anyway=False))
         await command(sim, signs, member=1)
         await until_all_show(sim, "not signed yet: m2 (has left, and signs by file)")
-        (file,) = Path().glob("proposal-*")
-        signed = restarts.sign_restart(restarts.decode(file.read_bytes()), sim.charter, MEMBER_KEYS[2])
+        file = Path(proposed.fields["file"])
+        signed = restarts.sign_restart(*sign._documents_in(file), sim.charter, MEMBER_KEYS[2])
         assert (await command(sim, partial(sign.sign_restart, [signed], file))).fields["in_force"]
         await more_rounds(sim, 1, 0)
         await end(sim)

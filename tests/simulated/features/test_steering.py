@@ -11,9 +11,9 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from peers.cli.run import restart, sign
 from peers.cli.run.ban import ban_peers
-from peers.cli.run.enacting import Outcome
 from peers.cli.run.finish import finish_run
 from peers.cli.run.set_ import SetOptions, set_values
+from peers.cli.run.visit import Outcome
 from swarm import events
 from swarm.charter import epochs, proposal
 from swarm.charter.documents import read_document
@@ -321,7 +321,7 @@ def test_two_founders_roll_a_finishing_run_back_and_it_ends_again(
         waiting = [asyncio.create_task(goes_on(sim))] if is_over else []
         await asyncio.sleep(ROUND_S * is_over)
         back_to = first if is_over else first - 1
-        fields, _ = await command(sim, partial(restart._go_back, back_to, or_earlier=False))
+        fields = (await command(sim, partial(restart._go_back, back_to, or_earlier=False))).fields
         file = Path(fields["file"])
         documents = proposal.decode(read_document(file, 2**20, CharterError))
         assert (await command(sim, partial(sign.sign_restart, documents, file), member=1)).fields["in_force"]
