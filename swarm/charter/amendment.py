@@ -114,8 +114,7 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
     _check_regions(before, amendment.charter)
     if bool(before.training.round_seconds) != bool(amendment.charter.training.round_seconds):
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
-    changed = fixed_changes(before, amendment.charter)
-    if changed:
+    if changed := dict.fromkeys(filter(None, (_fixed_part(each.key) for each in changes(before, amendment.charter)))):
         raise CharterError(
             f"the amendment changes {', '.join(changed)}, and that is the same in every epoch of a run: "
             "found another run for it"
@@ -144,23 +143,12 @@ def check_reason(reason: str) -> None:
         raise CharterError(f"the reason must be a sentence of 1 to {MAX_REASON_CHARACTERS} printable characters")
 
 
-def fixed_changes(before: Charter, after: Charter) -> list[str]:
-    """Fixed parts that differ between two charters, as `table.key` or `table`."""
-    changed: list[str] = []
-    for table in Charter.__struct_fields__:
-        old, new = getattr(before, table), getattr(after, table)
-        if old == new:
-            continue
-        keys = MAY_CHANGE.get(table)
-        if keys is None:
-            changed.append(table)
-        elif keys:
-            changed += [f"{table}.{key}" for key in _differing(old, new) if key not in keys]
-    return changed
-
-
-def _differing(old: Any, new: Any) -> list[str]:
-    return [key for key in old.__struct_fields__ if getattr(old, key) != getattr(new, key)]
+def _fixed_part(key: str) -> str:
+    """The fixed `table` or `table.key` that a changed key lies in; empty if it may change."""
+    table, *below = key.split(".")
+    if (keys := MAY_CHANGE.get(table)) is None:
+        return table
+    return f"{table}.{below[0]}" if keys and below[0] not in keys else ""
 
 
 @dataclass(frozen=True)
@@ -176,23 +164,19 @@ class Change:
         return f"{self.key}: {_shown(self.key, self.old)} -> {_shown(self.key, self.new)}"
 
 
-def changes(before: Charter, after: Charter) -> list[Change]:
-    """Every key that differs, so that a signer sees all that an amendment does."""
-    return _changes("", before, after)
+def changes(old: object, new: object, key: str = "") -> list[Change]:
+    """Every key that differs between two charters, so that a signer sees all that an amendment does."""
+    if old == new:
+        return []
+    if not isinstance(old, msgspec.Struct) or type(old) is not type(new):
+        return [Change(key, old, new)]
+    below = ((getattr(old, name), getattr(new, name), f"{key}.{name}".lstrip(".")) for name in old.__struct_fields__)
+    return [change for each in below for change in changes(*each)]
 
 
 def as_reason(found: list[Change]) -> str:
     """The changes as an amendment's reason, which every peer shows."""
     return "; ".join(change.text for change in found)[:MAX_REASON_CHARACTERS]
-
-
-def _changes(key: str, old: object, new: object) -> list[Change]:
-    if old == new:
-        return []
-    if not isinstance(old, msgspec.Struct) or type(old) is not type(new):
-        return [Change(key, old, new)]
-    below = ((f"{key}.{name}".lstrip("."), getattr(old, name), getattr(new, name)) for name in old.__struct_fields__)
-    return [change for each in below for change in _changes(*each)]
 
 
 def _shown(key: str, value: object) -> str:

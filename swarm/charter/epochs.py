@@ -213,6 +213,8 @@ def plus(rules: Rules, data: bytes) -> Rules:
         CharterError: one sentence with the rule that is broken.
     """
     match decode(data):
+        case SignedAmendment(amendment=its) | SignedRevocation(revocation=its) if its.run_id != rules.run_id:
+            raise CharterError(f"a document of another run ({its.run_id[:16]!r}...)")
         case SignedAmendment() as signed:
             return _amended(rules, signed)
         case SignedRevocation() as signed:
@@ -221,7 +223,6 @@ def plus(rules: Rules, data: bytes) -> Rules:
 
 def _amended(rules: Rules, signed: SignedAmendment) -> Rules:
     amendment = signed.amendment
-    _check_run(rules, amendment.run_id)
     if amendment.epoch != rules.epoch + 1:
         raise CharterError(
             f"an amendment of epoch {amendment.epoch}, and epoch {rules.epoch} is the newest here: "
@@ -234,22 +235,17 @@ def _amended(rules: Rules, signed: SignedAmendment) -> Rules:
         )
     check_amendment(amendment, rules.charter)
     _check_quorum(rules, amendment_signers(signed, rules.voters), "the amendment")
-    _check_people(rules, amendment.charter)
+    known = {member.key for member in rules.charter.members}
+    for member in amendment.charter.members:
+        if member.key not in known and rules.revoked.has_key(member.key):
+            raise CharterError(f"the amendment takes in member {member.name} under a key that is revoked")
     digest = bytes.fromhex(amendment_digest(amendment))
     in_force = RulesId(amendment.epoch, digest, rules.in_force.revocations)
     return replace(rules, charter=amendment.charter, in_force=in_force, before=rules)
 
 
-def _check_people(rules: Rules, charter: Charter) -> None:
-    known = {member.key for member in rules.charter.members}
-    for member in charter.members:
-        if member.key not in known and rules.revoked.has_key(member.key):
-            raise CharterError(f"the amendment takes in member {member.name} under a key that is revoked")
-
-
 def _revoked(rules: Rules, signed: SignedRevocation) -> Rules:
     revocation = signed.revocation
-    _check_run(rules, revocation.run_id)
     check_revocation(revocation)
     if revocation in rules.revoked.entries:
         raise CharterError("that revocation is in force already")
@@ -261,11 +257,6 @@ def _revoked(rules: Rules, signed: SignedRevocation) -> Rules:
     revoked = rules.revoked.plus(revocation)
     in_force = RulesId(rules.epoch, rules.in_force.amendment, revoked.digest)
     return replace(rules, revoked=revoked, in_force=in_force)
-
-
-def _check_run(rules: Rules, run: str) -> None:
-    if run != rules.run_id:
-        raise CharterError(f"a document of another run ({run[:16]!r}...)")
 
 
 def _check_quorum(rules: Rules, signed_by: frozenset[PeerId], what: str) -> None:

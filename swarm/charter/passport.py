@@ -78,10 +78,8 @@ def issue(
         PassportError: the key is no member's, or the jurisdiction, the peer id or the expiry makes no valid
             passport.
     """
-    for member in charter.members:
-        if member.key == member_identity.peer_id:
-            break
-    else:
+    member = next((each for each in charter.members if each.key == member_identity.peer_id), None)
+    if member is None:
         raise PassportError(f"{member_identity.peer_id} is not the key of a member of run {charter.run.name}")
     if peer_id == member_identity.peer_id:
         raise PassportError("a member's key signs passports and runs no peer: make a second key for the peer")
@@ -123,12 +121,12 @@ def encode_payload(payload: Passport) -> bytes:
     Raises:
         PassportError: a number that JSON cannot hold exactly.
     """
-    return _canonical(payload)
+    return canonical(growing.to_builtins(payload), "passport", PassportError)
 
 
 def encode(signed: SignedPassport) -> bytes:
     """One line of canonical JSON (RFC 8785)."""
-    return _canonical(signed) + b"\n"
+    return canonical(growing.to_builtins(signed), "passport", PassportError) + b"\n"
 
 
 @lru_cache(_REMEMBERED)
@@ -186,7 +184,3 @@ def _signed(
     )
     signature = identity.sign(PASSPORT_DOMAIN, encode_payload(payload)).hex()
     return SignedPassport(payload=payload, signer=identity.peer_id, signature=signature)
-
-
-def _canonical(document: Passport | SignedPassport) -> bytes:
-    return canonical(growing.to_builtins(document), "passport", PassportError)

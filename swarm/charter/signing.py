@@ -20,8 +20,6 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
 CHARTER_DOMAIN = "charter"
-MAX_SIGNATURES = MAX_FOUNDERS
-"""More signatures than there can be founders only waste time."""
 
 
 class SignedCharter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -75,8 +73,8 @@ def verify_charter(signed: SignedCharter) -> Charter:
     """
     charter = signed.charter
     check_charter(charter)
-    if len(signed.signatures) > MAX_SIGNATURES:
-        raise CharterError(f"the charter carries more than {MAX_SIGNATURES} signatures")
+    if len(signed.signatures) > MAX_FOUNDERS:  # more than there can be founders only waste time
+        raise CharterError(f"the charter carries more than {MAX_FOUNDERS} signatures")
     founders = charter.founders
     check_quorum("the charter", len(valid_signers(signed)), founders.threshold, f"its {len(founders.keys)} founders")
     return charter

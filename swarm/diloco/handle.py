@@ -61,10 +61,6 @@ class GivenNode:
                 f"{CONTROL_VARIABLE} and {SHARED_VARIABLE} are for tapestry peer --trainer to set: unset them"
             ) from None
 
-    def next_event(self, timeout_s: float) -> events.Stamped | None:
-        """Returns None: events stay with the node."""
-        return None
-
     def close(self) -> None:
         if self.control is not None:
             self.control.close()
@@ -83,17 +79,8 @@ class FirstRanksNode:
         except OSError as error:
             raise NetworkError(f"the first rank's vectors cannot be opened: {error.strerror}") from None
 
-    def next_event(self, timeout_s: float) -> events.Stamped | None:
-        """Returns None: events stay with the first rank."""
-        return None
-
     def close(self) -> None:
         """Does nothing: the first rank ends the node."""
-
-
-def is_given() -> bool:
-    """Whether this process was started as a peer's trainer and has not taken its place yet."""
-    return SHARED_VARIABLE in os.environ
 
 
 def log_note(note: Note) -> None:
@@ -139,7 +126,7 @@ class Swarm:
         self._has_left = False
         self._happened: list[AnyEvent] = []
         """Events that were read at the end, for the next call of `events`."""
-        self._interrupts = Interrupts(self._end_after_the_step)
+        self._handles_ctrl_c = False
 
     @property
     def round(self) -> int:
@@ -244,22 +231,16 @@ class Swarm:
             self._optimizer.score_with = score
 
     def events(self) -> list[AnyEvent]:
-        """Events since the last call, in order."""
+        """Events since the last call, in order. Only the process that has started the node gets any."""
         happened, self._happened = self._happened, []
-        while (stamped := self._node.next_event(0.0)) is not None:
+        while isinstance(self._node, NodeProcess) and (stamped := self._node.next_event(0.0)) is not None:
             happened.append(stamped.event)
         return happened
 
     def where(self) -> bytes:
         """The process id, descriptors, state folder and charter with which other ranks find this one's node."""
-        words = (
-            os.getpid(),
-            self._node.shared_fd,
-            self._node.file_fd,
-            str(self.state),
-            files.encode_toml(self._signed),
-        )
-        return json.dumps(words).encode()
+        node, charter = self._node, files.encode_toml(self._signed)
+        return json.dumps((os.getpid(), node.shared_fd, node.file_fd, str(self.state), charter)).encode()
 
     def close(self) -> None:
         """Leaves the swarm; the node saves its state first."""
@@ -267,14 +248,17 @@ class Swarm:
         self._node.close()
 
     def __enter__(self) -> Self:
-        if not isinstance(self._node, GivenNode):  # the peer that started this script handles Ctrl+C itself
-            self._interrupts.watch()
+        # Only the main thread gets signals. A program's own handler stays, and a peer handles Ctrl+C for its script.
+        is_free = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if is_free and threading.current_thread() is threading.main_thread() and not isinstance(self._node, GivenNode):
+            signal.signal(signal.SIGINT, self._end_after_the_step)
+            self._handles_ctrl_c = True
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._interrupts.release()
+        self._release_ctrl_c()
         self.close()
         if isinstance(self._node, NodeProcess):
             self._node.outcome()  # waits until its last events are here
@@ -284,40 +268,18 @@ class Swarm:
         if saved:
             _log.log(logging.WARNING if was_cut_short else logging.INFO, "left the run; saved: %s", saved[-1])
 
-    def _end_after_the_step(self) -> bool:
-        """Asks the loop for a clean end. Returns False if no loop would notice."""
-        if self._optimizer is None or self._optimizer.is_finished:
-            return False
-        self._optimizer.is_interrupted = True
-        if not isinstance(self._node, NodeProcess):
-            return True  # the first rank is interrupted as well, and asks its node
-        self._node.ask_to_stop()
-        with suppress(OSError):  # not through `print`, which the signal may have interrupted
-            os.write(2, _LEAVING)
-        return True
-
-
-class Interrupts:
-    """Handles Ctrl+C between `watch` and `release`, unless the program has a handler of its own."""
-
-    def __init__(self, ask_to_end: Callable[[], bool]) -> None:
-        """`ask_to_end` returns whether the loop will end by itself; if not, the first Ctrl+C interrupts at once."""
-        self._ask_to_end = ask_to_end
-        self._is_watching = False
-
-    def watch(self) -> None:
-        """Starts to watch, in the main thread only: no other thread gets signals. The program's own handler stays."""
-        is_ours_to_set = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        if is_ours_to_set and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGINT, self._take)
-            self._is_watching = True
-
-    def release(self) -> None:
-        if self._is_watching:
+    def _release_ctrl_c(self) -> None:
+        if self._handles_ctrl_c:
             signal.signal(signal.SIGINT, signal.default_int_handler)
-            self._is_watching = False
+            self._handles_ctrl_c = False
 
-    def _take(self, number: int, frame: FrameType | None) -> None:
-        self.release()
-        if not self._ask_to_end():
+    def _end_after_the_step(self, number: int, frame: FrameType | None) -> None:
+        """Handles the first Ctrl+C. It interrupts at once only if no loop would notice a clean end."""
+        self._release_ctrl_c()
+        if self._optimizer is None or self._optimizer.is_finished:
             raise KeyboardInterrupt
+        self._optimizer.is_interrupted = True
+        if isinstance(self._node, NodeProcess):  # else the first rank is interrupted as well, and asks its node
+            self._node.ask_to_stop()
+            with suppress(OSError):  # not through `print`, which the signal may have interrupted
+                os.write(2, _LEAVING)

@@ -17,8 +17,9 @@ The loop's own process is the trainer, and nothing but its author keeps it off t
 
 import json
 import logging
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+import os
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -27,9 +28,9 @@ from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s, unix_s
-from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, is_given, log_event
+from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, log_event
 from swarm.diloco.ranks import Ranks, ranks_here
-from swarm.errors import NetworkError, PolicyError, TapestryError, UnlabelledDataError, UsageError
+from swarm.errors import CharterError, NetworkError, PolicyError, UnlabelledDataError, UsageError
 from swarm.net.invite import Invite, decode, encode, ways_in
 from swarm.node.lifecycle.config import ANY_PORT, NO_PASSPORT, NodeConfig
 from swarm.node.lifecycle.paths import default_state, place_of
@@ -39,6 +40,7 @@ from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.unlabelled import require_label
 from swarm.node.training.memory import for_vectors
 from swarm.sandbox.levels import NONE, UNCONFINED, is_enough, refusal
+from swarm.sandbox.start import SHARED_VARIABLE
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Policy, read_policy
@@ -93,11 +95,11 @@ def join(
         NetworkError: the node could not come up; the message is its cause.
     """
     ranks = ranks_here()
-    if is_given():
+    if SHARED_VARIABLE in os.environ:  # a peer has started this script, which has not taken its place yet
         return _take_place(GivenNode(), ranks)
     if not ranks.is_first:
         return _join_first_rank(ranks)
-    with _failure_told_to(ranks):
+    try:
         if invite is None and not bootstrap and charter is None:
             raise UsageError("give swarm.join an invite; or a charter file, a bootstrap address, or both")
         ways = ways_in([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id, invite=invite)
@@ -130,6 +132,9 @@ def join(
         joined = Swarm(node, signed, ranks, folder.absolute())
         ranks.broadcast_bytes(joined.where)
         return joined
+    except BaseException:
+        ranks.broadcast_bytes(lambda: b"")  # the other ranks wait for this one's node
+        raise
 
 
 def _start(config: NodeConfig) -> tuple[NodeProcess, SignedCharter]:
@@ -142,8 +147,9 @@ def _start(config: NodeConfig) -> tuple[NodeProcess, SignedCharter]:
         require_label(config.policy, signed.charter)
     except BaseException as error:
         node.close()
-        if isinstance(error, NetworkError):
-            _require_label_in(Path(config.state), config.policy)
+        if isinstance(error, NetworkError):  # if the node has refused unlabelled data, that cause gets its own type
+            with suppress(CharterError, UsageError):  # it may not have got as far as a charter
+                require_label(config.policy, files.read(Path(config.state, "charter.toml")).charter)
         raise
     return node, signed
 
@@ -168,16 +174,6 @@ def _start_invited(config: NodeConfig, invite: Invite) -> tuple[NodeProcess, Sig
     return _start(replace(config, passport=str(kept)))
 
 
-@contextmanager
-def _failure_told_to(ranks: Ranks) -> Generator[None]:
-    """Tells the other ranks if the first one fails to join: they wait for its node."""
-    try:
-        yield
-    except BaseException:
-        ranks.broadcast_bytes(lambda: b"")
-        raise
-
-
 def _join_first_rank(ranks: Ranks) -> Swarm:
     """Joins from another rank, once the first one has started the node. Raises NetworkError if that failed."""
     where = ranks.broadcast_bytes(lambda: b"")
@@ -185,15 +181,6 @@ def _join_first_rank(ranks: Ranks) -> Swarm:
         raise NetworkError("the first rank could not join: its error says why")
     process, shared_fd, file_fd, state, charter = json.loads(where)
     return Swarm(FirstRanksNode(process, shared_fd, file_fd), files.decode_toml(charter), ranks, Path(state))
-
-
-def _require_label_in(folder: Path, policy: str) -> None:
-    """Raises UnlabelledDataError if the node has refused unlabelled data, so that this cause has its own type."""
-    try:
-        charter = files.read(folder / "charter.toml").charter
-    except TapestryError:
-        return  # the node did not get as far as a charter
-    require_label(policy, charter)
 
 
 def _take_place(node: GivenNode, ranks: Ranks) -> Swarm:

@@ -27,17 +27,7 @@ from swarm.diloco.ranks import ALONE, Ranks
 from swarm.diloco.scoring import holding, scored
 from swarm.errors import ModelError, NetworkError
 from swarm.node.training.link import TrainerEnd
-from swarm.node.training.messages import (
-    Base,
-    Finish,
-    FromNode,
-    GoOn,
-    Release,
-    Released,
-    Score,
-    Stop,
-    TrainerHello,
-)
+from swarm.node.training.messages import Base, Finish, FromNode, GoOn, Release, Released, Score, Stop, TrainerHello
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.privacy import Receipt
 from swarm.vector.flatten import check_length, places, put, schema, schema_digest

@@ -133,7 +133,11 @@ def adapter_parameters(model: nn.Module, adapter: Adapter) -> dict[str, Tensor]:
         if not trained or len(trained) == len(list(model.parameters())):
             raise ModelError(f"this run trains a LoRA adapter on frozen weights, and the model has none: {_REMEDY}")
         return dict(sorted(trained.items()))
-    _check_targets({name.rpartition(".")[2] for name in layers}, adapter)
+    targets = {name.rpartition(".")[2] for name in layers}
+    lacking, extra = sorted({*adapter.targets} - targets), sorted(targets - {*adapter.targets})
+    if lacking or extra:
+        fault = f"lacks {', '.join(lacking)}" if lacking else f"also adapts {', '.join(extra)}"
+        raise ModelError(f"the model's adapter {fault}: set target_modules={list(adapter.targets)}, or {_REMEDY}")
     factors = {key: each for name, layer in layers.items() for key, each in _factors(name, layer, adapter).items()}
     ours = set(map(id, factors.values()))
     if others := sorted(name for name, each in trained.items() if id(each) not in ours):
@@ -150,13 +154,6 @@ def _active(layer: Any) -> list[str]:
     """The adapters that a layer of peft computes with."""
     is_lora = "scaling" in vars(layer) and "lora_alpha" in vars(layer) and hasattr(layer, "active_adapters")
     return [name for name in layer.active_adapters if name in layer.scaling] if is_lora else []
-
-
-def _check_targets(targets: set[str], adapter: Adapter) -> None:
-    lacking, extra = sorted({*adapter.targets} - targets), sorted(targets - {*adapter.targets})
-    if lacking or extra:
-        fault = f"lacks {', '.join(lacking)}" if lacking else f"also adapts {', '.join(extra)}"
-        raise ModelError(f"the model's adapter {fault}: set target_modules={list(adapter.targets)}, or {_REMEDY}")
 
 
 def _factors(name: str, layer: Any, adapter: Adapter) -> dict[str, Tensor]:

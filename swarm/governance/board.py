@@ -143,10 +143,9 @@ class Board:
             for signatures, document in zip(found, signed if known.id == name else (), strict=False):
                 signatures += document.signatures
         for key, endorsed in self._all(wire.Endorsed):
-            for signatures, digits in zip(
-                found, endorsed.signatures if endorsed.proposal == name else (), strict=False
-            ):
-                signatures.append(Signature(key=key, signature=digits))
+            if endorsed.proposal == name:
+                for signatures, digits in zip(found, endorsed.signatures, strict=False):
+                    signatures.append(Signature(key=key, signature=digits))
         return [
             proposal.with_valid(document, signatures, proposal.may_sign(document, rules))
             for document, signatures in zip(documents, found, strict=True)

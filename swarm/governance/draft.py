@@ -93,12 +93,8 @@ class Draft:
         self._compose()
         try:
             check_charter(self.charter)
-            is_open_sum = isinstance(self.charter.aggregation, Mean)
-            if (
-                drop
-                and is_open_sum
-                and has_small_region(self.charter.regions, [each.country for each in self.invitees])
-            ):
+            is_small = has_small_region(self.charter.regions, [each.country for each in self.invitees])
+            if drop and is_small and isinstance(self.charter.aggregation, Mean):
                 raise CharterError("a region would have too few members for its sum to cross a border")
         except CharterError as error:
             raise CharterError(f"{error}. Keep all members, or found the run again" if drop else str(error)) from None

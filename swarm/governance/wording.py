@@ -41,10 +41,9 @@ def effects(document: proposal.Document, rules: Rules) -> list[str]:
     """Describes a document by its content, and not by the reason that it gives."""
     match document:
         case SignedAmendment(amendment=amendment):
-            later = [f"only from round {amendment.from_round:,} on, and all further changes wait for it"] * (
-                amendment.from_round > 1
-            )
-            return later + [line for change in changes_of(document, rules) for line in _lines_of(change)]
+            later = f"only from round {amendment.from_round:,} on, and all further changes wait for it"
+            lines = [line for change in changes_of(document, rules) for line in _lines_of(change)]
+            return [later, *lines] if amendment.from_round > 1 else lines
         case SignedRevocation(revocation=revocation):
             whose = "".join(f" (member {each.name})" for each in rules.charter.members if each.key == revocation.key)
             return [f"{scope(revocation)} withdrawn{whose}: {revocation.reason}"]
