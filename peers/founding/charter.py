@@ -118,7 +118,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
             state0_beside(out).unlink()  # useless alone, and it would block the next attempt
             raise
     texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
-    note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places(charter))
+    note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
     return charter
 
 

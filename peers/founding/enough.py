@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.founding.recipe import TOKENS_A_PARAMETER, gpu_seconds, step_seconds
+from peers.founding.recipe import TOKENS_A_PARAMETER, gpu_seconds, rounded, step_seconds
 from peers.terminal.figures import counted
 from swarm.charter.manifest import Charter
 
@@ -51,15 +51,15 @@ def predicted(charter: Charter) -> Enough:
     least_steps = 1 if training.due == "seconds" else training.round_steps
     round_s = max(training.round_seconds, least_steps * step_seconds(charter))
     by_outer_steps = gpu_seconds(parameters, tokens) / (LEAST_OUTER_STEPS * training.fragments * round_s)
-    gpus = max(1, int(_rounded(min(by_batch, by_outer_steps))))
+    gpus = max(1, int(rounded(min(by_batch, by_outer_steps))))
     return Enough(
         gpus=gpus,
         cause="critical_batch" if by_batch <= by_outer_steps else "outer_steps",
         tokens=tokens,
         is_cut=tokens < charter.lr_decay.tokens,
-        critical_batch_tokens=int(_rounded(critical_tokens)),
-        peers_by_batch=_rounded(by_batch),
-        gpus_by_outer_steps=_rounded(by_outer_steps),
+        critical_batch_tokens=int(rounded(critical_tokens)),
+        peers_by_batch=rounded(by_batch),
+        gpus_by_outer_steps=rounded(by_outer_steps),
         is_beyond_studies=gpus > MOST_STUDIED,
     )
 
@@ -81,8 +81,3 @@ def in_words(enough: Enough) -> list[str]:
     if enough.is_beyond_studies:
         said.append(f"  no published study of DiLoCo goes beyond {MOST_STUDIED} peers, so the limit may come sooner")
     return said
-
-
-def _rounded(number: float) -> float:
-    """The laws are not good for more than two digits."""
-    return float(f"{number:.2g}")

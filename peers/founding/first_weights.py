@@ -96,12 +96,8 @@ class FirstWeights:
     """Logits of the adopted checkpoint, for `peers.models.dry_run`."""
     adapted: Any = None
     """The frozen model with its adapter, in an adapter run."""
-    frozen: Path | None = None
-    """The folder of its frozen weights."""
-
-    def places(self, charter: Charter) -> dict[str, Path]:
-        """The folder of the frozen weights by their digest, for the run's first node."""
-        return {} if self.frozen is None else {charter.model.adapter.frozen_digest: self.frozen}
+    places: dict[str, Path] = field(default_factory=dict[str, Path])
+    """The folder of its frozen weights by their digest, for the run's first node."""
 
     def try_with(self, charter: Charter) -> None:
         """Tries a training step as a peer will make it. Raises ModelError."""
@@ -162,8 +158,8 @@ def first_weights(
         adapter=checkpoint.adapter,
     )
     charter = _with_state(replace(draft, model=model), checkpoint.state)
-    frozen = None if lora is None else found.folder
-    start = FirstWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, frozen)
+    places = {} if lora is None else {model.adapter.frozen_digest: found.folder}
+    start = FirstWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, places)
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
 
 

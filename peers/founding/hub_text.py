@@ -30,6 +30,9 @@ from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.files.patterns import Patterns
 from swarm.sovereignty.policy import Dataset
 
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
 _SPLIT = re.compile(r"(?<![a-z])(train|training|test|testing|validation|valid|val|dev|eval)(?![a-z])")
 _TRAIN = {"train", "training"}
 _NAMED = 8
@@ -124,9 +127,6 @@ def _no_text(name: str, size_bytes: int) -> LeftOut | None:
         return unknown_format(path, size_bytes)
     return LeftOut(path, ABOUT_DATA) if card_word(path.name) else None
 
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
 
 RETRIES = 5
 """Of one range, with pauses that grow from one second to eight."""

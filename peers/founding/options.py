@@ -12,12 +12,7 @@ from typing import Annotated, Any, Literal, get_args
 import typer
 
 from swarm.charter import manifest
-from swarm.charter.manifest import (
-    Codec,
-    Genesis,
-    Member,
-    Region,
-)
+from swarm.charter.manifest import Codec, Genesis, Member, Region
 from swarm.identity.peer_id import PeerId
 
 PEOPLE = "Who takes part"

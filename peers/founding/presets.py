@@ -13,6 +13,7 @@ from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.recipe import (
     peer_step_seconds,
+    rounded,
     step_seconds,
     usual_recipe,
     with_adapter_batch,
@@ -71,7 +72,7 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
     steps_s = max(_LEAST_ROUND_S, step_s * training.inner_steps / training.fragments)
     if options.codec is None and link_round_seconds(charter, options.link_mbit) > (options.round_seconds or steps_s):
         charter = with_codec(charter, "int2")
-    usual_s = min(MAX_ROUND_S, max(_rounded(steps_s), link_round_seconds(charter, options.link_mbit)))
+    usual_s = min(MAX_ROUND_S, max(rounded(steps_s), link_round_seconds(charter, options.link_mbit)))
     return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
 
 
@@ -104,11 +105,7 @@ def transfer_seconds(charter: Charter, link_mbit: float) -> float:
 
 def link_round_seconds(charter: Charter, link_mbit: float) -> float:
     """The length of a round that such links need."""
-    return _rounded(_TRANSFERS * transfer_seconds(charter, link_mbit))
-
-
-def _rounded(seconds: float) -> float:
-    return float(f"{seconds:.2g}")
+    return rounded(_TRANSFERS * transfer_seconds(charter, link_mbit))
 
 
 def with_ranges(charter: Charter) -> Charter:
@@ -125,7 +122,7 @@ def with_ranges(charter: Charter) -> Charter:
         steps = max(1, int(training.round_seconds / max(_LEAST_STEP_S, step_seconds(charter))))
     rising = min(steps, warmup_steps)
     full_steps = rising * (rising + 1) / (2 * warmup_steps) + steps - rising
-    first = lasting = _rounded(_FIRST_SHARE * training.inner_lr * full_steps)
+    first = lasting = rounded(_FIRST_SHARE * training.inner_lr * full_steps)
     if training.due == "seconds":
         # The steps are a guess. The floor holds for the whole run, so it must suit a machine that makes only one.
         first = min(first, rule.initial_rms)

@@ -51,17 +51,18 @@ _MOST_STEP_TOKENS = 2**16
 """With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
 
 
-def rate_for(parameters: int, *, is_pretrained: bool, optimizer: str = "adamw") -> float:
-    """The inner optimizer's peak rate. A pretrained model forgets at the rates that a fresh one needs."""
-    rate, most = (3e-5, 3e-5) if is_pretrained else (7e-4, _MOST_RATES[optimizer])
-    return float(f"{min(most, rate * (_ANCHOR / parameters) ** 0.25):.2g}")
-
-
 def rate_of(model: Model, optimizer: str = "adamw") -> float:
-    """The same for a charter's model. An adapter needs about ten times the rate of the weights below it."""
-    if model.is_adapter:
-        return float(f"{min(_MOST_ADAPTER_RATE, _ADAPTER_RATE * (_ANCHOR / model.all_parameters) ** 0.25):.2g}")
-    return rate_for(model.parameters, is_pretrained=bool(model.checkpoint_digest), optimizer=optimizer)
+    """The inner optimizer's peak rate."""
+    if model.is_adapter:  # it needs about ten times the rate of the weights below it
+        rate, most = _ADAPTER_RATE, _MOST_ADAPTER_RATE
+    else:  # a pretrained model forgets at the rates that a fresh one needs
+        rate, most = (3e-5, 3e-5) if model.checkpoint_digest else (7e-4, _MOST_RATES[optimizer])
+    return rounded(min(most, rate * (_ANCHOR / model.all_parameters) ** 0.25))
+
+
+def rounded(number: float) -> float:
+    """Scaling laws and predicted times are not good for more than two digits."""
+    return float(f"{number:.2g}")
 
 
 def length_for(parameters: int) -> int:
@@ -223,13 +224,9 @@ def usual_recipe(
     """
     if mode == "gradient":
         return Recipe(optimizer=optimizer)
-    return Recipe(
-        optimizer=optimizer,
-        beta2=0.95,
-        decays_vectors=False,
-        max_grad_norm=1.0,
-        warmup_steps=_warmup_steps(inner_steps, rounds),
-    )
+    # A fifth of the first round, since more would hurt short runs; or a hundredth of the run if that is longer.
+    warmup_steps = min(MAX_INNER_STEPS, max(inner_steps // 5, inner_steps * (rounds or 0) // 100))
+    return Recipe(optimizer=optimizer, beta2=0.95, decays_vectors=False, max_grad_norm=1.0, warmup_steps=warmup_steps)
 
 
 def usual_decay(rounds: int | None) -> RateDecay:
@@ -238,8 +235,3 @@ def usual_decay(rounds: int | None) -> RateDecay:
         return RateDecay()
     falling = max(1, rounds // 5)
     return RateDecay(from_round=rounds - falling + 1, rounds=falling)
-
-
-def _warmup_steps(inner_steps: int, rounds: int | None) -> int:
-    """A fifth of the first round, since more would hurt short runs; or a hundredth of the run if that is longer."""
-    return min(MAX_INNER_STEPS, max(inner_steps // 5, inner_steps * (rounds or 0) // 100))

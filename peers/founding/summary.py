@@ -4,7 +4,7 @@ import json
 from datetime import UTC, datetime
 from typing import Any
 
-import msgspec
+from msgspec.structs import asdict
 
 from peers.data.shards.conversations import too_long
 from peers.founding import plan, recipe
@@ -19,7 +19,7 @@ from peers.machine.fit import Fit, described
 from peers.machine.needs import Needs, needs_of, rungs_for
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_time
-from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, Outer
+from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov
 from swarm.charter.model import Adapter, text_config
 
 _OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
@@ -35,7 +35,7 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     """The recipe of the built-in trainer, as fields for `--json` and as lines."""
     dangers = warnings(charter, options)
     dangers += [line for text in options.corpus or () for line in too_long(text, charter.training.sequence_length)]
-    fields = {"recipe": document(charter), "rungs": rungs_document(charter), "enough": enough_document(charter)}
+    fields = {"recipe": document(charter), "rungs": rungs_document(charter), "enough": asdict(predicted(charter))}
     return fields | {"plan": plan_document(charter, options), "warnings": dangers}, [
         *lines(charter, options),
         *plan_lines(charter, options),
@@ -70,17 +70,14 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     """The recipe as a table, with the option that changes each row."""
     model, training, corpora, tokens = charter.model, charter.training, charter.data.corpora, charter.lr_decay.tokens
     step_tokens = training.batch_size * training.sequence_length
+    shape = f"{training.batch_size:,} x {training.sequence_length:,}"
     expiry = datetime.fromtimestamp(charter.run.expires, UTC)
     whose = "all peers together" if training.due == "seconds" else "each peer"
     rows = [
         *_adapter_rows(model.adapter),
         ("tokens", f"{tokens:,} by all peers together", "--tokens"),
         ("context", f"{training.sequence_length:,} tokens", "--sequence-length"),
-        (
-            "batch",
-            f"{training.batch_size:,} x {training.sequence_length:,} = {step_tokens:,} tokens a step and peer",
-            "--batch-size",
-        ),
+        ("batch", f"{shape} = {step_tokens:,} tokens a step and peer", "--batch-size"),
         ("inner", _OPTIMIZERS[training.recipe.optimizer], "--inner-optimizer"),
         ("rate", f"{training.inner_lr:g} at its peak", "--inner-lr"),
         ("warm-up", f"{training.recipe.warmup_steps:,} steps of {whose}", "--warmup-steps"),
@@ -140,13 +137,8 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
     return said
 
 
-def enough_document(charter: Charter) -> dict[str, Any]:
-    """The predicted size of swarm beyond which more peers help little, for `--json`."""
-    return msgspec.structs.asdict(predicted(charter))
-
-
 def enough_lines(charter: Charter) -> list[str]:
-    """The same in words, with the option that raises the figure."""
+    """The predicted size of swarm beyond which more peers help little, with the option that raises it."""
     enough = predicted(charter)
     if enough.cause == "critical_batch" and charter.training.batch_size > 1:
         remedy = "lower --batch-size"
@@ -227,28 +219,20 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         steps_s = training.round_steps * step_s
         due = "round", f"after everybody's steps: {in_time(steps_s)} on {_peer(options)}", "--inner-steps"
     link_s = waiting_s or transfer_seconds(charter, options.link_mbit)
+    outer = charter.outer
+    rate = f"1 to {outer.lr:g} by the peers" if isinstance(outer, Nesterov) and outer.full_lr_peers else f"{outer.lr:g}"
+    masked = "masked, in 16 bits; trainers wait for each round"
+    plain = f"{charter.reduce.codec}; trainers {'wait for' if training.waits else 'go on during'} rounds"
     return [
-        ("DiLoCo", f"{steps}, {_outer_rate(charter.outer)}", "--inner-steps"),
+        ("DiLoCo", f"{steps}, outer rate {rate}", "--inner-steps"),
         due,
-        ("updates", "masked, in 16 bits; trainers wait for each round", "--secure")
-        if waiting_s
-        else (
-            "updates",
-            f"{charter.reduce.codec}; trainers {'wait for' if training.waits else 'go on during'} rounds",
-            "--codec",
-        ),
+        ("updates", masked, "--secure") if waiting_s else ("updates", plain, "--codec"),
         ("link", f"{options.link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),
     ]
 
 
 def _peer(options: RunOptions) -> str:
     return "a gaming GPU" if options.tflops is None else "an expected peer"
-
-
-def _outer_rate(outer: Outer) -> str:
-    if isinstance(outer, Nesterov) and outer.full_lr_peers:
-        return f"outer rate 1 to {outer.lr:g} by the peers"
-    return f"outer rate {outer.lr:g}"
 
 
 def _days(charter: Charter) -> int:
@@ -271,15 +255,8 @@ def _of_machines(charter: Charter, options: RunOptions) -> list[str]:
 
 def rungs_document(charter: Charter) -> list[dict[str, Any]]:
     """The needs of each rung, for `--json`."""
-    return [
-        {
-            "rung": rung,
-            "accelerator_bytes": least.accelerator_bytes,
-            "memory_bytes": least.memory_bytes,
-            "without_files_bytes": least.without_files_bytes,
-        }
-        for rung, least in _least(charter).items()
-    ]
+    keys = ("accelerator_bytes", "memory_bytes", "without_files_bytes")
+    return [{"rung": rung} | {key: getattr(least, key) for key in keys} for rung, least in _least(charter).items()]
 
 
 def rungs_lines(charter: Charter, gpu_gb: float) -> list[str]:
@@ -287,10 +264,8 @@ def rungs_lines(charter: Charter, gpu_gb: float) -> list[str]:
     found: list[str] = []
     for rung, least in _least(charter).items():
         memory = f"{in_bytes(least.without_files_bytes)} of memory"
-        if (
-            wear.is_heavy(least, wear.least_round_s(charter, least))
-            and least.without_files_bytes > 1.25 * least.memory_bytes
-        ):
+        is_heavy = wear.is_heavy(least, wear.least_round_s(charter, least))
+        if is_heavy and least.without_files_bytes > 1.25 * least.memory_bytes:
             memory += f", or {in_bytes(least.memory_bytes)} with vectors in files"
         found.append(f"on the {rung} rung a PC needs {in_bytes(least.accelerator_bytes)} on its GPU, and {memory}")
         if least.accelerator_bytes <= gpu_gb * 1e9:
@@ -313,14 +288,9 @@ def small_pc_warnings(charter: Charter, gpu_gb: float) -> list[str]:
     return []
 
 
-def small_server(charter: Charter) -> Needs:
-    """The needs of an auxiliary peer whose vectors lie in files."""
-    return needs_of(charter, Choices(has_trainer=False, memory_bytes=_NO_ROOM))
-
-
 def small_server_lines(charter: Charter) -> list[str]:
     """Nothing unless files halve the server's memory."""
-    small = small_server(charter)
+    small = needs_of(charter, Choices(has_trainer=False, memory_bytes=_NO_ROOM))
     if 2 * small.memory_bytes > small.without_files_bytes:
         return []
     needs = f"{in_bytes(small.memory_bytes)} of memory and {in_bytes(small.disk_bytes)} of disk"

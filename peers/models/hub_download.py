@@ -8,7 +8,7 @@ import hashlib
 import re
 import shutil
 import warnings
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -52,7 +52,12 @@ def download(named: HubId, *, weights: bool) -> Path:
             return kept
         raise
     if weights:
-        _require_weights(named, files)
+        hub.refuse_only_pickles(named.repo, files)
+        if CONFIG_NAME not in files or not {WEIGHTS_NAME, INDEX_NAME} & files.keys():
+            raise ModelError(
+                f"{named.repo} has no {CONFIG_NAME} with {WEIGHTS_NAME}: if it is an adapter or a converted copy, name "
+                "the model that it was made from"
+            )
     elif not {CONFIG_NAME, _TOKENIZER_NAME} & files.keys():
         raise ModelError(f"{named.repo} has no {_TOKENIZER_NAME}: name the model that it was made from")
     folder = named.cache / "snapshots" / commit
@@ -81,15 +86,6 @@ def _listing(named: HubId) -> tuple[str, dict[str, RepoSibling]]:
     if not info.sha or not hub.is_commit(info.sha):
         raise _out_of_reach(named)
     return info.sha, {file.rfilename: file for file in info.siblings or ()}
-
-
-def _require_weights(named: HubId, files: Mapping[str, RepoSibling]) -> None:
-    hub.refuse_only_pickles(named.repo, files)
-    if CONFIG_NAME not in files or not {WEIGHTS_NAME, INDEX_NAME} & files.keys():
-        raise ModelError(
-            f"{named.repo} has no {CONFIG_NAME} with {WEIGHTS_NAME}: if it is an adapter or a converted copy, name the "
-            "model that it was made from"
-        )
 
 
 def _fetch(named: HubId, folder: Path, files: Sequence[RepoSibling]) -> None:

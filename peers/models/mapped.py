@@ -1,11 +1,13 @@
 """Maps safetensors files into memory. Their tensors take no memory but the kernel's cache of the files.
 
 The library's own mapping counts as memory that may be written, so Linux refuses it for a file larger than the memory.
+Its writer needs all tensors at once, so our writers take only `header_of`.
 """
 
 import json
 import mmap
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -15,7 +17,20 @@ from torch import Tensor
 
 from swarm.errors import ModelError
 
-_DTYPES = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64}
+DTYPE_NAMES = {
+    torch.int64: "I64",
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.int32: "I32",
+    torch.bfloat16: "BF16",
+    torch.float16: "F16",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
+}
+"""Safetensors' names of the types, in their order in a file."""
+_FLOATS = {name: dtype for dtype, name in DTYPE_NAMES.items() if dtype.is_floating_point}
 _HEADER_SIZE_BYTES = 8
 _NO_RESERVE = 0x4000 if sys.platform == "linux" else 0
 """MAP_NORESERVE, which Python names from 3.13 on."""
@@ -34,7 +49,7 @@ def mapped_tensors(path: Path) -> dict[str, Tensor]:
             header = json.loads(data[_HEADER_SIZE_BYTES:first])
             tensors: dict[str, Tensor] = {}
             for name in checked.keys():  # noqa: SIM118
-                dtype, (begin, end) = _DTYPES.get(header[name]["dtype"]), header[name]["data_offsets"]
+                dtype, (begin, end) = _FLOATS.get(header[name]["dtype"]), header[name]["data_offsets"]
                 if dtype is None or begin == end or (first + begin) % dtype.itemsize:
                     tensors[name] = checked.get_tensor(name)
                 else:
@@ -55,3 +70,19 @@ def forget_pages(tensor: Tensor) -> None:
         if 0 <= (begin := tensor.data_ptr() - address) < len(data):
             before = begin % mmap.PAGESIZE
             data.madvise(mmap.MADV_DONTNEED, begin - before, before + tensor.nbytes)
+
+
+def header_of(tensors: Mapping[str, Tensor], metadata: dict[str, str]) -> tuple[bytes, dict[str, int]]:
+    """The beginning of a file, and each tensor's first byte after it, in the file's order."""
+    fields: dict[str, object] = {"__metadata__": metadata}
+    starts, end = dict[str, int](), 0
+    for key in sorted(tensors, key=lambda key: (list(DTYPE_NAMES).index(tensors[key].dtype), key)):
+        starts[key], end = end, end + tensors[key].nbytes
+        fields[key] = {
+            "dtype": DTYPE_NAMES[tensors[key].dtype],
+            "shape": list(tensors[key].shape),
+            "data_offsets": [starts[key], end],
+        }
+    text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
+    text += b" " * (-len(text) % _HEADER_SIZE_BYTES)
+    return len(text).to_bytes(_HEADER_SIZE_BYTES, "little") + text, starts

@@ -3,7 +3,10 @@
 import inspect
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import torch
+from torch import Tensor
 
 from peers.data.gather import DataFile
 from peers.data.masks import begins
@@ -12,9 +15,6 @@ from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.data.shards.text import shard_path
 from peers.models.loss import Loss
 from swarm.sovereignty.files.formats import Format, Kind, format_of
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 _NO_TOKEN = -1
 
@@ -56,7 +56,7 @@ def within_documents(model: Any, loss: Loss, boundary: int, bos: int | None = No
     if "position_ids" not in inspect.signature(model.forward).parameters:
         return loss
 
-    def within(model: Any, tokens_BL: "Tensor") -> Any:
+    def within(model: Any, tokens_BL: Tensor) -> Any:
         return loss(model, tokens_BL, positions(tokens_BL[:, :-1], boundary, bos))
 
     return within
@@ -68,7 +68,7 @@ def after_bos(loss: Loss, bos: int) -> Loss:
     Conversations stay as their chat template wrote them.
     """
 
-    def begun(model: Any, tokens_BL: "Tensor") -> Any:
+    def begun(model: Any, tokens_BL: Tensor) -> Any:
         tokens_BL, first_B = tokens_BL.clone(), tokens_BL[:, 0]
         # No target is lost: the sequence before this one predicts that token.
         tokens_BL[:, 0] = first_B.masked_fill(~begins(first_B), bos)
@@ -77,10 +77,8 @@ def after_bos(loss: Loss, bos: int) -> Loss:
     return begun
 
 
-def positions(tokens_BL: "Tensor", boundary: int, bos: int | None = None) -> "Tensor":
+def positions(tokens_BL: Tensor, boundary: int, bos: int | None = None) -> Tensor:
     """The place of each token in its document. With these places, `transformers` keeps attention inside documents."""
-    import torch
-
     places_BL = torch.arange(tokens_BL.shape[1], device=tokens_BL.device).expand_as(tokens_BL)
     begins_BL = torch.zeros_like(places_BL)
     # Where one token is both BOS and boundary, a document begins at it instead of after it.

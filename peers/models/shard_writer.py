@@ -17,6 +17,7 @@ from torch import Tensor
 from transformers.core_model_loading import revert_weight_conversion
 
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
+from peers.models.mapped import header_of
 from peers.models.model import Say, progress
 from swarm.node.lifecycle.heap import return_freed
 from swarm.vector.chunk_store import write_all
@@ -25,20 +26,6 @@ from swarm.vector.grid import Readable
 
 SHARD_BYTES = 5 * 10**9
 """As is usual on the hub."""
-_DTYPES = {
-    torch.int64: "I64",
-    torch.float64: "F64",
-    torch.float32: "F32",
-    torch.int32: "I32",
-    torch.bfloat16: "BF16",
-    torch.float16: "F16",
-    torch.int16: "I16",
-    torch.int8: "I8",
-    torch.uint8: "U8",
-    torch.bool: "BOOL",
-}
-"""In their order in a file."""
-_LENGTH_BYTES = 8
 _LAYER = re.compile(r".*?\.\d+\.|")
 
 
@@ -115,7 +102,7 @@ def _write(folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[
         (folder / name).unlink(missing_ok=True)
     for name, keys in zip(shard_names(len(shards)), shards, strict=True):
         (path := folder / name).write_bytes(b"")
-        headers[path], starts = _header({key: planned[key] for key in keys})
+        headers[path], starts = header_of({key: planned[key] for key in keys}, {"format": "pt"})
         left |= {key: (path, len(headers[path]) + start) for key, start in starts.items()}
     done = progress(say, "writing the weights", sum(each.numel() for each in planned.values()))
     for key, tensor in tensors:
@@ -145,19 +132,3 @@ def _in_shards(planned: Mapping[str, Tensor]) -> list[list[str]]:
         shards[-1].append(key)
         size_bytes += tensor.nbytes
     return shards
-
-
-def _header(tensors: Mapping[str, Tensor]) -> tuple[bytes, dict[str, int]]:
-    """The beginning of a file, and each tensor's first byte after it."""
-    fields: dict[str, object] = {"__metadata__": {"format": "pt"}}
-    starts, end = dict[str, int](), 0
-    for key in sorted(tensors, key=lambda key: (list(_DTYPES).index(tensors[key].dtype), key)):
-        starts[key], end = end, end + tensors[key].nbytes
-        fields[key] = {
-            "dtype": _DTYPES[tensors[key].dtype],
-            "shape": list(tensors[key].shape),
-            "data_offsets": [starts[key], end],
-        }
-    text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
-    text += b" " * (-len(text) % _LENGTH_BYTES)
-    return len(text).to_bytes(_LENGTH_BYTES, "little") + text, starts

@@ -38,18 +38,8 @@ _IN_TURN = "HF_DEACTIVATE_ASYNC_LOAD"
 
 def load_model(folder: Path) -> Any:
     """The model with exactly the folder's weights, in float32. Raises ModelError."""
-
-    def load() -> Any:
-        return AutoModelForCausalLM.from_pretrained(
-            folder,
-            local_files_only=True,
-            use_safetensors=True,
-            trust_remote_code=False,
-            dtype=torch.float32,
-            output_loading_info=True,
-        )
-
-    return _checked(folder, load)
+    safely: dict[str, Any] = {"local_files_only": True, "use_safetensors": True, "trust_remote_code": False}
+    return _checked(folder, partial(AutoModelForCausalLM.from_pretrained, folder, dtype=torch.float32, **safely))
 
 
 def load_mapped(folder: Path) -> Any:
@@ -99,12 +89,7 @@ def _mapped(folder: Path) -> dict[str, Tensor]:
 
 def _load_from(folder: Path, outline: Outline, tensors: dict[str, Tensor], dtype: torch.dtype) -> Any:
     empty = outline.model  # it gives the class, and that class's part of the config
-    model = _checked(
-        folder,
-        partial(
-            empty.from_pretrained, None, config=empty.config, state_dict=tensors, dtype=dtype, output_loading_info=True
-        ),
-    )
+    model = _checked(folder, partial(empty.from_pretrained, None, config=empty.config, state_dict=tensors, dtype=dtype))
     for each in tensors.values():
         forget_pages(each)  # transformers has read those that it converts
     return model
@@ -122,11 +107,10 @@ def _refusals(folder: Path) -> Generator[None]:
         raise ModelError(f"transformers cannot load {folder}: {first_line(error)}") from None
 
 
-def _checked(folder: Path, load: Callable[[], Any]) -> Any:
+def _checked(folder: Path, from_pretrained: Callable[..., Any]) -> Any:
     with _refusals(folder):
-        model, told = load()
-    missing = sorted((*told["missing_keys"], *(str(each) for each in told["mismatched_keys"])))
-    if missing:
+        model, told = from_pretrained(output_loading_info=True)
+    if missing := sorted((*told["missing_keys"], *map(str, told["mismatched_keys"]))):
         raise ModelError(
             f"{folder} is not whole: {len(missing)} weights are missing or of another shape ({missing[0]})"
         )
@@ -174,11 +158,6 @@ def around(config_json: str, base_N: Readable, buffers: Mapping[str, Tensor]) ->
         torch.utils.swap_tensors(place.whole, view)  # in place, so that tied parameters stay tied
     model.load_state_dict(buffers, strict=False)
     return model.eval()
-
-
-def model_with(model: Model, base_N: Readable, files: Path | None) -> Any:
-    """A run's model around a base, with the buffers and generation settings of its verified files."""
-    return with_settings(around(model.config_json, base_N, adopted_buffers(model, files)), files)
 
 
 def with_settings(made: Any, files: Path | None) -> Any:

@@ -128,7 +128,7 @@ class Accumulator:
     def attempt(self, tokens_BL: Tensor) -> Failed | None:
         """Tries `backward` in the present setting."""
         # Any call of compiled code may compile again, and compilers fail in many ways.
-        expects = is_out_of_memory if self.compiled is None else _any_error
+        expects: Callable[[Exception], bool] = is_out_of_memory if self.compiled is None else lambda _: True
         work = partial(self._accumulate, tokens_BL, self._shares(tokens_BL))
         if (failed := attempt(work, self.ranks, expects)) is not None:
             clean_up(self._model)
@@ -202,8 +202,4 @@ def computes_activations_twice(model: Any) -> bool:
         return False
     model.activation_checkpointing_enable({"use_reentrant": False})
     model.disable_input_require_grads()  # only reentrant checkpoints need those hooks, and each call would add more
-    return True
-
-
-def _any_error(_: Exception) -> bool:
     return True

@@ -60,9 +60,10 @@ class Feed:
         """The next `sequences` sequences [b, L+1]. Raises DataError if the text is unreadable."""
         began_s = process_s()
         while sum(map(len, self._ready)) < sequences:
-            self._fetch()
-            if self._failure is not None:
-                raise self._failure
+            if isinstance(drawn := self._failure or self._next(), BaseException):
+                self._failure = drawn
+                raise drawn
+            self._ready.append(drawn)
         self.waited_s += process_s() - began_s
         together = self._ready[0] if len(self._ready[0]) >= sequences else torch.cat(self._ready)
         rest = [together[sequences:], *(self._ready[1:] if together is self._ready[0] else ())]
@@ -70,23 +71,12 @@ class Feed:
         self.taken += sequences
         return together[:sequences]
 
-    def close(self) -> None:
-        """Ends the thread."""
-        self._is_over.set()
-        self._thread.join()
-
     def __enter__(self) -> "Feed":
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def _fetch(self) -> None:
-        drawn = self._next() if self._failure is None else self._failure
-        if isinstance(drawn, BaseException):
-            self._failure = drawn
-        else:
-            self._ready.append(drawn)
+        self._is_over.set()
+        self._thread.join()
 
     def _next(self) -> Tensor | BaseException:
         with suppress(queue.Empty):

@@ -15,7 +15,7 @@ from torch import Tensor
 from peers.data.masks import count_targets
 from peers.models.chat_scoring import Answers, bits_per_answer_byte
 from peers.models.reading import Reading
-from peers.models.scoring import WINDOWS_AT_ONCE
+from peers.models.scoring import WINDOWS_AT_ONCE, evaluating
 from peers.training.attempts import attempt, clean_up
 from peers.training.sharding import is_sharded
 from peers.training.step import InnerStep
@@ -67,12 +67,8 @@ class HeldOutText:
         if not len(self._tokens_HL):
             return None
         at_once = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
-        model.eval()
-        try:
-            with torch.no_grad():
-                return self._scoring(model, lambda size: self._mean(model, size), at_once)
-        finally:
-            model.train()
+        with evaluating(model):
+            return self._scoring(model, lambda size: self._mean(model, size), at_once)
 
     def _mean(self, model: Any, at_once: int) -> Tensor:
         step = self._step

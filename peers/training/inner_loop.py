@@ -230,9 +230,7 @@ def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
     )
 
     def on_change(micro_batch: int, reason: str) -> None:
-        run.tell_set_up(
-            run.device.precision if run.frozen is None else run.frozen.precision, micro_batch, reason + shares
-        )
+        run.tell_set_up((run.frozen or run.device).precision, micro_batch, reason + shares)
 
     if run.frozen is not None and run.frozen.form == "nf4":
         run.end.send(Busy("the trainer quantises the frozen weights, which takes a CPU minutes"))

@@ -134,16 +134,11 @@ def _type_of_products(device: Device) -> torch.dtype:
 
 def _groups(parameters: Iterable[Tensor], training: Training) -> Groups:
     """Parameters with weight decay, and parameters without."""
-    decayed: list[Tensor] = []
-    spared: list[Tensor] = []
+    decayed, spared = list[Tensor](), list[Tensor]()
     for parameter in parameters:
-        is_spared = parameter.ndim < 2 and not training.recipe.decays_vectors
-        (spared if is_spared else decayed).append(parameter)
-    groups: Groups = [
-        {"params": decayed, "weight_decay": training.inner_weight_decay},
-        {"params": spared, "weight_decay": 0.0},
-    ]
-    return [group for group in groups if group["params"]]
+        (spared if parameter.ndim < 2 and not training.recipe.decays_vectors else decayed).append(parameter)
+    groups = (decayed, training.inner_weight_decay), (spared, 0.0)
+    return [{"params": group, "weight_decay": decay} for group, decay in groups if group]
 
 
 def _adamw(groups: Groups, *, lr: float, betas: tuple[float, float]) -> torch.optim.Optimizer:

@@ -88,10 +88,8 @@ class Movement:
         for folder, _, names in os.walk(self._scratch):
             for name in names:
                 path = Path(folder, name)
-                try:
+                with suppress(OSError):  # removed meanwhile
                     total += 0 if path == self._ignored else path.lstat().st_size
-                except OSError:
-                    continue  # removed meanwhile
         return total
 
 

@@ -44,17 +44,13 @@ def share_at(training: Training, decay: RateDecay, round_number: int, step: int,
     """
     # A round by tokens may have more steps than the charter says. They count as its last step.
     step = min(step, training.round_steps - 1)
-    risen, left = _risen(training, round_number, step), _left(decay, round_number + step / training.round_steps)
+    made = (round_number - 1) * training.round_steps + step + 1
+    risen = made / training.recipe.warmup_steps if made < training.recipe.warmup_steps else 1.0
+    left = _left(decay, round_number + step / training.round_steps)
     if not decay.tokens:
         return risen * left
     done = (tokens + step * training.batch_size * training.sequence_length) / decay.tokens
     return min(1.0, max(risen, done / WARM_UP_SHARE)) * max(LEAST, min(left, (1 - done) / DECAY_SHARE))
-
-
-def _risen(training: Training, round_number: int, step: int) -> float:
-    made = (round_number - 1) * training.round_steps + step + 1
-    warmup_steps = training.recipe.warmup_steps
-    return made / warmup_steps if made < warmup_steps else 1.0
 
 
 def _left(decay: RateDecay, now: float) -> float:

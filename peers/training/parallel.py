@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import msgspec
 import torch
+import torch.distributed as dist
 
 from peers.data.handover import Given
 from peers.machine.accelerator import Device, devices_for, together
@@ -71,8 +72,6 @@ def come_together(kind: str, number: int, count: int) -> Ranks:
 
 def _store(number: int) -> Any:
     """The key-value store through which ranks find each other. The first rank serves it."""
-    import torch.distributed as dist
-
     port = int(os.environ["MASTER_PORT"])
     # By itself the store listens on all interfaces, and without a sandbox those are the machine's.
     listener = socket.create_server(("127.0.0.1", port)).detach() if number == 0 else None
@@ -85,8 +84,6 @@ def _connect(kind: str, number: int, count: int, store: Any) -> Ranks:
     """Makes torch's default process group, for this kind of device."""
     if count == 1:
         return ALONE
-    import torch.distributed as dist
-
     backend = "gloo" if kind == "cpu" else f"cpu:gloo,{kind}:{dist.get_default_backend_for_device(kind)}"
     limit = _MEET if kind == "cpu" else _STUCK
     with shown_waiting(number):

@@ -246,12 +246,11 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
         try:
             updater.make_states()
             steps.rehearse()
+            return
         except NoMemoryError:
             # Only made-up tokens may decide the form: it changes the gradients of all records.
             if frozen is None or not frozen.step_down():
                 raise
-        else:
-            return
         rehearse()
 
     keep_within_free(device)

@@ -78,6 +78,7 @@ def train(config: TrainerConfig) -> None:
     torch.set_num_threads(options.threads_of_rank)
     node, begun, ranks = _begin(config)
     end = node if node is not None and ranks.count == 1 else RankedEnd(node, ranks)
+    link = cast("TrainerEnd", node)  # for `broadcast_path`, which calls only on rank 0
     given = begun.given
     held_chats = dict.fromkeys(filter(has_conversations, given.held_out))
     held_out = beginnings([file for file in given.held_out if file not in held_chats], MAX_SCORED_BYTES)
@@ -101,9 +102,7 @@ def train(config: TrainerConfig) -> None:
     rungs = None if charter.model.is_adapter else Rungs(charter, choices, device, ranks)
     if rungs is None:
         end.send(Busy("the trainer waits for the frozen weights"))
-        frozen = broadcast_path(
-            ranks, lambda: await_frozen(cast("TrainerEnd", node), Path(config.state), charter.model)
-        )
+        frozen = broadcast_path(ranks, lambda: await_frozen(link, Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
         model = mapped(frozen, charter.model.adapter)
         weights = FrozenWeights(
@@ -122,18 +121,12 @@ def train(config: TrainerConfig) -> None:
     if config.provided:
         provided = text = Mixture(scratch, charter.training, options.seed)
 
-        def await_first() -> Path:
-            assert node is not None, "only rank 0 has a link to the node"
-            return text.await_first(node)
-
         end.send(Busy("the trainer waits for the run's text: its first shard comes from other peers"))
-        packed = PackedText(broadcast_path(ranks, await_first))
+        packed = PackedText(broadcast_path(ranks, lambda: text.await_first(link)))
     folder = config.adopted or ("" if packed is None else str(packed.tokenizer))
     if charter.model.files_digest or (charter.data.corpora and not folder):
         end.send(Busy("the trainer waits for the model's files: they come from other peers"))
-        folder = str(
-            broadcast_path(ranks, lambda: await_files(cast("TrainerEnd", node), Path(config.state), charter.model))
-        )
+        folder = str(broadcast_path(ranks, lambda: await_files(link, Path(config.state), charter.model)))
     elif provided is not None and not config.adopted:  # the run may withdraw that corpus before the export
         folder = shutil.copytree(folder, mkdtemp(), dirs_exist_ok=True)
     end.send(Busy("the trainer sets the model up"))

@@ -145,12 +145,8 @@ def _changes(adapted: Any) -> dict[str, Read]:
 
     adapted.requires_grad_(requires_grad=False)
     layers: Iterable[tuple[str, Any]] = (each for each in adapted.named_modules() if isinstance(each[1], LoraLayer))
-    return {
-        f"{name.replace('.base_layer', '')}.{getattr(layer, 'parameter_name', 'weight')}": partial(
-            layer.get_delta_weight, "default"
-        )
-        for name, layer in layers
-    }
+    named = {f"{name}.{getattr(layer, 'parameter_name', 'weight')}": layer for name, layer in layers}
+    return {name.replace(".base_layer", ""): partial(each.get_delta_weight, "default") for name, each in named.items()}
 
 
 def _readers(folder: Path) -> dict[str, Read]:

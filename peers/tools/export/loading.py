@@ -28,7 +28,7 @@ from peers.models.lora.frozen_sources import frozen_of, require_frozen
 from peers.models.model import initial_state, load_vector, new_base
 from peers.models.reading import write_tokenizer
 from peers.models.state0_file import new_state0
-from peers.models.weights import load_each, load_model, model_with, outline_of, with_settings
+from peers.models.weights import adopted_buffers, around, load_each, load_model, outline_of, with_settings
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, run_in
 from swarm.chain.run import Run
@@ -81,7 +81,8 @@ def open_model(text: str, round_number: int | None, fetcher: BaseFetcher) -> Loa
             fetcher.say("loading the frozen weights")
             model = on_frozen(run.charter.model, verified.base_N, frozen_of(verified.state, run.charter.model), files)
         else:
-            model = model_with(run.charter.model, verified.base_N, files)
+            buffers = adopted_buffers(run.charter.model, files)
+            model = with_settings(around(run.charter.model.config_json, verified.base_N, buffers), files)
         opened = LoadedModel(model, files or fetcher.scratch, run, verified.mark.round, source)
     elif round_number is not None:
         raise UsageError(f"--round is for a state folder or an invite, and {text} is neither: leave it out")

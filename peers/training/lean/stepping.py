@@ -37,12 +37,6 @@ def piece_elements(device: Device) -> int:
     return min(MOST_ELEMENTS, int(_SHARE_OF_MEMORY * device.memory_bytes / SCRATCH_BYTES))
 
 
-def parts(blocks_BK: Tensor, elements: int) -> Iterator[slice]:
-    """Runs of blocks with at most so many elements, or single blocks."""
-    count = max(1, elements // blocks_BK.shape[1])
-    return (slice(first, first + count) for first in range(0, len(blocks_BK), count))
-
-
 class TensorWork(NamedTuple):
     """Work on some tensors."""
 
@@ -50,11 +44,6 @@ class TensorWork(NamedTuple):
     """Gets the tensors on the device: first those that it reads, then those that it changes."""
     read: Sequence[Tensor]
     changed: Sequence[Tensor] = ()
-
-
-def copies_for(device: Device) -> Copies:
-    """For tensors in host memory. It stages one piece each way, so it keeps little of the device's memory in use."""
-    return Copies(device.kind, _STAGED_BYTES * piece_elements(device))
 
 
 def work_through(pieces: Iterable[TensorWork], copies: Copies | None) -> None:
@@ -86,13 +75,16 @@ class Stepping:
     def __init__(self, device: Device, home: str) -> None:
         """`home` is the kind of device that holds the weights."""
         self.device = device
-        self.copies = None if home == device.kind else copies_for(device)
+        self.copies = None if home == device.kind else Copies(device.kind, _STAGED_BYTES * piece_elements(device))
+        """It stages one piece each way, so it keeps little of the device's memory in use."""
         self.noise = Noise(device.kind)
         self.factor: Tensor | None = None
         """[] on the device. Gradients are multiplied as they are read: in bfloat16 that would round them again."""
 
     def parts(self, blocks_BK: Tensor) -> Iterator[slice]:
-        return parts(blocks_BK, piece_elements(self.device))
+        """Runs of blocks that fit into a piece, or single blocks."""
+        count = max(1, piece_elements(self.device) // blocks_BK.shape[1])
+        return (slice(first, first + count) for first in range(0, len(blocks_BK), count))
 
     def gradient(self, stored_BK: Tensor) -> Tensor:
         """A new float32 tensor."""

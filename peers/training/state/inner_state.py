@@ -59,10 +59,12 @@ class InnerState(StateKeeper):
         began_s = process_s()
         if not (self._ranks.is_first and self._saves.is_due(began_s, is_last=is_last)):
             return ""
-        tensors, numbers = self._split()
+        held = self._held()
+        tensors = {key: value for key, value in held.items() if isinstance(value, Tensor)}
+        numbers = {key: value for key, value in held.items() if isinstance(value, int | float)}
         if not tensors:
             return ""  # in mode `gradient` the inner optimizer never steps
-        size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors.values())
+        size_bytes = sum(tensor.nbytes for tensor in tensors.values())
         mark = self._made_with + LEAN_MARK * is_lean_state(tensors)
         about = About(made_with=mark, round=round_number, steps=steps, numbers=numbers)
         try:
@@ -77,17 +79,6 @@ class InnerState(StateKeeper):
             return f"the inner optimizer's state was not kept for a restart: {error}"
         self._saves.made(began_s, process_s())
         return ""
-
-    def _split(self) -> tuple[dict[str, Tensor], dict[str, int | float]]:
-        """All states by "parameter/state": the tensors, and the numbers."""
-        held = {
-            f"{name}/{key}": value
-            for name, parameter in self._named.items()
-            for key, value in self._inner.state.get(parameter, {}).items()
-        }
-        found = [(key, value) for key, value in held.items() if isinstance(value, Tensor)]
-        tensors = dict(sorted(found, key=lambda item: -item[1].element_size()))  # largest first, so all are aligned
-        return tensors, {key: value for key, value in held.items() if isinstance(value, int | float)}
 
 
 def made_with(charter: Charter, files: Sequence[bytes], states: States) -> str:

@@ -75,13 +75,15 @@ class InnerParts(StateKeeper):
         began_s = process_s()
         if self._ranks.broadcast(not self._saves.is_due(began_s, is_last=is_last)):
             return ""
-        tensors, numbers = _split(self._named, self._inner)
+        held = self._held()
+        tensors = {key: value for key, value in held.items() if isinstance(value, Tensor) and value.ndim}
+        numbers = {key: float(value) for key, value in held.items() if key not in tensors}
         new = self._parts.with_name(f"{PARTS}.new")
         about = About(made_with=self._made_with, round=round_number, steps=steps, numbers=numbers)
         cause = ""
         if self._ranks.is_first:
             shutil.rmtree(new, ignore_errors=True)
-            size_bytes = self._ranks.count * _bytes(tensors)
+            size_bytes = self._ranks.count * sum(local(each).nbytes for each in tensors.values())
             if shutil.disk_usage(self._folder).free < LEAST_FREE * size_bytes:
                 cause = f"the disk has no room for {LEAST_FREE:g} times {size_bytes:,} bytes"
         try:
@@ -162,33 +164,13 @@ def _load(
     return about.round
 
 
-def _split(
-    named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer
-) -> tuple[dict[str, Tensor], dict[str, int | float]]:
-    """All states by "parameter/state": the tensors, and the single numbers."""
-    tensors: dict[str, Tensor] = {}
-    numbers: dict[str, int | float] = {}
-    for name, parameter in named.items():
-        for key, value in inner.state.get(parameter, {}).items():
-            if isinstance(value, Tensor) and value.ndim:
-                tensors[f"{name}/{key}"] = value
-            else:
-                numbers[f"{name}/{key}"] = float(value)
-    return tensors, numbers
-
-
 def _files(tensors: Mapping[str, Tensor]) -> dict[str, int]:
     """The number of the file for each tensor."""
     found: dict[str, int] = {}
     number, size_bytes = 1, 0
     for key, tensor in tensors.items():
-        size_bytes += _bytes({key: tensor})
+        size_bytes += local(tensor).nbytes
         if size_bytes > _FILE_BYTES and found:
-            number, size_bytes = number + 1, _bytes({key: tensor})
+            number, size_bytes = number + 1, local(tensor).nbytes
         found[key] = number
     return found
-
-
-def _bytes(tensors: Mapping[str, Tensor]) -> int:
-    """This rank's bytes of the tensors."""
-    return sum(local(each).numel() * each.element_size() for each in tensors.values())

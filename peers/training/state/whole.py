@@ -17,38 +17,23 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from peers.models.mapped import DTYPE_NAMES, header_of
 from peers.training.lean.rounding import Noise
 from peers.training.state.files import LEAN_MARK, NAME, PARTS, About, Saves, UnusableError, age_s
 from peers.training.state.forms import Source, fill
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
 
-_TYPES = {
-    torch.float32: "F32",
-    torch.float64: "F64",
-    torch.float16: "F16",
-    torch.bfloat16: "BF16",
-    torch.uint8: "U8",
-    torch.int8: "I8",
-    torch.int64: "I64",
-}
-"""Safetensors' names of the types."""
 _LENGTH = struct.Struct("<Q")
 _ELEMENTS_AT_ONCE = 2**22
 
 
 def encoded(tensors: dict[str, Tensor], about: About) -> Iterator[memoryview]:
     """The file in pieces, so that no second copy of the state is made."""
-    header: dict[str, Any] = {"__metadata__": {"about": msgspec.json.encode(about).decode()}}
-    end = 0
-    for key, tensor in tensors.items():
-        begin, end = end, end + tensor.numel() * tensor.element_size()
-        header[key] = {"dtype": _TYPES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [begin, end]}
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    yield memoryview(_LENGTH.pack(len(text)) + text)
-    for tensor in tensors.values():
-        for piece in tensor.detach().reshape(-1).split(_ELEMENTS_AT_ONCE):
+    header, starts = header_of(tensors, {"about": msgspec.json.encode(about).decode()})
+    yield memoryview(header)
+    for key in starts:
+        for piece in tensors[key].detach().reshape(-1).split(_ELEMENTS_AT_ONCE):
             yield piece.cpu().contiguous().view(torch.uint8).numpy().data
 
 
@@ -83,7 +68,8 @@ def load_whole(
 def _sources(fd: int) -> dict[str, Source]:
     """The tensors of a checked file. Reading one raises UnusableError for a NaN."""
     (length,) = _LENGTH.unpack(os.pread(fd, _LENGTH.size, 0))
-    header, dtypes = json.loads(os.pread(fd, length, _LENGTH.size)), {name: each for each, name in _TYPES.items()}
+    header = json.loads(os.pread(fd, length, _LENGTH.size))
+    dtypes = {name: each for each, name in DTYPE_NAMES.items()}
     del header["__metadata__"]
 
     def source(shape: list[int], dtype: torch.dtype, begin: int) -> Source:
@@ -135,6 +121,11 @@ class StateKeeper(ABC):
         self.begins = self._take_up()
         """The optimizer's first state, in words; empty if new."""
         self._saves = Saves(pause_s, process_s(), age_s(folder))
+
+    def _held(self) -> dict[str, Any]:
+        """All states by "parameter/state"."""
+        states = ((name, self._inner.state.get(parameter, {})) for name, parameter in self._named.items())
+        return {f"{name}/{key}": value for name, state in states for key, value in state.items()}
 
     @abstractmethod
     def _take_up(self) -> str: ...

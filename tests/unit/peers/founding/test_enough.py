@@ -44,7 +44,7 @@ def test_found_names_figure_cause_and_remedy(
     parameters: float, options: RunOptions, least: int, most: int, cause: str, remedy: str
 ) -> None:
     charter = founded(parameters, options)
-    gpus, said = summary.enough_document(charter)["gpus"], "\n".join(summary.enough_lines(charter))
+    gpus, said = predicted(charter).gpus, "\n".join(summary.enough_lines(charter))
     assert least <= gpus <= most
     assert said.startswith(f"predicted: more peers help little beyond {gpus} gaming GPU")
     assert cause in said and remedy in said
