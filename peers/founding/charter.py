@@ -134,6 +134,8 @@ def draft(options: RunOptions) -> manifest.Charter:
     counts_tokens = bool(options.round_seconds) and not options.is_secure
     has_cap = len(options.members) + (options.is_open or options.mixed) >= MIN_MEMBERS_FOR_A_CAP
     codec = options.codec or manifest.Reduce().codec
+    masked = manifest.SecureSum(across_regions=options.mask_across_regions, **_given(initial_rms=options.initial_rms))
+    masked = replace(masked, floor_rms=min(masked.floor_rms, masked.initial_rms))
     charter = manifest.Charter(
         run=manifest.RunTable(name=options.name, created=created, expires=created + options.valid_days * DAY_S),
         model=_model(options),
@@ -152,7 +154,7 @@ def draft(options: RunOptions) -> manifest.Charter:
             min_contributors=options.min_contributors,
             single_update_may_cross=options.single_update_may_cross,
         ),
-        aggregation=_secure_sum(options) if options.is_secure else manifest.Mean(guarded=not options.no_guards),
+        aggregation=masked if options.is_secure else manifest.Mean(guarded=not options.no_guards),
         weights=manifest.Weights(
             policy=options.weights or ("tokens" if counts_tokens else "uniform"),
             cap_percent=options.cap_percent or (50 if has_cap else 100),
@@ -201,11 +203,6 @@ def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "avai
     if options.round_seconds and not options.is_secure:
         return "committee" if len(options.members) <= 1 else "majority"
     return "available" if options.is_open else "majority"
-
-
-def _secure_sum(options: RunOptions) -> manifest.SecureSum:
-    rule = manifest.SecureSum(across_regions=options.mask_across_regions, **_given(initial_rms=options.initial_rms))
-    return replace(rule, floor_rms=min(rule.floor_rms, rule.initial_rms))
 
 
 def _refuse_contradictions(options: RunOptions) -> None:

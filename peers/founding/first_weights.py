@@ -34,17 +34,10 @@ _ANY_LENGTH = 2**20
 _TRIAL = Conversation(({"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}), (1,))
 
 
-@dataclass(frozen=True)
-class ChatFiles:
-    """The tokenizer files of an adopted model with the template of `--chat-template`; its own folder is not changed."""
-
-    files: dict[str, bytes]
-    """They replace model files of the same names."""
-    tokenizer_digest: str
-
-
-def given_template(model: Path, typed: Path) -> ChatFiles:
+def given_template(model: Path, typed: Path) -> tuple[dict[str, bytes], str]:
     """Reads the template of a Jinja file, a model folder or a Hugging Face id, and tries it with the model's tokens.
+
+    Returns files that replace the model's own, and the tokenizer's digest with them. Its folder is not changed.
 
     Raises:
         UsageError: there is no such template, or the model cannot use it.
@@ -71,7 +64,7 @@ def given_template(model: Path, typed: Path) -> ChatFiles:
                 "stop: give a template that writes {{ eos_token }} behind each answer"
             )
         files = {TEMPLATE_NAME: text.encode(), GENERATION_NAME: _stopping_at(end, tokenizer)}
-        return ChatFiles(files, tokenizer_digest_of(folder))
+        return files, tokenizer_digest_of(folder)
 
 
 def _stopping_at(end: int, model: Path) -> bytes:
@@ -138,19 +131,19 @@ def first_weights(
         raise UsageError(
             f"the corpora have other tokens than {typed}: pack their text with `corpus pack --tokenizer {typed}`"
         )
-    given = None if chat_template is None else given_template(typed, chat_template)
+    given, tokenizer_digest = ({}, "") if chat_template is None else given_template(typed, chat_template)
     found = locate.resolve(typed)
     require_shareable(found.folder)
 
     from peers.models.checkpoint import adopt
 
     checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora, room, say)
-    files = checkpoint.files | (given.files if given else {})
+    files = checkpoint.files | given
     model = replace(
         draft.model,
         config_json=checkpoint.config_json,
         checkpoint_digest=checkpoint.digest,
-        tokenizer_digest=(given or checkpoint).tokenizer_digest,
+        tokenizer_digest=tokenizer_digest or checkpoint.tokenizer_digest,
         files_digest=digest_over(files),
         origin=found.origin or printable(found.folder.resolve().name),
         licence=checkpoint.licence,

@@ -1,7 +1,7 @@
 """Held-out scoring: bits per byte, one metric for every model and language."""
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -65,17 +65,17 @@ def bits_per_byte(
         raise ValueError("the text is too short: at least 2 bytes are needed to predict one")
     nats, predicted = 0.0, 0
     with evaluating(model) as device:
-        for ids_BL in _batches(data, window, at_once):
+        for ids_BL in _batches(data, window, at_once, shortest=2):
             nats += _nats_in_memory(model, ids_BL.to(device=device, dtype=torch.int64))
             predicted += ids_BL[:, 1:].numel()
     return nats / math.log(2) / predicted
 
 
-def _batches(data: Tensor, window: int, at_once: int) -> Iterator[Tensor]:
-    """Whole windows as [B, L], a few at a time. Then the rest as [1, L'], if a byte of it can be predicted."""
+def _batches(data: Tensor, window: int, at_once: int, *, shortest: int) -> Iterator[Tensor]:
+    """Whole windows as [B, L], a few at a time. Then the rest as [1, L'], if it has so many tokens."""
     whole = len(data) // window * window
-    yield from data[:whole].view(-1, window).split(at_once)
-    if len(data) - whole >= 2:
+    yield from data[:whole].view(-1, window).split(at_once) if whole else ()
+    if len(data) - whole >= shortest:
         yield data[whole:].view(1, -1)
 
 
@@ -117,17 +117,7 @@ def bits_per_byte_of_tokens(
     rows = max(1, min(at_once, _MAX_LOGITS // (window * max(1, words.size))))
     nats = 0.0
     with evaluating(model) as device:
-        for batch in _windows(ids, boundary, window, rows):
-            ids_BL = torch.tensor(batch, device=device)
+        for targets_BL in _batches(torch.tensor(ids), window, rows, shortest=1):
+            ids_BL = functional.pad(targets_BL, (1, 0), value=boundary).to(device)
             nats += _nats(model(input_ids=ids_BL[:, :-1]).logits, ids_BL[:, 1:])
     return nats / math.log(2) / len(whole.encode())
-
-
-def _windows(ids: Sequence[int], boundary: int, window: int, rows: int) -> Iterator[list[list[int]]]:
-    """Windows with `boundary` before each, `rows` at a time. A shorter last window comes alone."""
-    cut = [[boundary, *ids[at : at + window]] for at in range(0, len(ids), window)]
-    last = [] if len(cut[-1]) == window + 1 else [cut.pop()]
-    for at in range(0, len(cut), rows):
-        yield cut[at : at + rows]
-    if last:
-        yield last

@@ -35,3 +35,8 @@ def autograd_in_operator() -> Generator[None]:
     core = cast("Any", torch)._C
     with core._SetExcludeDispatchKeyGuard(core.DispatchKey.AutogradFunctionality, False), torch.enable_grad():
         yield
+
+
+def float32_output(_module: object, _inputs: object, output: object) -> object:
+    """A forward hook."""
+    return output.float() if isinstance(output, Tensor) else output

@@ -232,7 +232,13 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
     """Trains until the node stops, and returns the Shared Base. Raises PolicyError if the unit does not fit."""
     model, frozen, device, ranks = run.model, run.frozen, run.device, run.ranks
     run.end.send(Busy("the trainer reads your records"))
-    reader = _reader(run)
+    reader = RecordReader(
+        sequence_length=run.charter.training.sequence_length,
+        tokenizer=run.reading.folder,
+        words=encoding if isinstance(encoding := run.reading.encoding, InWords) else None,
+        scratch=run.scratch,
+        progress=ReadSoFar(run.scratch).tell,
+    )
     records = reader.read(run.given.trained, rules.unit)
     forget(run.scratch)  # states of plain training may hold records that are private now
     training, told = private_recipe(run.charter.training, rules.batch_size)
@@ -271,14 +277,3 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
     optimizer = run.join(inner, run.charter.training)
     train_privately(optimizer, steps, updater, Waiting(device, ranks, run.warn_of_wait), run.charter.training)
     return optimizer.stored_base_N
-
-
-def _reader(run: TrainerContext) -> RecordReader:
-    encoding = run.reading.encoding
-    return RecordReader(
-        sequence_length=run.charter.training.sequence_length,
-        tokenizer=run.reading.folder,
-        words=encoding if isinstance(encoding, InWords) else None,
-        scratch=run.scratch,
-        progress=ReadSoFar(run.scratch).tell,
-    )

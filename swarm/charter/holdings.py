@@ -8,6 +8,7 @@ that peers that took different ones first agree again.
 """
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm.charter.amendment import MAX_EPOCH, SignedAmendment, amendment_digest
@@ -41,10 +42,12 @@ def in_force_for(
     used: list[bytes] = []
     while True:
         for data in revocations:
-            rules, used = _tried(rules, used, data)
+            with suppress(CharterError):  # in force already, or not valid after the others
+                rules, used = plus(rules, data), [*used, data]
         before = rules
         for data in amendments.get(rules.epoch + 1, ()):
-            rules, used = _tried(rules, used, data)
+            with suppress(CharterError):
+                rules, used = plus(rules, data), [*used, data]
         if rules is before:
             return rules, tuple(used)
 
@@ -68,13 +71,6 @@ def outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
         if amendment.previous in lost or (there is not None and there.digest != digest_of(data)):
             lost[digest_of(data)] = data
     return list(lost.values())
-
-
-def _tried(rules: Rules, used: list[bytes], data: bytes) -> tuple[Rules, list[bytes]]:
-    try:
-        return plus(rules, data), [*used, data]
-    except CharterError:
-        return rules, used  # in force already, or not valid after the others
 
 
 @dataclass(frozen=True)

@@ -40,13 +40,13 @@ def new(
     arguments.new_file(out)
     rules = governed(charter, documents, unix_s()).rules
     edited = files.read(arguments.existing_file(to, "--to")).charter
-    amendment = proposal.next_epoch(rules, edited, reason, from_round).amendment
-    write_document(out, epochs.encode(SignedAmendment(amendment=amendment)), CharterError)
-    end_s = amendment.charter.run.expires
+    unsigned = proposal.next_epoch(rules, edited, reason, from_round)
+    write_document(out, epochs.encode(unsigned), CharterError)
+    end_s = edited.run.expires
     note = _RENEW if passports_end_s(rules.charter, end_s) < end_s else ""
     show(
-        _document(SignedAmendment(amendment=amendment), rules) | {"file": str(out)},
-        f"epoch {amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
+        _document(unsigned, rules) | {"file": str(out)},
+        f"epoch {unsigned.amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
         f"next: {rules.threshold} of {len(rules.voters)} members run `tapestry charter amend sign {out} "
         f"--charter {charter} --identity KEY`, and one of their peers gets it into its STATE/governance",
         as_json=json,

@@ -56,10 +56,9 @@ async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: boo
     documents: list[SignedRevocation] = []
     for peer in named:
         revocation = _revocation(rules, peer, known[peer], reason)
-        is_new = revocation is not None and not _is_banned(rules, revocation)
         whose = "a volunteer" if known[peer] == OPEN_MEMBER else f"a peer of {known[peer]}"
-        outcome.add(f"ban {peer}, {whose}" if is_new else f"{peer}, {whose}, is banned already")
-        documents += [SignedRevocation(revocation=revocation)] if revocation is not None and is_new else []
+        outcome.add(f"ban {peer}, {whose}" if revocation else f"{peer}, {whose}, is banned already")
+        documents += [SignedRevocation(revocation=revocation)] if revocation else []
     if documents:
         await enact(at, steering, documents, outcome)
     else:
@@ -93,13 +92,12 @@ def _named(text: str, known: Mapping[PeerId, str]) -> PeerId:
 
 
 def _revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:
-    """None if the peer's member has left the run."""
+    """None if the peer is banned already, or its member has left the run."""
     if member == OPEN_MEMBER:  # it signs its own passports
-        return Revocation(run_id=rules.run_id, key=peer, reason=reason)
-    key = next((each.key for each in rules.charter.members if each.name == member), None)
-    return None if key is None else Revocation(run_id=rules.run_id, key=key, peer=peer, reason=reason)
-
-
-def _is_banned(rules: Rules, wanted: Revocation) -> bool:
-    scopes = {(entry.key, entry.peer) for entry in rules.revoked.entries if not entry.passport}
-    return bool(scopes & {(wanted.key, wanted.peer), (wanted.key, PeerId(""))})
+        key, scope = peer, PeerId("")
+    else:
+        key, scope = next((each.key for each in rules.charter.members if each.name == member), None), peer
+    banned = {entry.peer for entry in rules.revoked.entries if entry.key == key and not entry.passport}
+    if key is None or banned & {scope, PeerId("")}:
+        return None
+    return Revocation(run_id=rules.run_id, key=key, peer=scope, reason=reason)

@@ -19,7 +19,7 @@ from transformers.pytorch_utils import Conv1D
 
 from peers.machine.step_memory import CONVERTED_AT_ONCE
 from peers.models.lora.nf4 import dequantised
-from peers.models.torch_modes import wide_product_dtype
+from peers.models.torch_modes import float32_output, wide_product_dtype
 
 
 class FrozenLinear(nn.Linear):
@@ -51,7 +51,7 @@ def convert_by_layer(model: nn.Module) -> None:
             module.__class__ = frozen
             module.register_buffer("scales", None, persistent=False)
         elif isinstance(module, nn.Embedding):
-            module.register_forward_hook(_in_float32)
+            module.register_forward_hook(float32_output)
         elif has_large_weights(module):
             module.forward = partial(_converted_twice, module)
 
@@ -60,10 +60,6 @@ def has_large_weights(module: nn.Module) -> bool:
     """Whether a module's own matrices stay in 16 bits or less. Norms, biases and routers are tiny, and are float32."""
     is_stack = "Expert" in type(module).__name__ and any(each.ndim > 1 for each in module.parameters(recurse=False))
     return is_stack or isinstance(module, nn.Linear | Conv1D | nn.Embedding)
-
-
-def _in_float32(_module: nn.Module, _inputs: object, output: Tensor) -> Tensor:
-    return output.float()
 
 
 def _converted_twice(module: Any, inputs: Tensor, *others: Any, **named: Any) -> Any:

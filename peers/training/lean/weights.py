@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from peers.models.head import Bf16Head
+from peers.models.torch_modes import float32_output
 from swarm.vector import corrected
 
 _MARK = "widens_in_passes"
@@ -28,7 +29,7 @@ def widen_in_passes(model: Any) -> None:
         head.__class__ = Bf16Head
     for module in model.modules():
         if isinstance(module, nn.Embedding):
-            module.register_forward_hook(_float32_output)
+            module.register_forward_hook(float32_output)
     for block, owners in _blocks(model, set(getattr(model, "_no_split_modules", None) or ()), is_in_layer=False):
         if matrices := [(owner, name) for owner in owners for name in _matrices_of(owner)]:
             copies = _Copies(matrices)
@@ -72,10 +73,6 @@ class _Copies:
             self._are_made = False
             for owner, name in self._matrices:
                 vars(owner).pop(name, None)
-
-
-def _float32_output(_module: nn.Module, _inputs: object, output: object) -> object:
-    return output.float() if isinstance(output, Tensor) else output
 
 
 def is_corrected(parameter: Tensor) -> bool:

@@ -28,7 +28,6 @@ from peers.training.state.files import LEAST_FREE, PARTS, About, UnusableError, 
 from peers.training.state.forms import fill, sources_of
 from peers.training.state.whole import StateKeeper, load_whole
 from swarm.clock import process_s
-from swarm.diloco.ranks import Ranks
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
 
@@ -46,10 +45,7 @@ class InnerParts(StateKeeper):
         if not (has_parts or self._ranks.broadcast(self._whole.exists())):
             return ""
         try:
-            if has_parts:
-                round_number = _load(self._parts, self._named, self._inner, self._marks, self._ranks)
-            else:
-                round_number = self._load_whole()
+            round_number = self._load_parts() if has_parts else self._load_whole()
         except UnusableError as cause:
             self._inner.state.clear()
             self._ranks.wait()
@@ -57,6 +53,32 @@ class InnerParts(StateKeeper):
                 forget(self._folder)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
+
+    def _load_parts(self) -> int:
+        """Loads each rank's shards from a folder of parts. Returns the last round that they have seen."""
+        named, inner, ranks = self._named, self._inner, self._ranks
+        state: dict[str, Tensor] = {}
+        try:
+            folder, about = str(self._parts), _about(self._parts, self._marks)
+            for key, stored in HuggingFaceStorageReader(folder).read_metadata().state_dict_metadata.items():
+                if isinstance(stored, TensorStorageMetadata):
+                    name, _, part = key.rpartition("/")
+                    made = inner.state.get(named[name], {}).get(part)  # a device may have no room for the state twice
+                    state[key] = torch.zeros_like(named[name], requires_grad=False) if made is None else made
+            load_checkpoint(state, storage_reader=HuggingFaceStorageReader(folder), no_dist=ranks.count == 1)
+        except _DAMAGE:
+            raise UnusableError("is damaged") from None
+        held: dict[str, Any] = {**state, **about.numbers}
+        if ranks.any(is_so=not all(bool(local(value).sum().isfinite()) for value in state.values())):
+            raise UnusableError("holds a NaN or an infinity")
+        fused = {id(each) for group in inner.param_groups if group.get("fused") for each in group["params"]}
+        for key, value in held.items():
+            name, _, part = key.rpartition("/")
+            parameter = named[name]
+            if not isinstance(value, Tensor):  # AdamW's count of steps, stored as a number
+                value = torch.tensor(float(value), device=parameter.device if id(parameter) in fused else "cpu")
+            inner.state.setdefault(parameter, {})[part] = value
+        return about.round
 
     def _load_whole(self) -> int:
         """Each rank reads its own rows, and all hear of a fault in any."""
@@ -134,34 +156,6 @@ def _about(path: Path, marks: Collection[str]) -> About:
     if about.made_with not in marks:
         raise UnusableError("was made with another model, recipe or data")
     return about
-
-
-def _load(
-    path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, marks: Collection[str], ranks: Ranks
-) -> int:
-    """Loads each rank's shards from a folder of parts. Returns the last round that they have seen."""
-    state: dict[str, Tensor] = {}
-    try:
-        folder, about = str(path), _about(path, marks)
-        for key, stored in HuggingFaceStorageReader(folder).read_metadata().state_dict_metadata.items():
-            if isinstance(stored, TensorStorageMetadata):
-                name, _, part = key.rpartition("/")
-                made = inner.state.get(named[name], {}).get(part)  # a device may have no room for the state twice
-                state[key] = torch.zeros_like(named[name], requires_grad=False) if made is None else made
-        load_checkpoint(state, storage_reader=HuggingFaceStorageReader(folder), no_dist=ranks.count == 1)
-    except _DAMAGE:
-        raise UnusableError("is damaged") from None
-    held: dict[str, Any] = {**state, **about.numbers}
-    if ranks.any(is_so=not all(bool(local(value).sum().isfinite()) for value in state.values())):
-        raise UnusableError("holds a NaN or an infinity")
-    fused = {id(each) for group in inner.param_groups if group.get("fused") for each in group["params"]}
-    for key, value in held.items():
-        name, _, part = key.rpartition("/")
-        parameter = named[name]
-        if not isinstance(value, Tensor):  # AdamW's count of steps, stored as a number
-            value = torch.tensor(float(value), device=parameter.device if id(parameter) in fused else "cpu")
-        inner.state.setdefault(parameter, {})[part] = value
-    return about.round
 
 
 def _files(tensors: Mapping[str, Tensor]) -> dict[str, int]:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
-from peers.cli.charter.terms import terms
+from peers.cli.enrolment import terms
 from swarm.charter import files, proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter, SecureSum

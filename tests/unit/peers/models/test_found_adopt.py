@@ -159,7 +159,7 @@ def test_a_given_chat_template_becomes_a_model_file() -> None:
     assert read_source(folder).template == template != read_source(Path("model")).template
     stops = json.loads((folder / "generation_config.json").read_bytes())["eos_token_id"]
     assert ChatTemplate(folder).end_of_turn() in stops and EOS in stops
-    assert given_template(Path("model"), folder).tokenizer_digest == model.tokenizer_digest
+    assert given_template(Path("model"), folder)[1] == model.tokenizer_digest
 
 
 @pytest.mark.parametrize(
