@@ -8,6 +8,7 @@
 
 from collections import defaultdict
 from collections.abc import Generator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -52,11 +53,14 @@ def load_frozen(folder: Path) -> Any:
 def forget_after_use(model: Any) -> None:
     """Keeps only one layer's pages in this process, for a model that makes a few passes and is never placed."""
 
+    def after_backward(weight: Tensor, _gradient: Tensor) -> None:
+        forget_pages(weight)
+
     def forget(module: nn.Module, inputs: tuple[Any, ...], _output: object) -> None:
         for weight in module.parameters(recurse=False):
             forget_pages(weight)
             if inputs and inputs[0].requires_grad:  # its gradient comes after the module's backward pass
-                inputs[0].register_hook(lambda _, weight=weight: forget_pages(weight))
+                inputs[0].register_hook(partial(after_backward, weight))
 
     for module in filter(has_large_weights, model.modules()):
         module.register_forward_hook(forget)

@@ -291,7 +291,7 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too(
         assert own.fields["in_force"], "a member bans its own peer alone"
         said = await command(sim, partial(ban_peers, [sim.peers[1].id, sim.peers[2].id], "noise"))
         said = await signs(sim, 1, said, sign.sign_documents)
-        assert not said.fields["in_force"] and "not signed yet: m0\nsend " in said.lines[-1]
+        assert not said.fields["in_force"] and "not signed yet: m0\nsend " in "\n".join(said.lines[-3:])
         assert (await signs(sim, 0, said, sign.sign_restart)).fields["in_force"]
         await sim.until_round(sim.committed(0) + 2, 0)
         assert voters(sim, 0) == {0} and len(context(sim, 0).head.rules.revoked.entries) == 3

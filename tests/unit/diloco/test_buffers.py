@@ -132,7 +132,8 @@ def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(t
                 loop.optimizer.step()
             updates.append(loop.node.hear_update())
     folder = run.exported(run.base_N - np.mean(updates, axis=0), tmp_path / "out").parent
-    exported = AutoModelForCausalLM.from_pretrained(folder, config=run.model.config).state_dict()
+    (folder / "config.json").write_text(config)
+    exported = AutoModelForCausalLM.from_pretrained(folder).state_dict()
     torch.testing.assert_close(exported, run.model.state_dict() | {name: torch.tensor([2.0, -1, -1, 0]) / 8})
 
 
