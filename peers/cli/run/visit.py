@@ -193,7 +193,8 @@ async def sign_here(
             file = None
     others = unsigned_by(signed[0], (each.key for each in signed[0].signatures), rules)
     posted, command = name[:SHORT_ID] if holders else None, f"tapestry run sign {at.invite} --identity KEY"
-    line = f"{command} {shlex.quote(file.name)}" if file else f"{command} --proposal {posted}"
+    by_id = f"tapestry run sign {at.invite} --identity KEY --proposal {posted}"
+    line = f"{command} {shlex.quote(file.name)}" if file else by_id
     outcome = Outcome({"file": file and str(file), "next": line, "proposal": posted, "not_signed": others})
     needs = f"it needs {counted(missing, 'more signature')}; not signed yet: {some(others)}"
     outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)
