@@ -38,9 +38,8 @@ _MOST_PINNED_BYTES, _PIECE_PINNED_BYTES = 2**30, 2**27
 class Choices(TrainerOptions):
     """A trainer's options, and what follows from its machine and its text. They decide what a run needs here."""
 
-    device: Choice = "auto"
-    devices: int = 1
-    """Each device has a rank of the trainer. Ranks rest if a batch cannot be shared evenly with them."""
+    found_kind: Choice = "auto"
+    """The kind of device that the supervisor has found for `device`. A plug-in of torch may add kinds."""
     on_accelerator: bool = False
     device_bytes: int = 0
     """The memory of the smallest accelerator, which decides the rung and the split `auto`; 0 if unknown."""
@@ -54,16 +53,19 @@ class Choices(TrainerOptions):
     """False for an auxiliary peer."""
     own_trainer: bool = False
     """Whether the peer's own script trains: only the size of its weights is known."""
-    checkpoints: int = 2
-    """States kept on the disk."""
     has_bf16: bool = True
     """Whether the device has units for bf16, which decides the precision in such a run."""
     memory_bytes: int = 0
     """The machine's memory that the peer may take; 0 if unknown. It decides the placement, and how a CPU trains."""
 
     @property
+    def ranks(self) -> int:
+        """One for each device. Ranks rest if a batch cannot be shared evenly with them."""
+        return self.devices or 1
+
+    @property
     def threads_of_rank(self) -> int:
-        return max(1, self.threads // self.devices)
+        return max(1, self.threads // self.ranks)
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,7 @@ def shared_sequences(training: Training) -> int:
 
 def ranks_of(charter: Charter, choices: Choices) -> int:
     """The ranks that work."""
-    return choices.devices if choices.own_trainer else devices_for(shared_sequences(charter.training), choices.devices)
+    return choices.ranks if choices.own_trainer else devices_for(shared_sequences(charter.training), choices.ranks)
 
 
 class Taken(NamedTuple):

@@ -1,8 +1,9 @@
 """The options of the built-in trainer. A field here is an option of `join` and `peer`, and reaches the trainer."""
 
-from dataclasses import dataclass, fields
+import inspect
+from dataclasses import dataclass
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -13,7 +14,20 @@ _RUNGS = "lean: bf16 weights, 8-bit states; streamed: layers pass through the GP
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrainerOptions:
+class MachineOptions:
+    """Those that also count without the built-in trainer."""
+
+    device: Annotated[
+        Literal["auto", "cpu", "cuda", "mps", "xpu"], _option(help="auto takes the accelerator, if there is one.")
+    ] = "auto"
+    devices: Annotated[
+        int | None, _option(help="Ranks, one a device; all accelerators if left out.", min=1, max=64)
+    ] = None
+    checkpoints: Annotated[int, _option(help="Checkpoints to keep.", min=1, rich_help_panel="Disk")] = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainerOptions(MachineOptions):
     seed: Annotated[int, _option(help="Seed of the order in which data is drawn.", min=0, rich_help_panel="Data")] = 0
     rung: Annotated[RungChoice, _option(help=_RUNGS)] = "auto"
     split: Annotated[Split, _option(help="whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
@@ -22,4 +36,5 @@ class TrainerOptions:
     threads: Annotated[int, _option(help="CPU threads of the trainer.", min=1)] = 1
 
 
-TRAINER_OPTIONS = tuple(field.name for field in fields(TrainerOptions))
+TRAINER_OPTIONS = tuple(inspect.get_annotations(TrainerOptions))
+"""Without the inherited ones."""

@@ -55,7 +55,7 @@ def estimate_lines(options: Options, charter: Charter, found: Found, device: Dev
     """The lines that a user reads before the question."""
     needs = planned.needs(charter)
     text = "your text, which never leaves it" if options.data else "text that the run brings"
-    several = "" if planned.choices.devices == 1 else f"{planned.choices.devices} x "
+    several = "" if planned.choices.ranks == 1 else f"{planned.choices.ranks} x "
     whose = "each GPU's" if several else "the GPU's"
     gpu = f", {in_bytes(needs.accelerator_bytes)} of {whose}" if needs.accelerator_bytes else ""
     text_bytes = (

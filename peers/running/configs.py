@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -23,7 +23,7 @@ from peers.machine.fit import Planned
 from peers.machine.resources import room_here
 from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
 from peers.machine.trainer_memory import Choices
-from peers.machine.trainer_options import TRAINER_OPTIONS
+from peers.machine.trainer_options import TrainerOptions
 from peers.models.locate import resolve
 from peers.models.lora.frozen_sources import here_bytes
 from peers.running.checks import script_words
@@ -137,16 +137,14 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
     room = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
-    seeded = replace(options, seed=own_seed(options.seed, me))
+    settled = replace(options, seed=own_seed(options.seed, me), devices=sandbox.ranks)
     choices = Choices(
-        **{name: getattr(seeded, name) for name in TRAINER_OPTIONS},
-        device=device.kind,
-        devices=sandbox.ranks,
+        **{field.name: getattr(settled, field.name) for field in fields(TrainerOptions)},
+        found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         has_bf16="bf16" in device.precisions,
         memory_bytes=room.planned_bytes or cpu().memory_bytes,
-        checkpoints=options.checkpoints,
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),
         is_private=is_private,
@@ -168,7 +166,7 @@ def placed(
 ) -> tuple[NodeConfig, TrainerLaunch]:
     """Both settings with the placement and the ranks that suit this charter."""
     needs = planned.needs(charter)
-    if needs.rung == "streamed" and training.options.devices > 1:
+    if needs.rung == "streamed" and training.options.ranks > 1:
         training = replace(training, options=replace(training.options, devices=1, rung="streamed"))
     return msgspec.structs.replace(node, placement=needs.placement), training
 

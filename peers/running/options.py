@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -82,11 +82,6 @@ class _FirstOptions:
         str | None, _data("The country whose law applies here: a name or an ISO 3166 code.", metavar="COUNTRY")
     ] = None
 
-    device: Annotated[
-        Literal["auto", "cpu", "cuda", "mps", "xpu"], _trainer("auto takes the accelerator, if there is one.")
-    ] = "auto"
-    devices: Annotated[int | None, _trainer("Ranks, one a device; all accelerators if left out.", min=1, max=64)] = None
-
 
 @dataclass(frozen=True, kw_only=True)
 class Options(TrainerOptions, _FirstOptions):
@@ -110,7 +105,6 @@ class Options(TrainerOptions, _FirstOptions):
 
     state: Annotated[Path | None, _disk("State folder, one per peer; in ~/.local/state/tapestry if left out.")] = None
     data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", min=0.001)] = DEFAULT_DISK_GB
-    checkpoints: Annotated[int, _disk("Checkpoints to keep.", min=1)] = 2
     checkpoint_disk: Annotated[float | None, _disk(CHECKPOINT_DISK_HELP, metavar="GB")] = None
     archive: Annotated[bool, _disk("Keep all rounds' results and state 0, to replay the run.", "--archive")] = False
 

@@ -280,8 +280,8 @@ class Peer:
         )
         built_in = [sys.executable, "-P", "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
         command = [*training.command] or built_in
-        if training.options.devices > 1:
-            launch = Launch(ranks=training.options.devices, threads=training.options.threads_of_rank, **fds)
+        if training.options.ranks > 1:
+            launch = Launch(ranks=training.options.ranks, threads=training.options.threads_of_rank, **fds)
             launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
             command = [*launcher, msgspec.json.encode(launch).decode(), *command]
         with (scratch.path / OUTPUT).open("a+b") as output:

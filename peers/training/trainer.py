@@ -83,7 +83,7 @@ def train(config: TrainerConfig) -> None:
     held_chats = dict.fromkeys(filter(has_conversations, given.held_out))
     held_out = beginnings([file for file in given.held_out if file not in held_chats], MAX_SCORED_BYTES)
     charter = files.decode_toml(begun.charter).charter
-    device = _start(options.device, ranks, end)
+    device = _start(options.found_kind, ranks, end)
     # 8-bit states exist only for whole models, so such a trainer rather waits for other programs than shards.
     free_bytes = device.free_bytes if options.inner_state == "full" else None
     choices = replace(
@@ -199,7 +199,7 @@ def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
     def batch_size(begun: Begun) -> int:
         return shared_sequences(files.decode_toml(begun.charter).charter.training)
 
-    begun, ranks = meet(config.options.device, hear, batch_size)
+    begun, ranks = meet(config.options.found_kind, hear, batch_size)
     return node, begun, ranks
 
 

@@ -86,7 +86,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
         shared_fd=shared_fd,
         data=str(hand_over(given(data, scratch), scratch)),
         packed=str(folder / "packed"),
-        options=Choices(seed=1, device="cpu", split=split),
+        options=Choices(seed=1, found_kind="cpu", split=split),
         scratch=str(scratch),
         export=str(folder / f"export-{ranks}-{split}"),
     )
