@@ -21,6 +21,7 @@ from swarm.sovereignty.entry import Tier
 from swarm.written import NotTextError, as_text
 
 DAY_S = 86_400
+_QUOTES = "\"'“”„«»\u2018\u2019"
 TierOption = Annotated[str, typer.Option(help="Who the data sets are shown to: public or consortium.")]
 """For commands that sign a statement; `shown_to` reads the option."""
 CountryOption = Annotated[
@@ -196,6 +197,10 @@ def region(text: str) -> Region:
 def member_in(text: str, option: str) -> tuple[str, str]:
     """Parses `NAME=COUNTRY`. Raises TapestryError."""
     name, country = named(text, option)
+    if "=" in country:
+        raise UsageError(f"{option}: {text!r} has several `=`: give one NAME=COUNTRY at a time")
+    if name[0] in _QUOTES and country[-1] in _QUOTES:  # a shell passes on those of a word processor
+        name = name.strip(_QUOTES).strip()
     check_name(f"{option}: the name", name)
     if (code := code_of(country, option)) not in all_codes():
         raise UsageError(f"{option}: {country!r} is no country: type a name or an ISO 3166 code")

@@ -49,8 +49,8 @@ _LOOK_ALIKES = frozenset("0OIl")
 """Letters that base58 does not use."""
 _LETTERS = frozenset(base58.BITCOIN_ALPHABET.decode())
 _AROUND = re.compile(r"^[\W_]+|[\W_]+$")
-_JOIN_LINE = re.compile(r"^(?:.{1,80}:)?\W*tapestry\s+join\s")
-"""People copy the whole line that a bootstrap node prints."""
+_JOIN_LINE = re.compile(r"^\s*(?:.{1,80}:)?\W*tapestry\s+join\s|^\s*.{1,80}:\s")
+"""People copy the whole line that a bootstrap node prints, or keep the name before it."""
 _SOFT_BREAK = re.compile(r"[-=\\](?=\s)")
 """Mail programs and editors end a broken line with one of these."""
 _LONGEST_HOST = 40

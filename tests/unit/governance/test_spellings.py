@@ -11,8 +11,9 @@ from swarm.charter import proposal
 from swarm.charter.epochs import Rules
 from swarm.errors import CharterError, UsageError
 from swarm.governance.invitations import admitting
+from swarm.net import invite
 from tests.simulation import MEMBER_KEYS, make_charter
-from tests.unit.governance.test_draft import STRANGER, Node
+from tests.unit.governance.test_draft import ANYWHERE, STRANGER, Node
 
 
 def test_invitations_survive_an_editor_but_no_country_outside_the_charter(tmp_path: Path) -> None:
@@ -40,3 +41,16 @@ def test_lines_of_our_own_screens_can_be_pasted() -> None:
     assert _typed_fingerprint("  fingerprint " + "-".join(["ab12"] * 10)) == "ab12" * 10
     with pytest.raises(UsageError, match="is no country"):
         member_in("berlin=DE (Denmark)", "--member")
+
+
+@pytest.mark.parametrize("pasted", ["Zürich: {}", "\n  Zürich: tapestry join {}\r\n"])
+def test_an_invitation_may_keep_its_name(pasted: str) -> None:
+    invitation = invite.Invitation(ANYWHERE, "Zürich", "CH", bytes(16))
+    assert invite.decode_any(pasted.format(invite.encode(invitation))) == invitation
+
+
+def test_quotes_are_no_part_of_a_name_and_a_list_is_refused() -> None:
+    assert member_in("“berlin=DE”", "--member") == ("berlin", "DE")
+    assert member_in("'s-Hertogenbosch=NL", "--member") == ("'s-Hertogenbosch", "NL")
+    with pytest.raises(UsageError, match="one NAME=COUNTRY at a time"):
+        member_in("berlin=DE,paris=FR", "--member")
