@@ -15,10 +15,16 @@ The founder ends the run, and every peer then holds the final model. Until then,
     tapestry export INVITE --out model
     tapestry run finish INVITE --identity stripes-founder.key
 
+Members who were invited (`found --member`) let their peer start the loop, in its sandbox:
+
+    tapestry join INVITATION --data images/ --trainer "python examples/vision.py"
+
 The images are made up: noisy stripes, whose direction is the label.
 """
 
 import argparse
+import os
+from pathlib import Path
 
 import torch
 from safetensors.torch import save_model
@@ -79,13 +85,14 @@ def main() -> None:
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Train a small vision net together with others.")
-    task = parser.add_mutually_exclusive_group(required=True)
+    task = parser.add_mutually_exclusive_group()
     task.add_argument("invite", nargs="?", help="as `tapestry bootstrap` prints it")
     task.add_argument("--save-model", metavar="FILE", help="write the untrained model for `tapestry found --adopt`")
     parser.add_argument("--state", help="state folder; a second loop on one machine needs its own")
     parser.add_argument("--policy", help="policy file that labels the data; a run without --open needs one")
     parser.add_argument("--listen", default="/ip4/0.0.0.0/tcp/0", metavar="MULTIADDR", help="where to listen")
-    parser.add_argument("--out", default="trained.safetensors", help="where to write the Shared Base")
+    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # the only folder that a sandboxed trainer can write
+    parser.add_argument("--out", default=str(scratch / "trained.safetensors"), help="where to write the Shared Base")
     return parser.parse_args()
 
 

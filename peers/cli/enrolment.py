@@ -80,7 +80,7 @@ def enrol(typed: Options, invitation: Invitation) -> Options:
             raise UsageError(f"{state} belongs to another invitation or run: give another --state")
         enrolment.greet()
     if unlabelled := options.unlabelled_data:
-        ask_for_labels(unlabelled, options.country() or invitation.country)
+        ask_for_labels(unlabelled, options.country() or invitation.country, shows_all=bool(options.trainer))
     check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country))
     bound = _restrictions(options, invitation)
     # The node can read its state folder, and must not be able to sign for the member.

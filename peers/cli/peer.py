@@ -49,7 +49,7 @@ def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) 
     elif unlabelled := options.unlabelled_data:
         from peers.cli.corpus.source import ask_for_labels
 
-        ask_for_labels(unlabelled, options.country())
+        ask_for_labels(unlabelled, options.country(), shows_all=bool(options.trainer))
     warnings = check_ready(options)  # before anything slow is imported
 
     from rich.console import Console

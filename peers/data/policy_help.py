@@ -7,8 +7,9 @@ from typing import Any, cast
 import msgspec
 
 from swarm.errors import DataError, PolicyError, TapestryError, UnlabelledDataError, UsageError
-from swarm.sovereignty.files.data_folder import ABOUT_DATA, LeftOut, card_word, causes, list_folder
+from swarm.sovereignty.files.data_folder import ABOUT_DATA, NO_DATA_FORMAT, LeftOut, card_word, causes, list_folder
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
+from swarm.sovereignty.files.patterns import alike
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.written import NotTextError, as_text
@@ -22,19 +23,22 @@ _COMMENTS = {
 }
 
 
-def suggested_policy(folder: Path, jurisdiction: str | None) -> str:
+def suggested_policy(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> str:
     """A policy that labels all data files of a folder, as strictly as rounds allow. Raises as `data_patterns`."""
-    return policy_text(data_patterns(folder), jurisdiction)
+    return policy_text(data_patterns(folder, shows_all=shows_all), jurisdiction)
 
 
-def data_patterns(folder: Path) -> tuple[str, ...]:
-    """A pattern for each ending of a folder's data. Cards and metadata add none.
+def data_patterns(folder: Path, *, shows_all: bool = False) -> tuple[str, ...]:
+    """A pattern for each ending of a folder's data. Cards and metadata add none. `shows_all` is as in `choose`.
 
     Raises:
         DataError: the folder cannot be listed, or holds no data; the message names the files that it does hold.
     """
     listing = list_folder(folder, enter_hidden=False)
     patterns = {pattern_for(file.path.name) for file in listing.files if not card_word(file.path.name)}
+    if shows_all:
+        others = (each.path.name for each in listing.left_out if each.why == NO_DATA_FORMAT)
+        patterns |= {f"**/*{alike(ending)}" for name in others if (ending := Path(name).suffix)[1:].isalnum()}
     if not patterns:
         left_out = (*listing.left_out, *(LeftOut(file.path, ABOUT_DATA) for file in listing.files))
         known, said = " or ".join(f"*{each}" for each in DATA_SUFFIXES), "".join(f"; {e}" for e in causes(left_out))
@@ -66,10 +70,10 @@ def require_policy(folder: Path, policy: Path | None) -> None:
         raise unlabelled(folder, None)
 
 
-def unlabelled(folder: Path, jurisdiction: str | None) -> TapestryError:
+def unlabelled(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> TapestryError:
     """The refusal of a data folder without a policy file, with a policy to save in its notes."""
     try:
-        text = suggested_policy(folder, jurisdiction)
+        text = suggested_policy(folder, jurisdiction, shows_all=shows_all)
     except DataError as no_data:
         return no_data
     error = UnlabelledDataError(

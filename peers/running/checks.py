@@ -179,7 +179,7 @@ def _data(typed: Options) -> Iterator[TapestryError]:
     elif typed.policy is not None:
         yield UsageError(f"policy file {typed.policy} does not exist")
     elif typed.data.is_dir():
-        yield unlabelled(typed.data, _jurisdiction(typed))
+        yield unlabelled(typed.data, _jurisdiction(typed), shows_all=bool(typed.trainer))
 
 
 def _jurisdiction(typed: Options) -> str | None:

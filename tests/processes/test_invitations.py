@@ -2,18 +2,22 @@
 
 import json
 import re
+import runpy
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file, save_model
 
 from swarm import events
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL
 from tests.processes.processes import Peer, done, entrance_of, in_process, wait_for
+from tests.processes.test_library import VISION
 from tests.processes.test_secure_steering import COUNTRIES, write_text
 
 Start = Callable[..., Peer]
@@ -88,3 +92,27 @@ def test_one_option_makes_every_member_train_privately(start: Start) -> None:
         assert 0 < spent.epsilon < spent.budget == 6
         assert {len(each.trained) for each in peer.happened(events.RoundCommitted)} == {3}
         done("audit", "verify", peer.state)
+
+
+@LAB
+@pytest.mark.parametrize("rule", ["--secure --inner-steps=30", "--region=eu=DE,FR,ES --round-seconds=1"])
+def test_members_train_a_vision_net_of_their_own(start: Start, rule: str) -> None:
+    example, peers = runpy.run_path(VISION), list[Peer]()
+    save_model(model := example["make_model"](), "net.safetensors")
+    done("found", "run", "--name=r", "--adopt=net.safetensors", "--inner-lr=0.01", *MEMBERS, *rule.split())
+    for name, invitation in entrance_of(start(*NODE))["invitations"].items():
+        (folder := Path(f"{name}-images")).mkdir()
+        (folder / "scan.png").write_bytes(b"\x89PNG")
+        words = (invitation, "--data", folder, f"--trainer={sys.executable} {VISION}", "--yes", "--max-rounds=15")
+        refusal = in_process("join", *words, "--state", name).stderr
+        (folder / "policy.toml").write_text(refusal[refusal.index("version =") : refusal.index("tapestry: ")])
+        peers.append(start(name, "join", *words))
+    for peer in peers:
+        assert peer.end() == 0, peer.stderr
+        assert 3 in {len(each.trained) for each in peer.happened(events.RoundCommitted)}
+        done("audit", "verify", peer.state)
+    done("export", peers[0].state, "--out=model")
+    model.load_state_dict(exported := load_file("model/model.safetensors"))
+    for held in (load_file(peer.state / "trainer/trained.safetensors") for peer in peers):
+        assert all(each.equal(held[name]) for name, each in exported.items() if each.is_floating_point())
+    assert example["accuracy"](model) > 0.95

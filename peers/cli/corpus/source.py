@@ -156,11 +156,11 @@ def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> C
     return choice
 
 
-def ask_for_labels(folder: Path, country: str | None) -> None:
+def ask_for_labels(folder: Path, country: str | None, *, shows_all: bool) -> None:
     """For `tapestry join`. Without a terminal it does nothing, and the peer refuses the folder."""
     if folder.is_dir() and has_terminal():
         try:
-            say(_save(_new_dataset(folder, None, country), folder))
+            say(_save(_new_dataset(folder, None, country, shows_all=shows_all), folder))
         except StateError as error:
             say(f"{error}; --policy FILE takes a policy from another place")
 
@@ -178,8 +178,8 @@ def _require_agreement(choice: Choice, licence: str) -> None:
             )
 
 
-def _new_dataset(folder: Path, licence: str | None, country: str | None = None) -> Dataset:
-    patterns = data_patterns(folder)
+def _new_dataset(folder: Path, licence: str | None, country: str | None = None, *, shows_all: bool = False) -> Dataset:
+    patterns = data_patterns(folder, shows_all=shows_all)
     label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
     if licence is None:
         say(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")

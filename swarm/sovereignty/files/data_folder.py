@@ -8,7 +8,7 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 
@@ -113,12 +113,12 @@ def counted(paths: Sequence[PurePath]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class DataFile:
-    """A file of a known format."""
+    """A file of a known format, or of one that a user's own script reads."""
 
     path: Path
     name: str
     """Path below the folder, with "/" between its parts."""
-    format: Format
+    format: Format | None
     size_bytes: int
     inode: tuple[int, int]
     """Device and inode, which are the same for two names of one file."""
@@ -130,8 +130,8 @@ class Listing:
     left_out: tuple[LeftOut, ...]
 
 
-def list_folder(folder: Path, *, enter_hidden: bool) -> Listing:
-    """Everything below a folder, sorted by path.
+def list_folder(folder: Path, *, enter_hidden: bool, endings: Container[str] = ()) -> Listing:
+    """Everything below a folder, sorted by path. Files with `endings`, in lower case, are data in any format.
 
     Raises:
         UsageError: the folder does not exist.
@@ -157,7 +157,7 @@ def list_folder(folder: Path, *, enter_hidden: bool) -> Listing:
                 else:
                     left_out.append(LeftOut(path, HIDDEN))
                 continue
-            found = _look_at(entry, path, above + entry.name)
+            found = _look_at(entry, path, above + entry.name, endings)
             if isinstance(found, DataFile):
                 files.append(found)
             else:
@@ -175,7 +175,7 @@ def _entries(place: Path) -> list[os.DirEntry[str]]:
         raise DataError(f"cannot read {place}: {error.strerror}") from None
 
 
-def _look_at(entry: os.DirEntry[str], path: Path, name: str) -> DataFile | LeftOut:
+def _look_at(entry: os.DirEntry[str], path: Path, name: str, endings: Container[str]) -> DataFile | LeftOut:
     try:
         status = entry.stat()
     except OSError as error:
@@ -189,7 +189,7 @@ def _look_at(entry: os.DirEntry[str], path: Path, name: str) -> DataFile | LeftO
     if entry.name.startswith("."):
         return LeftOut(path, HIDDEN)
     form = format_of(entry.name)
-    if form is None:
+    if form is None and path.suffix.lower() not in endings:
         pointed = _pointed_bytes(path) if status.st_size in _POINTER_BYTES else None
         left_out = unknown_format(path, pointed or status.st_size)
         return left_out if pointed is None else LeftOut(path, LFS_POINTER, left_out.data_bytes)

@@ -7,6 +7,7 @@
 4. A file that no data set covers is refused if it has one of the endings in `ALWAYS_DATA`, and left out otherwise.
 5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending.
 6. Cards and metadata, such as `README.md`, are left out unless a pattern spells their name (`data_folder.py`).
+7. For a user's own script, files of any format are data if a pattern names their ending, such as `**/*.png`.
 """
 
 from collections.abc import Sequence
@@ -63,7 +64,8 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
         UnlabelledDataError: a data file that no data set covers, or that more than one does (and which).
     """
     patterns = [dataset.files for dataset in policy.datasets]
-    listing = list_folder(folder, enter_hidden=names_hidden(policy))
+    endings = {Path(pattern).suffix.lower() for each in patterns for pattern in each if shows_all} - {""}
+    listing = list_folder(folder, enter_hidden=names_hidden(policy), endings=endings)
     assigned = Patterns(patterns).assign(file.name for file in listing.files)
     hints = assigned.hints()
     labelled: list[LabelledFile] = []
@@ -95,6 +97,8 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
         said = "".join(f"; {each}" for each in (*causes(left_out), *hints))
         if left_out and all(each.why == ABOUT_DATA for each in left_out):
             said += "; to train on such a file, spell its name in the policy's `files`"
+        elif shows_all:
+            said += '; for another format, name its ending in the policy, as in files = ["**/*.png"]'
         raise DataError(f"{folder} holds no data: no labelled {' or '.join('*' + s for s in DATA_SUFFIXES)} file{said}")
     return Survey(tuple(labelled), tuple(left_out), tuple(hints))
 
