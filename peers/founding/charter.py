@@ -15,7 +15,7 @@ from peers.founding import first_model
 from peers.founding.corpora import with_shares
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
-from peers.founding.recipe import usual_decay, usual_recipe
+from peers.founding.recipe import DAY_S, usual_decay, usual_recipe, with_spare_days
 from peers.models.lora.options import wished
 from peers.terminal.option_names import said_with_options
 from swarm.charter import files, manifest
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 MIN_MEMBERS_FOR_A_CAP = 3
 """With fewer members, a cap of 50 % leaves no choice."""
-_DAY_S = 86_400
 OPTIONS = {
     "run.name": "--name",
     "run.expires": "--valid-days",
@@ -104,7 +103,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
 
     with new_state0(state0_beside(out)) as file:
         charter, start = first_weights(drafted, options, lora, file.room, say)
-        charter = without_older_peers(preset.complete(charter, options))
+        charter = without_older_peers(with_spare_days(preset.complete(charter, options), options))
         if preset.tries_new_models or charter.model.checkpoint_digest:
             say("trying a training step")
             start.try_with(charter)
@@ -119,7 +118,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
             state0_beside(out).unlink()  # useless alone, and it would block the next attempt
             raise
     texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
-    note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places(charter))
+    note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
     return charter
 
 
@@ -135,8 +134,10 @@ def draft(options: RunOptions) -> manifest.Charter:
     counts_tokens = bool(options.round_seconds) and not options.is_secure
     has_cap = len(options.members) + (options.is_open or options.mixed) >= MIN_MEMBERS_FOR_A_CAP
     codec = options.codec or manifest.Reduce().codec
+    masked = manifest.SecureSum(across_regions=options.mask_across_regions, **_given(initial_rms=options.initial_rms))
+    masked = replace(masked, floor_rms=min(masked.floor_rms, masked.initial_rms))
     charter = manifest.Charter(
-        run=manifest.RunTable(name=options.name, created=created, expires=created + options.valid_days * _DAY_S),
+        run=manifest.RunTable(name=options.name, created=created, expires=created + options.valid_days * DAY_S),
         model=_model(options),
         training=_training(options),
         lr_decay=usual_decay(options.rounds),
@@ -153,7 +154,7 @@ def draft(options: RunOptions) -> manifest.Charter:
             min_contributors=options.min_contributors,
             single_update_may_cross=options.single_update_may_cross,
         ),
-        aggregation=_secure_sum(options) if options.is_secure else manifest.Mean(guarded=not options.no_guards),
+        aggregation=masked if options.is_secure else manifest.Mean(guarded=not options.no_guards),
         weights=manifest.Weights(
             policy=options.weights or ("tokens" if counts_tokens else "uniform"),
             cap_percent=options.cap_percent or (50 if has_cap else 100),
@@ -202,11 +203,6 @@ def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "avai
     if options.round_seconds and not options.is_secure:
         return "committee" if len(options.members) <= 1 else "majority"
     return "available" if options.is_open else "majority"
-
-
-def _secure_sum(options: RunOptions) -> manifest.SecureSum:
-    rule = manifest.SecureSum(across_regions=options.mask_across_regions, **_given(initial_rms=options.initial_rms))
-    return replace(rule, floor_rms=min(rule.floor_rms, rule.initial_rms))
 
 
 def _refuse_contradictions(options: RunOptions) -> None:

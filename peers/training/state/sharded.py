@@ -28,7 +28,6 @@ from peers.training.state.files import LEAST_FREE, PARTS, About, UnusableError, 
 from peers.training.state.forms import fill, sources_of
 from peers.training.state.whole import StateKeeper, load_whole
 from swarm.clock import process_s
-from swarm.diloco.ranks import Ranks
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
 
@@ -46,10 +45,7 @@ class InnerParts(StateKeeper):
         if not (has_parts or self._ranks.broadcast(self._whole.exists())):
             return ""
         try:
-            if has_parts:
-                round_number = _load(self._parts, self._named, self._inner, self._marks, self._ranks)
-            else:
-                round_number = self._load_whole()
+            round_number = self._load_parts() if has_parts else self._load_whole()
         except UnusableError as cause:
             self._inner.state.clear()
             self._ranks.wait()
@@ -57,6 +53,32 @@ class InnerParts(StateKeeper):
                 forget(self._folder)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
+
+    def _load_parts(self) -> int:
+        """Loads each rank's shards from a folder of parts. Returns the last round that they have seen."""
+        named, inner, ranks = self._named, self._inner, self._ranks
+        state: dict[str, Tensor] = {}
+        try:
+            folder, about = str(self._parts), _about(self._parts, self._marks)
+            for key, stored in HuggingFaceStorageReader(folder).read_metadata().state_dict_metadata.items():
+                if isinstance(stored, TensorStorageMetadata):
+                    name, _, part = key.rpartition("/")
+                    made = inner.state.get(named[name], {}).get(part)  # a device may have no room for the state twice
+                    state[key] = torch.zeros_like(named[name], requires_grad=False) if made is None else made
+            load_checkpoint(state, storage_reader=HuggingFaceStorageReader(folder), no_dist=ranks.count == 1)
+        except _DAMAGE:
+            raise UnusableError("is damaged") from None
+        held: dict[str, Any] = {**state, **about.numbers}
+        if ranks.any(is_so=not all(bool(local(value).sum().isfinite()) for value in state.values())):
+            raise UnusableError("holds a NaN or an infinity")
+        fused = {id(each) for group in inner.param_groups if group.get("fused") for each in group["params"]}
+        for key, value in held.items():
+            name, _, part = key.rpartition("/")
+            parameter = named[name]
+            if not isinstance(value, Tensor):  # AdamW's count of steps, stored as a number
+                value = torch.tensor(float(value), device=parameter.device if id(parameter) in fused else "cpu")
+            inner.state.setdefault(parameter, {})[part] = value
+        return about.round
 
     def _load_whole(self) -> int:
         """Each rank reads its own rows, and all hear of a fault in any."""
@@ -75,13 +97,15 @@ class InnerParts(StateKeeper):
         began_s = process_s()
         if self._ranks.broadcast(not self._saves.is_due(began_s, is_last=is_last)):
             return ""
-        tensors, numbers = _split(self._named, self._inner)
+        held = self._held()
+        tensors = {key: value for key, value in held.items() if isinstance(value, Tensor) and value.ndim}
+        numbers = {key: float(value) for key, value in held.items() if key not in tensors}
         new = self._parts.with_name(f"{PARTS}.new")
         about = About(made_with=self._made_with, round=round_number, steps=steps, numbers=numbers)
         cause = ""
         if self._ranks.is_first:
             shutil.rmtree(new, ignore_errors=True)
-            size_bytes = self._ranks.count * _bytes(tensors)
+            size_bytes = self._ranks.count * sum(local(each).nbytes for each in tensors.values())
             if shutil.disk_usage(self._folder).free < LEAST_FREE * size_bytes:
                 cause = f"the disk has no room for {LEAST_FREE:g} times {size_bytes:,} bytes"
         try:
@@ -134,61 +158,13 @@ def _about(path: Path, marks: Collection[str]) -> About:
     return about
 
 
-def _load(
-    path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, marks: Collection[str], ranks: Ranks
-) -> int:
-    """Loads each rank's shards from a folder of parts. Returns the last round that they have seen."""
-    state: dict[str, Tensor] = {}
-    try:
-        folder, about = str(path), _about(path, marks)
-        for key, stored in HuggingFaceStorageReader(folder).read_metadata().state_dict_metadata.items():
-            if isinstance(stored, TensorStorageMetadata):
-                name, _, part = key.rpartition("/")
-                made = inner.state.get(named[name], {}).get(part)  # a device may have no room for the state twice
-                state[key] = torch.zeros_like(named[name], requires_grad=False) if made is None else made
-        load_checkpoint(state, storage_reader=HuggingFaceStorageReader(folder), no_dist=ranks.count == 1)
-    except _DAMAGE:
-        raise UnusableError("is damaged") from None
-    held: dict[str, Any] = {**state, **about.numbers}
-    if ranks.any(is_so=not all(bool(local(value).sum().isfinite()) for value in state.values())):
-        raise UnusableError("holds a NaN or an infinity")
-    fused = {id(each) for group in inner.param_groups if group.get("fused") for each in group["params"]}
-    for key, value in held.items():
-        name, _, part = key.rpartition("/")
-        parameter = named[name]
-        if not isinstance(value, Tensor):  # AdamW's count of steps, stored as a number
-            value = torch.tensor(float(value), device=parameter.device if id(parameter) in fused else "cpu")
-        inner.state.setdefault(parameter, {})[part] = value
-    return about.round
-
-
-def _split(
-    named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer
-) -> tuple[dict[str, Tensor], dict[str, int | float]]:
-    """All states by "parameter/state": the tensors, and the single numbers."""
-    tensors: dict[str, Tensor] = {}
-    numbers: dict[str, int | float] = {}
-    for name, parameter in named.items():
-        for key, value in inner.state.get(parameter, {}).items():
-            if isinstance(value, Tensor) and value.ndim:
-                tensors[f"{name}/{key}"] = value
-            else:
-                numbers[f"{name}/{key}"] = float(value)
-    return tensors, numbers
-
-
 def _files(tensors: Mapping[str, Tensor]) -> dict[str, int]:
     """The number of the file for each tensor."""
     found: dict[str, int] = {}
     number, size_bytes = 1, 0
     for key, tensor in tensors.items():
-        size_bytes += _bytes({key: tensor})
+        size_bytes += local(tensor).nbytes
         if size_bytes > _FILE_BYTES and found:
-            number, size_bytes = number + 1, _bytes({key: tensor})
+            number, size_bytes = number + 1, local(tensor).nbytes
         found[key] = number
     return found
-
-
-def _bytes(tensors: Mapping[str, Tensor]) -> int:
-    """This rank's bytes of the tensors."""
-    return sum(local(each).numel() * each.element_size() for each in tensors.values())
