@@ -16,8 +16,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
-from swarm.vector.codec import Buffer
-from swarm.vector.grid import Vector, add_weighted
+from swarm.vector.grid import Buffer, Vector, add_weighted
 
 _SPARE = 4
 
@@ -199,14 +198,9 @@ class GuardedOpenSums(OpenSums):
             self._run.codec.check(data, length)
             return
         self._run.check_part(data, length)
-        self._sum(chunk).add_part(
-            self._roster.peers[seat],
-            data,
-            self._roster.weights[seat],
-            may_be_noise=self._roster.seats[seat].adds_noise,
-            most_rms=self._most_rms(seat),
-        )
-        self._count(self._open_sum(chunk), {seat}, self._sum(chunk).sum_n)
+        guarded, sender, weight = self._sum(chunk), self._roster.seats[seat], self._roster.weights[seat]
+        guarded.add_part(sender.peer, data, weight, may_be_noise=sender.adds_noise, most_rms=self._most_rms(seat))
+        self._count(self._open_sum(chunk), {seat}, guarded.sum_n)
 
     def add_sum(self, seats: Set[int], passed: wire.Sum) -> None:
         self.check_sum(passed)
@@ -218,14 +212,9 @@ class GuardedOpenSums(OpenSums):
 
     def add_own(self, chunk: int, seat: int, x_n: Vector) -> None:
         if seat not in self._open_sum(chunk).settled:
-            self._sum(chunk).add_own(
-                self._roster.peers[seat],
-                x_n,
-                self._roster.weights[seat],
-                may_be_noise=self._roster.seats[seat].adds_noise,
-                most_rms=self._most_rms(seat),
-            )
-            self._count(self._open_sum(chunk), {seat}, self._sum(chunk).sum_n)
+            guarded, own, weight = self._sum(chunk), self._roster.seats[seat], self._roster.weights[seat]
+            guarded.add_own(own.peer, x_n, weight, may_be_noise=own.adds_noise, most_rms=self._most_rms(seat))
+            self._count(self._open_sum(chunk), {seat}, guarded.sum_n)
 
     def take(self, chunk: int, seat: int, *, goes_up: bool) -> ClosedSum:
         open_sum, guarded = self._open_sums.pop(chunk, None), self._open.pop(chunk, None)

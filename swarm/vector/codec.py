@@ -10,22 +10,8 @@ from typing import Protocol
 
 from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.floats import Bfloat16Codec, Float32Codec
-from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Vector
+from swarm.vector.grid import Buffer, Vector
 from swarm.vector.topped import Int2Block, Int3Block
-
-__all__ = [
-    "MAX_MAGNITUDE",
-    "Bfloat16Codec",
-    "Buffer",
-    "Codec",
-    "Encoded",
-    "Float32Codec",
-    "Int2Block",
-    "Int3Block",
-    "Int4Block",
-    "Int8Block",
-    "make_codec",
-]
 
 Encoded = bytes | memoryview
 """The result of `encode`: memory of its own, which nobody writes to."""

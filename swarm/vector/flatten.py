@@ -8,7 +8,6 @@ import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import cycle
 from typing import Any, NamedTuple
 
 import torch
@@ -266,28 +265,16 @@ def download(pairs: Pairs, piece_elements: int = PIECE_ELEMENTS) -> None:
     An accelerator reads and writes pinned memory by itself. Vectors lie in shared memory, which is not pinned, so each
     piece goes through one of two pinned buffers. If memory cannot be pinned, nothing overlaps.
     """
-    buffers: cycle[_Buffer] | None = None
-    for there, here in _cut(pairs, piece_elements):
-        buffers = buffers or _two(there.device, piece_elements)
-        buffer = next(buffers)
-        buffer.empty()
+    for there, here, buffer in _buffered(pairs, piece_elements):
         buffer.elements[: len(there)].copy_(there, non_blocking=True)
         buffer.sent(here)
-    for buffer in () if buffers is None else (next(buffers), next(buffers)):
-        buffer.empty()
 
 
 def upload(pairs: Pairs, piece_elements: int = PIECE_ELEMENTS) -> None:
-    buffers: cycle[_Buffer] | None = None
-    for there, here in _cut(pairs, piece_elements):
-        buffers = buffers or _two(there.device, piece_elements)
-        buffer = next(buffers)
-        buffer.empty()
+    for there, here, buffer in _buffered(pairs, piece_elements):
         buffer.elements[: len(here)].copy_(here)
         there.copy_(buffer.elements[: len(here)], non_blocking=True)
         buffer.sent(None)
-    for buffer in () if buffers is None else (next(buffers), next(buffers)):
-        buffer.empty()
 
 
 class _Buffer:
@@ -316,11 +303,15 @@ class _Buffer:
             self._goes_to = None
 
 
-def _two(device: torch.device, elements: int) -> "cycle[_Buffer]":
-    return cycle([_Buffer(device, elements), _Buffer(device, elements)])
-
-
-def _cut(pairs: Pairs, piece_elements: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """Flat pieces of both tensors. Tensors on the device are contiguous, so their pieces are views."""
-    for there, here in pairs:
-        yield from zip(there.view(-1).split(piece_elements), here.view(-1).split(piece_elements), strict=True)
+def _buffered(pairs: Pairs, piece_elements: int) -> Iterator[tuple[Tensor, Tensor, _Buffer]]:
+    """Flat pieces of both tensors, each with an empty buffer. Ends when the last copy has arrived."""
+    buffers: list[_Buffer] = []
+    for pair in pairs:
+        # Tensors on the device are contiguous, so their pieces are views.
+        for there, here in zip(*(whole.view(-1).split(piece_elements) for whole in pair), strict=True):
+            buffers = buffers or [_Buffer(there.device, piece_elements) for _ in range(2)]
+            buffers[0].empty()
+            yield there, here, buffers[0]
+            buffers.reverse()
+    for buffer in buffers:
+        buffer.empty()

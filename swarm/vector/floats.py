@@ -5,15 +5,15 @@ so the bits are the same on every CPU, even for subnormal values.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from swarm.errors import ProtocolError
 from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Vector, all_fit, check_size, unfit
 
-OnTile = Callable[[slice, Vector], None]
-"""A function for one tile: takes the tile's place in the slice, and the memory of its values."""
 _F32 = np.dtype("<f4")
 _BF16 = np.dtype("<u2")
 _TILE_ELEMENTS = 65_536
@@ -27,13 +27,14 @@ class TiledCodec(ABC):
     """
 
     name: str
+    _dtype: np.dtype[Any]
+    """Of an encoded value."""
 
-    def __init__(self, tile_elements: int) -> None:
-        self._tile = tile_elements
-        self._scratch = np.empty(tile_elements, np.float32)
+    def __init__(self) -> None:
+        self._scratch = np.empty(_TILE_ELEMENTS, np.float32)
 
-    @abstractmethod
-    def encoded_bytes(self, elements: int) -> int: ...
+    def encoded_bytes(self, elements: int) -> int:
+        return elements * self._dtype.itemsize
 
     @abstractmethod
     def encode(self, values_N: Vector, lost_N: Vector | None = None) -> bytes: ...
@@ -42,11 +43,11 @@ class TiledCodec(ABC):
     def check(self, data: Buffer, elements: int) -> None: ...
 
     def is_within(self, data: Buffer, elements: int, max_rms: float) -> bool:
-        write_tile = self._writer(data, elements, 1)
+        encoded_N = np.frombuffer(data, self._dtype)
         squares = 0.0
         for tile in self._tiles(elements):
             values_n = self._scratch[: tile.stop - tile.start]
-            write_tile(tile, values_n)
+            self._widen(encoded_N[tile], values_n)
             squares += float(np.dot(values_n, values_n))
         return squares <= max_rms * max_rms * elements
 
@@ -56,9 +57,7 @@ class TiledCodec(ABC):
         return out_N
 
     def decode_into(self, data: Buffer, out_N: Vector, is_checked: bool = False) -> None:
-        if not is_checked:
-            self.check(data, out_N.size)
-        self._on_tiles(self._writer(data, out_N.size, 1), out_N)
+        self.accumulate(data, out_N.size, 1, out_N, is_first=True, is_checked=is_checked)
 
     def accumulate(
         self,
@@ -72,43 +71,30 @@ class TiledCodec(ABC):
         assert sum_N.size == elements, (sum_N.size, elements)
         if not is_checked:
             self.check(data, elements)
-        prepare = self._writer if is_first else self._adder
-        self._on_tiles(prepare(data, elements, weight), sum_N)
+        encoded_N = np.frombuffer(data, self._dtype)
+        for tile in self._tiles(elements):
+            sum_n = sum_N[tile]
+            values_n = sum_n if is_first else self._scratch[: sum_n.size]
+            self._widen(encoded_N[tile], values_n)
+            if weight != 1:  # a copy keeps every bit; a product would lose subnormal values where a thread flushes them
+                np.multiply(values_n, np.float32(weight), out=values_n)
+            if not is_first:
+                np.add(sum_n, values_n, out=sum_n)
 
     @abstractmethod
-    def _writer(self, data: Buffer, elements: int, weight: float) -> OnTile:
-        """Writes weight * decoded over a tile. The bytes were checked."""
-
-    def _adder(self, data: Buffer, elements: int, weight: float) -> OnTile:
-        """Adds weight * decoded to a tile. The bytes were checked."""
-        write_tile = self._writer(data, elements, weight)
-
-        def add_tile(tile: slice, sum_n: Vector) -> None:
-            scratch_n = self._scratch[: sum_n.size]
-            write_tile(tile, scratch_n)
-            np.add(sum_n, scratch_n, out=sum_n)
-
-        return add_tile
-
-    def _on_tiles(self, on_tile: OnTile, values_N: Vector) -> None:
-        for tile in self._tiles(values_N.size):
-            on_tile(tile, values_N[tile])
+    def _widen(self, encoded_n: npt.NDArray[Any], out_n: Vector) -> None:
+        """Decodes a tile. The bytes were checked."""
 
     def _tiles(self, elements: int) -> Iterator[slice]:
-        for start in range(0, elements, self._tile):
-            yield slice(start, min(start + self._tile, elements))
+        for start in range(0, elements, _TILE_ELEMENTS):
+            yield slice(start, min(start + _TILE_ELEMENTS, elements))
 
 
 class Float32Codec(TiledCodec):
     """Plain little-endian float32, for tests, comparisons and lossless runs."""
 
     name = "float32"
-
-    def __init__(self) -> None:
-        super().__init__(_TILE_ELEMENTS)
-
-    def encoded_bytes(self, elements: int) -> int:
-        return elements * _F32.itemsize
+    _dtype = _F32
 
     def encode(self, values_N: Vector, lost_N: Vector | None = None) -> bytes:
         if not all_fit(values_N):
@@ -123,28 +109,15 @@ class Float32Codec(TiledCodec):
         if not all_fit(np.frombuffer(data, _F32)):
             raise ProtocolError("a float32 chunk has a value that is not finite or out of range")
 
-    def _writer(self, data: Buffer, elements: int, weight: float) -> OnTile:
-        values_N = np.frombuffer(data, _F32)
-
-        def write_tile(tile: slice, out_n: Vector) -> None:
-            # a copy keeps every bit; a product would lose subnormal values where a thread flushes them
-            np.copyto(out_n, values_N[tile])
-            if weight != 1:
-                np.multiply(out_n, np.float32(weight), out=out_n)
-
-        return write_tile
+    def _widen(self, encoded_n: npt.NDArray[Any], out_n: Vector) -> None:
+        np.copyto(out_n, encoded_n)
 
 
 class Bfloat16Codec(TiledCodec):
     """Little-endian bfloat16: a relative error of at most 2**-8 for every normal value, without blocks."""
 
     name = "bfloat16"
-
-    def __init__(self) -> None:
-        super().__init__(_TILE_ELEMENTS)
-
-    def encoded_bytes(self, elements: int) -> int:
-        return elements * _BF16.itemsize
+    _dtype = _BF16
 
     def encode(self, values_N: Vector, lost_N: Vector | None = None) -> bytes:
         if not all_fit(values_N):
@@ -173,14 +146,7 @@ class Bfloat16Codec(TiledCodec):
         if magnitudes_N.size and magnitudes_N.max() > _MAX_BF16_BITS:
             raise ProtocolError("a bfloat16 chunk has a value that is not finite or out of range")
 
-    def _writer(self, data: Buffer, elements: int, weight: float) -> OnTile:
-        encoded_N = np.frombuffer(data, _BF16)
-
-        def write_tile(tile: slice, out_n: Vector) -> None:
-            bits_n = out_n.view(np.uint32)
-            np.copyto(bits_n, encoded_N[tile])
-            np.left_shift(bits_n, 16, out=bits_n)
-            if weight != 1:
-                np.multiply(out_n, np.float32(weight), out=out_n)
-
-        return write_tile
+    def _widen(self, encoded_n: npt.NDArray[Any], out_n: Vector) -> None:
+        bits_n = out_n.view(np.uint32)
+        np.copyto(bits_n, encoded_n)
+        np.left_shift(bits_n, 16, out=bits_n)

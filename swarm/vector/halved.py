@@ -41,15 +41,11 @@ class HalvedVector:
 
     def __init__(self, fd: int, size: int, folder: Path) -> None:
         """The vector lies at the beginning of a file that is long enough. `folder` is for messages."""
-        self._fd, self._size, self._folder = os.dup(fd), size, folder
+        self._fd, self.size, self._folder = os.dup(fd), size, folder
         weakref.finalize(self, os.close, self._fd)
 
-    @property
-    def size(self) -> int:
-        return self._size
-
     def __getitem__(self, part: slice, /) -> Vector:
-        start, stop, _ = part.indices(self._size)
+        start, stop, _ = part.indices(self.size)
         halves_n = np.zeros(max(0, stop - start), np.uint16)
         left, offset = halves_n.data.cast("B"), 2 * start
         with slot_errors(self._folder):
@@ -58,7 +54,7 @@ class HalvedVector:
         return widened(halves_n)
 
     def __setitem__(self, part: slice, values_n: Vector, /) -> None:
-        start, stop, _ = part.indices(self._size)
+        start, stop, _ = part.indices(self.size)
         halves_n = halved(np.broadcast_to(values_n, max(0, stop - start)))
         with slot_errors(self._folder):
             write_all(self._fd, halves_n.data, 2 * start)

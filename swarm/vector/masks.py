@@ -74,13 +74,7 @@ def stream(key: bytes, elements: int) -> Words:
 
 
 def mask(
-    codes_N: Words,
-    weight: int,
-    *,
-    seat: int,
-    pairs: Mapping[int, bytes],
-    own: bytes,
-    stream: Stream = stream,
+    codes_N: Words, weight: int, *, seat: int, pairs: Mapping[int, bytes], own: bytes, stream: Stream = stream
 ) -> Words:
     """One member's masked part of a chunk, in the memory of `codes_N`.
 

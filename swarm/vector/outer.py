@@ -11,6 +11,7 @@ The loops are compiled C if the build had a compiler (`_outer.c`), and numpy if 
 """
 
 import math
+from abc import ABC, abstractmethod
 from functools import lru_cache
 from typing import Protocol, cast
 
@@ -41,13 +42,11 @@ except ImportError:
 loops = cast(Loops, _found)
 
 
-class OuterRule(Protocol):
+class OuterRule(ABC):
     """An outer optimiser."""
 
-    @property
-    def vectors(self) -> int:
-        """State vectors besides the base; all start as zeros."""
-        ...
+    vectors: int
+    """State vectors besides the base; all start as zeros."""
 
     def step(
         self,
@@ -65,12 +64,25 @@ class OuterRule(Protocol):
         (`swarm.vector.weights.effective_peers`).
 
         Raises:
-            TapestryError: this thread flushes subnormal numbers to zero.
+            TapestryError: this thread flushes subnormal numbers to zero. Libraries built with -ffast-math turn that on.
         """
-        ...
+        before = (base_N, *state_VN)
+        after = into or before
+        assert round_number >= 1, round_number
+        for vector_N in (*before, *after):
+            assert (vector_N.dtype, vector_N.shape) == (np.float32, before[0].shape), (vector_N.dtype, vector_N.shape)
+        if not _SUBNORMAL * 0.5 > 0:  # a CPU has one switch for float32 and for Python's floats
+            raise TapestryError(
+                "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
+                "unload the library that turned this on, or call torch.set_flush_denormal(False)"
+            )
+        self._apply(mean_N, before, after, round_number, peers)
+
+    @abstractmethod
+    def _apply(self, mean_N: Mean, before: Vectors, after: Vectors, round_number: int, peers: float) -> None: ...
 
 
-class NesterovRule:
+class NesterovRule(OuterRule):
     """SGD with Nesterov momentum, DiLoCo's outer optimiser (arXiv 2311.08105).
 
     m = momentum * m + g
@@ -95,23 +107,13 @@ class NesterovRule:
             return self._lr
         return 1 + (self._lr - 1) * max(0.0, peers - 1) / (self._full_lr_peers - 1)
 
-    def step(
-        self,
-        base_N: Vector,
-        state_VN: tuple[Vector, ...],
-        mean_N: Mean,
-        round_number: int,
-        into: tuple[Vector, ...] | None = None,
-        peers: float = math.inf,
-    ) -> None:
-        before = (base_N, *state_VN)
-        _check(before, into or before, round_number)
+    def _apply(self, mean_N: Mean, before: Vectors, after: Vectors, round_number: int, peers: float) -> None:
         loop = loops.nesterov if self.vectors else loops.descend
         constants = (self.rate(peers), self._momentum) if self.vectors else (self.rate(peers),)
-        loop(mean_N, before, into or before, _rounded(*constants))
+        loop(mean_N, before, after, _rounded(*constants))
 
 
-class AdamWRule:
+class AdamWRule(OuterRule):
     """AdamW (arXiv 1711.05101), bias-corrected by the round number.
 
     base *= 1 - lr * weight_decay
@@ -133,22 +135,12 @@ class AdamWRule:
         self._eps = eps
         self._keep = 1.0 - lr * weight_decay
 
-    def step(
-        self,
-        base_N: Vector,
-        state_VN: tuple[Vector, ...],
-        mean_N: Mean,
-        round_number: int,
-        into: tuple[Vector, ...] | None = None,
-        peers: float = math.inf,
-    ) -> None:
-        before = (base_N, *state_VN)
-        _check(before, into or before, round_number)
+    def _apply(self, mean_N: Mean, before: Vectors, after: Vectors, round_number: int, peers: float) -> None:
         beta1, beta2 = self._beta1, self._beta2
         root_correction2 = math.sqrt(1.0 - _power(beta2, round_number))
         step_size = self._lr / (1.0 - _power(beta1, round_number))
         constants = _rounded(beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._keep)
-        loops.adamw(mean_N, before, into or before, constants)
+        loops.adamw(mean_N, before, after, constants)
 
 
 @lru_cache(64)
@@ -166,18 +158,6 @@ def _power(base: float, exponent: int) -> float:
         base *= base
         exponent >>= 1
     return result
-
-
-def _check(before: Vectors, after: Vectors, round_number: int) -> None:
-    """Raises TapestryError if this thread flushes subnormals; libraries built with -ffast-math turn that on."""
-    assert round_number >= 1, round_number
-    for vector_N in (*before, *after):
-        assert (vector_N.dtype, vector_N.shape) == (np.float32, before[0].shape), (vector_N.dtype, vector_N.shape)
-    if not _SUBNORMAL * 0.5 > 0:  # a CPU has one switch for float32 and for Python's floats
-        raise TapestryError(
-            "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
-            "unload the library that turned this on, or call torch.set_flush_denormal(False)"
-        )
 
 
 def _check_rate(lr: float) -> None:

@@ -42,6 +42,8 @@ class ToppedCodec(ABC):
         if block_elements not in (64, 128, 256):
             raise ValueError(f"an {self.name} block has 64, 128 or 256 elements, not {block_elements}")
         self._block = block_elements
+        self._code_bytes = block_elements * self._bits // 8
+        """Bytes of one block's codes."""
 
     def encoded_bytes(self, elements: int) -> int:
         return self._blocks(elements) * (_HEAD_BYTES + self._code_bytes)
@@ -52,11 +54,8 @@ class ToppedCodec(ABC):
         blocks = self._blocks(values_N.size)
         scales_K, tops_K = np.empty(blocks, np.uint16), np.empty(blocks, np.uint16)
         places_K, packed = np.empty(blocks, np.uint8), np.empty(blocks * self._code_bytes, np.uint8)
-        # NaN fails the comparison as well
-        if (
-            not few_bits.encode(self._bits, values_N, self._block, scales_K, tops_K, places_K, packed, lost_N)
-            <= MAX_MAGNITUDE
-        ):
+        largest = few_bits.encode(self._bits, values_N, self._block, scales_K, tops_K, places_K, packed, lost_N)
+        if not largest <= MAX_MAGNITUDE:  # NaN fails the comparison as well
             raise ValueError(unfit(values_N))
         heads = (scales_K.astype(_BFLOAT16, copy=False), tops_K.astype(_BFLOAT16, copy=False), places_K)
         return b"".join((*(head.data for head in heads), packed.data))
@@ -89,10 +88,8 @@ class ToppedCodec(ABC):
         _, tops_K, _, _ = self._parts(data, elements)
         largest_K = ((tops_K & ~np.uint16(_SIGN)).astype(np.uint32) << 16).view(np.float32)
         # No scale is above its block's largest value. This bound is cheap, and often settles the question.
-        if (
-            float(SIZES[self._bits].sizes[-1]) ** 2 * float(np.dot(largest_K, largest_K)) * self._block
-            <= max_rms * max_rms * elements
-        ):
+        bound = float(SIZES[self._bits].sizes[-1]) ** 2 * float(np.dot(largest_K, largest_K)) * self._block
+        if bound <= max_rms * max_rms * elements:
             return True
         values_N = np.empty(elements, np.float32)
         self.decode_into(data, values_N, is_checked=True)
@@ -127,11 +124,6 @@ class ToppedCodec(ABC):
         # a copy: the bytes of a frame may begin anywhere
         heads_2K = raw[: 4 * blocks].copy().view(_BFLOAT16).astype(np.uint16, copy=False)
         return heads_2K[:blocks], heads_2K[blocks:], raw[4 * blocks : 5 * blocks], raw[5 * blocks :]
-
-    @property
-    def _code_bytes(self) -> int:
-        """Bytes of one block's codes."""
-        return self._block * self._bits // 8
 
     def _codes_at(self, packed_KQ: _Bytes, places_K: _Bytes) -> _Bytes:
         """The code at one place in each block."""

@@ -7,8 +7,9 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from swarm.errors import ProtocolError
-from swarm.vector.codec import MAX_MAGNITUDE, Codec, Int4Block, Int8Block, make_codec
-from swarm.vector.grid import Vector
+from swarm.vector.blocks import Int4Block, Int8Block
+from swarm.vector.codec import Codec, make_codec
+from swarm.vector.grid import MAX_MAGNITUDE, Vector
 
 NAMES = ["float32", "bfloat16", "int8", "int4", "int3", "int2"]
 TOPPED = {"int2", "int3"}

@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.vector.codec import Int8Block
+from swarm.vector.blocks import Int8Block
 from swarm.vector.digest import merkle_root
 from swarm.vector.grid import Grid
 

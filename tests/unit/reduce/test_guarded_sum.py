@@ -15,7 +15,8 @@ from swarm.net import wire
 from swarm.reduce.guarded_sum import MOST_LENGTHS, GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
-from swarm.vector.codec import Float32Codec, make_codec
+from swarm.vector.codec import make_codec
+from swarm.vector.floats import Float32Codec
 from swarm.vector.grid import Grid, Vector
 from tests.long import example_count
 from tests.unit.round.crew import RUN, roster_of

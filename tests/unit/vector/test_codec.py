@@ -8,18 +8,11 @@ import pytest
 
 from swarm.charter.manifest import Reduce
 from swarm.errors import ProtocolError
-from swarm.vector.codec import (
-    MAX_MAGNITUDE,
-    Bfloat16Codec,
-    Codec,
-    Float32Codec,
-    Int2Block,
-    Int3Block,
-    Int4Block,
-    Int8Block,
-    make_codec,
-)
-from swarm.vector.grid import Vector
+from swarm.vector.blocks import Int4Block, Int8Block
+from swarm.vector.codec import Codec, make_codec
+from swarm.vector.floats import Bfloat16Codec, Float32Codec
+from swarm.vector.grid import MAX_MAGNITUDE, Vector
+from swarm.vector.topped import Int2Block, Int3Block
 
 CODECS = [
     Int8Block(256),

@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from swarm.vector.codec import Int4Block, Int8Block
+from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import kernels as plain_kernels
 from swarm.vector.grid import MAX_MAGNITUDE, Codes, ScaleBits, Vector
 from swarm.vector.kernels import ARE_COMPILED, Kernels, kernels

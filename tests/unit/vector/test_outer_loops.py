@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.vector import outer
-from swarm.vector.codec import Int4Block, Int8Block
+from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import outer as plain_outer
 from swarm.vector.fallback.outer import Mean
 from swarm.vector.grid import Quantised, Vector

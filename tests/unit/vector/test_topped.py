@@ -11,11 +11,10 @@ from hypothesis.extra import numpy as hnp
 
 from swarm.chain.run import quantised
 from swarm.errors import ProtocolError
-from swarm.vector.codec import MAX_MAGNITUDE, Int2Block, Int3Block
 from swarm.vector.fallback import few_bits as plain_few_bits
 from swarm.vector.few_bits import FewBits, few_bits
-from swarm.vector.grid import Vector
-from swarm.vector.topped import ToppedCodec
+from swarm.vector.grid import MAX_MAGNITUDE, Vector
+from swarm.vector.topped import Int2Block, Int3Block, ToppedCodec
 
 BLOCK = 64
 CODECS = Int2Block(BLOCK), Int3Block(BLOCK)
