@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import closing
 from types import UnionType
 from typing import Any, TypeVar, overload
 
@@ -80,14 +81,12 @@ class Caller:
             StreamLostError: no answer in time, or the peer is gone.
             ProtocolError: the answer is malformed, or a refusal.
         """
-        stream = await self.open(peer, request, limit_s)
-        try:
-            async with asyncio.timeout(limit_s):
-                answer = await stream.receive(expected | wire.Refusal, max_bytes)
-        except TimeoutError:
-            raise StreamLostError(f"{peer} did not answer within {limit_s:.1f} s") from None
-        finally:
-            stream.close()
+        with closing(await self.open(peer, request, limit_s)) as stream:
+            try:
+                async with asyncio.timeout(limit_s):
+                    answer = await stream.receive(expected | wire.Refusal, max_bytes)
+            except TimeoutError:
+                raise StreamLostError(f"{peer} did not answer within {limit_s:.1f} s") from None
         if isinstance(answer, wire.Refusal):
             raise ProtocolError(f"{peer} refused: {answer.reason}")
         return answer

@@ -166,7 +166,11 @@ class KademliaDHT:
         now_s = unix_s()
         self._entries = {peer: entry for peer, entry in self._entries.items() if entry[1] > now_s}
         if self._keeper.keeps and (self._keeper.node, self._keeper.me) not in self._holders():
-            await self._keep_copies()
+            # Nobody stores at a node far from the key. Yet it may be the only one that a peer behind a proxy can ask.
+            kept = self._keeper.kept
+            for peer, entry in list(self._entries.items()):
+                if entry[1] > kept.get(peer, (b"", 0.0))[1]:
+                    await self._keeper.store(self._keeper.me, peer, *entry)
         return tuple(sealed for sealed, _ in self._entries.values())
 
     @property
@@ -195,13 +199,6 @@ class KademliaDHT:
 
     def _others(self) -> list[tuple[int, PeerId]]:
         return [holder for holder in self._holders() if holder[1] != self._keeper.me]
-
-    async def _keep_copies(self) -> None:
-        """Nobody stores at a node far from the key. Yet it may be the only one that a peer behind a proxy can ask."""
-        kept = self._keeper.kept
-        for peer, entry in list(self._entries.items()):
-            if entry[1] > kept.get(peer, (b"", 0.0))[1]:
-                await self._keeper.store(self._keeper.me, peer, *entry)
 
     async def _store_at_all(self, author: PeerId, sealed: bytes, expires_s: float) -> None:
         tried: set[int] = set()

@@ -8,6 +8,7 @@ is useless without its private key: the later frames can be neither read nor wri
 
 import asyncio
 import struct
+from dataclasses import dataclass
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -64,25 +65,20 @@ async def answer(
     return Circuit(stream, peer, answering, opening, asked.punches, region)
 
 
+@dataclass(eq=False)
 class Circuit:
     """A `swarm.net.transport.Stream` through a relay."""
 
-    def __init__(
-        self,
-        stream: AuditedStream,
-        remote: PeerId,
-        send_key: bytes,
-        receive_key: bytes,
-        punches: bool,
-        relay_region: str,
-    ) -> None:
-        self.relay_region = relay_region
-        """The relay's region, as the relay announces it; empty while that is unknown."""
-        self.punches = punches
-        """Whether this stream only arranges a direct connection."""
-        self._stream = stream
-        self.remote = remote
-        self._sealing, self._opening = AESGCM(send_key), AESGCM(receive_key)
+    stream: AuditedStream
+    remote: PeerId
+    sealing: AESGCM
+    opening: AESGCM
+    punches: bool
+    """Whether this stream only arranges a direct connection."""
+    relay_region: str
+    """The relay's region, as the relay announces it; empty while that is unknown."""
+
+    def __post_init__(self) -> None:
         self._sent = self._received = 0
         self._one_at_a_time = asyncio.Lock()
 
@@ -92,16 +88,16 @@ class Circuit:
             for begin in range(0, max(1, len(view)), _PIECE_BYTES):
                 piece = view[begin : begin + _PIECE_BYTES]
                 mark = _MORE if begin + _PIECE_BYTES < len(view) else _LAST
-                sealed = self._sealing.encrypt(_NONCE.pack(self._sent), mark + bytes(piece), None)
+                sealed = self.sealing.encrypt(_NONCE.pack(self._sent), mark + bytes(piece), None)
                 self._sent += 1
-                await self._stream.send(wire.RelayData(memoryview(sealed)))
+                await self.stream.send(wire.RelayData(memoryview(sealed)))
 
     async def receive(self, max_bytes: int) -> bytearray:
         frame = bytearray()
         while True:
-            data = await self._stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
+            data = await self.stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
             try:
-                piece = self._opening.decrypt(_NONCE.pack(self._received), data.data, None)
+                piece = self.opening.decrypt(_NONCE.pack(self._received), data.data, None)
             except InvalidTag:
                 raise ProtocolError(f"a relayed frame that {self.remote} did not seal") from None
             self._received += 1
@@ -112,10 +108,10 @@ class Circuit:
                 return frame
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        self._stream.limit_rate(bytes_per_s)
+        self.stream.limit_rate(bytes_per_s)
 
     def close(self) -> None:
-        self._stream.close()
+        self.stream.close()
 
 
 async def _say(stream: AuditedStream, identity: Identity, key: wire.RelayKey) -> None:
@@ -132,11 +128,11 @@ def _checked(data: wire.RelayData, identity: Identity, run_id: str, peer: PeerId
     return said
 
 
-def _keys(own: X25519PrivateKey, theirs: bytes, both: bytes) -> tuple[bytes, bytes]:
+def _keys(own: X25519PrivateKey, theirs: bytes, both: bytes) -> tuple[AESGCM, AESGCM]:
     """The sending keys of the opening and the answering end. Raises ProtocolError for an invalid public key."""
     try:
         secret = own.exchange(X25519PublicKey.from_public_bytes(theirs))
     except ValueError:
         raise ProtocolError("a relayed stream with a key that is none") from None
     keys = HKDF(SHA256(), 2 * _KEY_BYTES, salt=both, info=b"tapestry circuit 1").derive(secret)
-    return keys[:_KEY_BYTES], keys[_KEY_BYTES:]
+    return AESGCM(keys[:_KEY_BYTES]), AESGCM(keys[_KEY_BYTES:])

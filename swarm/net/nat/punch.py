@@ -40,7 +40,7 @@ async def open_lane(lanes: Lanes, arranging: Stream, host: str) -> Lane:
     try:
         taken = take_port(host)
         try:
-            await _say(arranging, Punch(host, _port(taken), None))
+            await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], None)))
             there = await _hear(arranging)
             if there.ticket is None:
                 raise ProtocolError("an answer without a ticket")
@@ -59,11 +59,12 @@ async def give_lane(lanes: Lanes, arranging: Stream, host: str) -> None:
         there = await _hear(arranging)
         taken = take_port(host)
         try:
-            await _say(arranging, Punch(host, _port(taken), lanes.ticket_for(arranging.remote, ())))
+            ticket = lanes.ticket_for(arranging.remote, ())
+            await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], ticket)))
         except BaseException:
             taken.close()
             raise
-        await lanes.accept_by(await punch(taken, there))
+        lanes.accept(*await asyncio.open_connection(sock=await punch(taken, there)))
     except (OSError, ProtocolError) as error:
         raise StreamLostError(f"no direct connection to {arranging.remote}: {error}") from None
 
@@ -81,7 +82,7 @@ async def punch(taken: socket.socket, there: Punch) -> socket.socket:
     """
     loop = asyncio.get_running_loop()
     until_s = monotonic_s() + PUNCH_LIMIT_S
-    family, port = taken.family, _port(taken)
+    family, port = taken.family, taken.getsockname()[1]
     while True:
         try:
             async with asyncio.timeout(min(_TRY_LIMIT_S, until_s - monotonic_s())):
@@ -98,10 +99,6 @@ async def punch(taken: socket.socket, there: Punch) -> socket.socket:
         taken = _bound(family, port)
 
 
-async def _say(arranging: Stream, here: Punch) -> None:
-    await arranging.send(growing.to_msgpack(here))
-
-
 async def _hear(arranging: Stream) -> Punch:
     """The other end's message. Raises ProtocolError if no peer can be seen at its address."""
     async with asyncio.timeout(PUNCH_LIMIT_S):
@@ -113,10 +110,6 @@ async def _hear(arranging: Stream) -> Punch:
     if address.is_loopback or address.is_multicast or address.is_unspecified or not 0 < there.port < 2**16:
         raise ProtocolError("a direct connection to where no peer is seen")
     return there
-
-
-def _port(taken: socket.socket) -> int:
-    return taken.getsockname()[1]
 
 
 def _bound(family: int, port: int) -> socket.socket:

@@ -159,8 +159,9 @@ class Relay:
         if is_full or (is_observer and self._observing >= MAX_JOINED_OBSERVERS):
             await stream.send(wire.Refusal("busy", "this relay has too many streams already"))
             return
-        if not is_observer:
-            await self._until_free(peer)
+        until_s = monotonic_s() + (0.0 if is_observer else _FREE_LIMIT_S)
+        while self._here[peer] and not self._parked.get(peer) and (left_s := until_s - monotonic_s()) > 0:
+            await self._came.wait_within(left_s)
         parked = await self._take(peer, stream)
         if parked is None:
             await stream.send(wire.Refusal("not_here", f"{peer} has parked no stream here"))
@@ -173,14 +174,7 @@ class Relay:
         finally:
             parked.stream.close()
             self._observing -= is_observer
-            self._joined[asker] -= 1
-            if not self._joined[asker]:
-                del self._joined[asker]
-
-    async def _until_free(self, peer: PeerId) -> None:
-        until_s = monotonic_s() + _FREE_LIMIT_S
-        while self._here[peer] and not self._parked.get(peer) and (left_s := until_s - monotonic_s()) > 0:
-            await self._came.wait_within(left_s)
+            self._joined -= Counter([asker])
 
     async def _take(self, peer: PeerId, stream: AuditedStream) -> _Parked | None:
         """Takes a parked stream of `peer` and tells its other end. Skips streams that are gone."""

@@ -65,10 +65,11 @@ class Upnp:
         if location is None:
             raise RouterError("a malformed answer")
         description = await self._request(location[1])
-        services = [each for each in description.iterfind(".//{*}service") if _SERVICE.fullmatch(_kind(each))]
+        listed = description.iterfind(".//{*}service")
+        services = [each for each in listed if _SERVICE.fullmatch(_text(each, "serviceType"))]
         for service in services[:_MOST_SERVICES]:
             with suppress(RouterError, ValueError):
-                self._service = _kind(service)
+                self._service = _text(service, "serviceType")
                 self._control_url = urljoin(_text(description, "URLBase") or location[1], _text(service, "controlURL"))
                 host = IPv4Address(_text(await self._call("GetExternalIPAddress", {}), "NewExternalIPAddress"))
                 if not host.is_unspecified:
@@ -111,10 +112,6 @@ class Upnp:
 
 def _mapping_key(outer_port: int) -> dict[str, object]:
     return {"NewRemoteHost": "", "NewExternalPort": outer_port, "NewProtocol": "TCP"}
-
-
-def _kind(service: ElementTree.Element) -> str:
-    return _text(service, "serviceType")
 
 
 def _text(element: ElementTree.Element, name: str) -> str:

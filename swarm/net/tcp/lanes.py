@@ -15,7 +15,6 @@ that follow. After a stream has ended, its connection can carry the next one, if
 
 import asyncio
 import os
-import socket
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -141,10 +140,6 @@ class Lanes:
         """Serves an incoming connection. `first` is the part of its opening that was read already."""
         spawn(self._tasks, self._accept(reader, writer, first))
 
-    async def accept_by(self, made: socket.socket) -> None:
-        """Serves a connection made in another way like one that this peer has accepted."""
-        self.accept(*await asyncio.open_connection(sock=made))
-
     async def answers(self, peer: PeerId, ticket: Ticket, host: str) -> bool:
         """Whether the peer that gave this ticket answers at this host: it must end an empty stream under its keys."""
         ports = list(dict.fromkeys(port for _, port in ticket.addresses))[:_MAX_IDLE]
@@ -224,7 +219,7 @@ class Lanes:
             writer.write(ticket.id + nonce)
             answer = await reader.readexactly(ID_BYTES)
             outward, inward = _keys(ticket.secret, nonce + answer)
-            return self._connection(peer, reader, writer, outward, inward)
+            return self._track(Connection(peer, reader, writer, outward, inward))
         except BaseException:
             writer.close()
             raise
@@ -241,7 +236,7 @@ class Lanes:
             writer.close()
             return
         inward, outward = _keys(given.ticket.secret, nonces)
-        connection = self._connection(given.peer, reader, writer, outward, inward)
+        connection = self._track(Connection(given.peer, reader, writer, outward, inward))
         try:
             # Longer than the dialler keeps the connection, so that it is not closed under a stream that begins.
             while connection.is_usable and await connection.begins(2 * _IDLE_LIMIT_S):
@@ -280,15 +275,7 @@ class Lanes:
         finally:
             self._greeting -= 1
 
-    def _connection(
-        self,
-        peer: PeerId,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        send_key: bytes,
-        receive_key: bytes,
-    ) -> Connection:
-        connection = Connection(peer, reader, writer, send_key, receive_key)
+    def _track(self, connection: Connection) -> Connection:
         self.meter.watch(connection.socket)
         self._open.add(connection)
         return connection

@@ -85,7 +85,10 @@ class Port:
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             spawn(self._tasks, self._sort(reader, writer, take_lane))
 
-        _allow_files()
+        # Raises the usual limit of 1,024 open files, as p2pd does for itself: each copied connection takes two.
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < _FILES:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (_FILES if hard < 0 else min(_FILES, hard), hard))
         while self._sockets:
             self._servers.append(await asyncio.start_server(accept, sock=self._sockets.pop(), backlog=MAX_CONNECTIONS))
 
@@ -197,13 +200,6 @@ async def copy_stream(
             writer.write(data)
             await writer.drain()
     writer.close()
-
-
-def _allow_files() -> None:
-    """Raises the usual limit of 1,024 open files, as p2pd does for itself: each copied connection takes two."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < _FILES:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (_FILES if hard < 0 else min(_FILES, hard), hard))
 
 
 def _family(host: str) -> socket.AddressFamily:
