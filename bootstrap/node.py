@@ -277,7 +277,7 @@ class BootstrapNode:
             case wire.PushDocuments(documents):
                 await self._shelf.save(self._shelf.take(self._witness.chain.mark.rules, documents))
             case wire.GetRestarts():
-                await stream.send(wire.RestartsAre(self._witness.restarts))
+                await stream.send(wire.RestartsAre(self._witness.chain.restarts))
             case _:
                 raise ProtocolError(f"a bootstrap node does not answer {type(request).__name__}")
 

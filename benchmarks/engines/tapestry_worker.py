@@ -98,6 +98,7 @@ class TapestryWorker(Worker):
         settled_s = monotonic_s()
         averaged_s = self._averaged_s or settled_s  # a proposal may overtake this peer's own last chunks
         rostered_s = self._rostered_s or averaged_s
+        run = self._run
         return RoundFigures(
             form_s=rostered_s - called_s,
             data_s=averaged_s - rostered_s,
@@ -105,7 +106,8 @@ class TapestryWorker(Worker):
             commit_cpu_s=self._context.replica.step_cpu_s,
             closed_bytes=meter.take_closed_bytes(),
             abroad_bytes=self._abroad_bytes() - abroad_bytes,
-            named_bytes=self._named_bytes(),
+            # base and outer state, the residual in int8, and the result as it travels
+            named_bytes=(4 * (1 + run.rule.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
             group_size=min(counted_peers(self._engine, self._context.head.round)),
         )
 
@@ -133,18 +135,10 @@ class TapestryWorker(Worker):
 
     def _watch(self, event: events.AnyEvent) -> None:
         """Notes when the phases of a round end."""
-        match event:
-            case events.RosterReady():  # of the last attempt, should there be several
-                self._rostered_s = monotonic_s()
-            case events.Reduced():
-                self._averaged_s = monotonic_s()
-            case _:
-                return
-
-    def _named_bytes(self) -> int:
-        """Base and outer state, the residual in int8, and the result as it travels."""
-        vectors = 1 + self._run.rule.vectors
-        return (4 * vectors + 1) * self._run.grid.elements + self._run.encoded_bytes_total
+        if isinstance(event, events.RosterReady):  # of the last attempt, should there be several
+            self._rostered_s = monotonic_s()
+        elif isinstance(event, events.Reduced):
+            self._averaged_s = monotonic_s()
 
     def _abroad_bytes(self) -> int:
         """Bytes of all frames so far to peers of other jurisdictions."""

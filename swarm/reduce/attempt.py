@@ -25,7 +25,6 @@ from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.grid import Buffer
 
 WINDOW_CHUNKS = 24
 """How many chunks senders may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""
@@ -69,6 +68,10 @@ class ChunkResults:
         """The digest of a chunk's result; None if there is no result yet."""
         return self._digests.get(chunk)
 
+    def digests(self) -> tuple[bytes, ...]:
+        """Those of all results so far, in grid order."""
+        return tuple(self._digests[chunk] for chunk in sorted(self._digests))
+
     def adopt(self, result: ChunkResult, digest: bytes = b"", rms: float = math.nan) -> None:
         """Takes a result from another peer. Raises ProtocolError if it is not well-formed for this roster."""
         if not rms <= self._run.charter.reduce.max_rms:  # whoever measured `rms` has checked the encoding too
@@ -82,7 +85,10 @@ class ChunkResults:
         chunk = result.chunk
         assert chunk not in self._results, chunk
         digest = digest or result_digest(result.contributors, result.data)
-        data = self._copy(chunk, result.data)
+        try:
+            data = self._store.copy(result.data)
+        except StateError:  # other peers need the result. This one learns of its full disk when it saves them
+            data = memoryview(bytes(result.data))
         self._results[chunk], self._digests[chunk] = ChunkResult(chunk, result.contributors, data, result.made), digest
         for asker in self._askers.pop(chunk, ()):
             asker.put_nowait(chunk)
@@ -100,11 +106,9 @@ class ChunkResults:
         """Forgets all results, so that the next attempt can use their slots."""
         self._results.clear()
 
-    def _copy(self, chunk: int, data: Buffer) -> memoryview:
-        try:
-            return self._store.copy(data)
-        except StateError:  # other peers need the result. This one learns of its full disk when it saves them
-            return memoryview(bytes(data))
+
+def denial(round_number: int, denied: Denied) -> events.UpdateDenied:
+    return events.UpdateDenied(round=round_number, code=denied.code, reason=denied.reason, policy=denied.policy)
 
 
 def check_asked(result: ChunkResult, allowed: set[int]) -> None:
@@ -173,11 +177,7 @@ class Attempt:
             members=members, recipient=peer, recipient_region=region, round_number=self.roster.round
         )
         if isinstance(verdict, Denied):
-            self.sink(
-                events.UpdateDenied(
-                    round=self.roster.round, code=verdict.code, reason=verdict.reason, policy=verdict.policy
-                )
-            )
+            self.sink(denial(self.roster.round, verdict))
         return verdict
 
     def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
@@ -223,12 +223,12 @@ class Arrivals:
     @contextmanager
     def taking(self, seat: int, chunk: int, given: wire.Part | wire.Sum | wire.GetReduced) -> Generator[None]:
         """Wraps the time for which a frame that has arrived waits for its turn."""
-        came_s = monotonic_s()
+        came_s, plan, me = monotonic_s(), self._attempt.plan, self._attempt.seat
         # A frame for an heir first went to an owner that failed, so its time says nothing.
-        if not isinstance(given, wire.GetReduced) and self._is_first_owner(seat, chunk):
+        if not isinstance(given, wire.GetReduced) and plan.upstream(seat, chunk, frozenset()) == me:
             lasted_s = came_s - self._began_s - self._held_s[seat]
-            if isinstance(given, wire.Sum) and not self._is_whole(given.contributors, self._below(seat)):
-                lasted_s -= self._attempt.closes_after_s(self._attempt.plan.depth - 2)
+            if isinstance(given, wire.Sum) and not self._is_whole(given.contributors, plan.branch(me, seat)):
+                lasted_s -= self._attempt.closes_after_s(plan.depth - 2)
             self._slowest_s = max(self._slowest_s or 0.0, lasted_s)
         try:
             yield
@@ -246,12 +246,6 @@ class Arrivals:
         if not attempt.failed and all(self._is_whole(bitmap, everybody) for bitmap in bitmaps):
             return self.took_s
         return self._slowest_s
-
-    def _is_first_owner(self, seat: int, chunk: int) -> bool:
-        return self._attempt.plan.upstream(seat, chunk, frozenset()) == self._attempt.seat
-
-    def _below(self, seat: int) -> frozenset[int]:
-        return self._attempt.plan.branch(self._attempt.seat, seat)
 
     def _is_whole(self, bitmap: bytes, seats: frozenset[int]) -> bool:
         """Whether a bitmap has all of these seats that contribute."""
@@ -301,7 +295,8 @@ class Speakers:
     def look_again(self, chunk: int, scope: Set[int], *, is_last: bool = False) -> None:
         """Counts the kept frames whose senders now have their turn. `is_last` counts all that fit into the sum."""
         aside = self._aside.get(chunk, {})
-        for seat in sorted(aside, key=lambda seat: self._place(seat, chunk)):
+        # In the order of heirs. Seats that own nothing come last.
+        for seat in sorted(aside, key=lambda seat: len(list(self._before(seat, chunk)))):
             if self._has_turn(seat, chunk, scope) or (is_last and self._branch(seat) <= scope):
                 self._count(seat, chunk, aside.pop(seat))
 
@@ -328,7 +323,3 @@ class Speakers:
 
     def _sums_for(self, seat: int, chunk: int) -> frozenset[int]:
         return self._attempt.plan.sums_for(self._attempt.seat, seat, chunk)
-
-    def _place(self, seat: int, chunk: int) -> int:
-        """The seat's place in the order of heirs. Seats that own nothing come last."""
-        return sum(1 for _ in self._before(seat, chunk))

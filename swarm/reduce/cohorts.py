@@ -24,14 +24,10 @@ Loads = dict[int, int]
 """By seat, the peers that an owner carries."""
 
 
-def peers_a_server(run: Run, server_bps: int = SERVER_BPS) -> int:
-    """The trainers that one auxiliary peer carries."""
-    return max(1, _load(server_bps, run.of_round(1).peer_bps) // _UNITS - 1)
-
-
 def auxiliary_peers(run: Run, trainers: int, server_bps: int = SERVER_BPS) -> int:
     """The auxiliary peers that carry so many trainers, even if none of these can be dialled."""
-    return -(-trainers // peers_a_server(run, server_bps))
+    trainers_each = max(1, _load(server_bps, run.of_round(1).peer_bps) // _UNITS - 1)
+    return -(-trainers // trainers_each)
 
 
 def owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, each_bps: int) -> Loads:

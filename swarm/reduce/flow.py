@@ -82,8 +82,15 @@ class Pace:
             self._busy.pop(lane.place, None)
 
     def is_ahead(self, lane: "PacedLane") -> bool:
-        """Whether another lane that has a chunk at hand is behind this one."""
-        return any(lane.is_ahead_of(next(iter(others))) for others in self._busy.values())
+        """Whether a lane is ahead of another one that has a chunk at hand.
+
+        It may lead by the slack, plus one chunk because progress counts whole chunks.
+        """
+        own_sent, own_chunks = lane.place
+        return any(
+            own_sent / own_chunks > sent / chunks + _SLACK * (1 - sent / chunks) + 1 / min(own_chunks, chunks)
+            for sent, chunks in self._busy
+        )
 
 
 class PacedLane:
@@ -100,10 +107,6 @@ class PacedLane:
     def place(self) -> tuple[int, int]:
         return self._sent, self._chunks
 
-    @property
-    def progress(self) -> float:
-        return self._sent / self._chunks
-
     async def turn(self) -> None:
         """Waits while this lane, which has a chunk to send, is ahead of another lane that has one too."""
         self._pace.works(self)
@@ -118,14 +121,9 @@ class PacedLane:
     def sent(self) -> None:
         self._pace.rests(self)
         self._sent += 1
-        if self.progress >= _FREE_FROM:
+        if self._sent / self._chunks >= _FREE_FROM:
             self._stream.limit_rate(None)
         self._pace.moved.fire()
-
-    def is_ahead_of(self, other: "PacedLane") -> bool:
-        """Whether this lane is ahead by more than the slack, plus one chunk because progress counts whole chunks."""
-        chunk = 1 / min(self._chunks, other._chunks)
-        return self.progress > other.progress + _SLACK * (1 - other.progress) + chunk
 
 
 class Silence:

@@ -275,8 +275,7 @@ class GuardedSum:
         self._summed[key] = given.factor
         if isinstance(given.values, bytes):
             self._codec.accumulate(given.values, self.sum_n.size, times, self.sum_n, is_first, is_checked=True)
-            return
-        if is_first:
+        elif is_first:
             np.multiply(given.values, np.float32(times), out=self.sum_n)
         else:
             add_weighted(self.sum_n, given.values, np.float32(times))

@@ -9,6 +9,7 @@ Secure sums have no such check, since their owners cannot read a mean.
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TypeVar
 
 import msgspec
@@ -87,24 +88,20 @@ def stated_fault(made: wire.MeanMade) -> str:
     return fault_of(made.chunk, made.rms, made.least_rms, made.most_rms)
 
 
+@dataclass(eq=False)
 class Inspector:
     """One peer's signatures and checks in one attempt."""
 
-    def __init__(
-        self,
-        run: Run,
-        roster: Roster,
-        plan: ReducePlan,
-        limits: Limits,
-        identity: Identity,
-        on_refused: Callable[[wire.Sealed, str], None],
-    ) -> None:
-        """`on_refused` is called with the statement and the fault of each wrong mean, also of this peer's own."""
-        self._run, self._roster, self._plan = run, roster, plan
-        self.limits = limits
-        self._identity = identity
-        self._on_refused = on_refused
-        self._scratch = np.empty(run.grid.length(0), np.float32)
+    run: Run
+    roster: Roster
+    plan: ReducePlan
+    limits: Limits
+    identity: Identity
+    on_refused: Callable[[wire.Sealed, str], None]
+    """Called with the statement and the fault of each wrong mean, also of this peer's own."""
+
+    def __post_init__(self) -> None:
+        self._scratch = np.empty(self.run.grid.length(0), np.float32)
         self.measured: dict[bytes, float] = {}
         """The lengths of results by digest, so that the vote need not decode them again."""
         self.own_fault = ""
@@ -115,7 +112,7 @@ class Inspector:
 
         A mean that is far longer than its updates is this machine's own fault. It stays as it is, so that it is found.
         """
-        bitmap, mean_n = self._roster.bitmap(taken.counted), taken.values_n
+        bitmap, mean_n = self.roster.bitmap(taken.counted), taken.values_n
         rms, most = rms_of(mean_n), self.limits.most_rms(chunk, bitmap)
         if not math.isfinite(rms) or rms > max(most, QUANTISED * taken.length_of_updates / math.sqrt(mean_n.size)):
             return taken
@@ -130,9 +127,9 @@ class Inspector:
     def signed(self, mean: Mean) -> Mean:
         """This peer's own mean with its statement. A wrong one is signed too: that is how others learn of the fault."""
         made = self._statement(mean)
-        sealed = wire.seal(self._identity, made)
+        sealed = wire.seal(self.identity, made)
         if is_proof(made):
-            self._on_refused(sealed, stated_fault(made))
+            self.on_refused(sealed, stated_fault(made))
             if not made.is_sum:
                 self.own_fault = self.own_fault or stated_fault(made)
         return msgspec.structs.replace(mean, made=sealed)
@@ -146,28 +143,28 @@ class Inspector:
         """
         if mean.made is None:
             raise ProtocolError("a mean without its owner's signature")
-        stated, maker, own = read_made(mean.made, self._run.id), mean.made.author, self._statement(mean)
+        stated, maker, own = read_made(mean.made, self.run.id), mean.made.author, self._statement(mean)
         if _subject(stated) != _subject(own):
             if maker == sender:  # no proof for others, but this peer knows who is at the other end
-                self._on_refused(mean.made, f"for chunk {mean.chunk} is not the one that it has signed")
+                self.on_refused(mean.made, f"for chunk {mean.chunk} is not the one that it has signed")
             raise ProtocolError("a mean that is not the one that its owner has signed")
         if not (maker == sender if own.is_sum else self._may_own(maker, mean.chunk)):
             raise ProtocolError("a mean that another peer than an owner of its chunk has signed")
         if fault := stated_fault(own):
-            self._on_refused(mean.made, fault)
+            self.on_refused(mean.made, fault)
             raise WrongMeanError(f"the mean of {maker} {fault}")
         return own.digest, own.rms
 
     def _statement(self, mean: Mean) -> wire.MeanMade:
-        run, chunk, bitmap, is_sum = self._run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)
+        run, chunk, bitmap, is_sum = self.run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)
         rms = measure(run.codec if is_sum else run.result_codec, mean.data, self._scratch[: run.grid.length(chunk)])
         digest = result_digest(bitmap, mean.data)
         if not is_sum:
             self.measured[digest] = rms
         return wire.MeanMade(
             run_id=run.id,
-            round=self._roster.round,
-            roster=self._roster.digest,
+            round=self.roster.round,
+            roster=self.roster.digest,
             chunk=chunk,
             is_sum=is_sum,
             digest=digest,
@@ -178,7 +175,7 @@ class Inspector:
 
     def _may_own(self, peer: PeerId, chunk: int) -> bool:
         """Whether a peer is the first owner of a chunk's result, or one of its heirs."""
-        seat, plan = self._roster.index.get(peer), self._plan
+        seat, plan = self.roster.index.get(peer), self.plan
         if seat is None:
             return False
         if plan.owner(plan.root, chunk, frozenset()) == seat:

@@ -259,7 +259,9 @@ class Judge:
                 suspects.append((min(self.shares(peer)), peer))
         if suspects:
             worst = min(suspects)[1]
-            self._leave_out(worst, seen[worst])
+            fault = seen[worst].left_out_for = seen[worst].fault
+            advice = ". Look at its data and its trainer" if worst == self._me else ""
+            self._say(f"{self._updates_of(worst)} {fault}: this peer leaves them out until they agree{advice}")
 
     def measured(self, peer: PeerId, times: float, most: float) -> None:
         """Reports a peer whose update is `times` as long as the median, if that is above `most`."""
@@ -274,11 +276,6 @@ class Judge:
         if peer not in self._too_long and len(self._too_long) < _MOST_PEERS:
             self._too_long.add(peer)
             self._say(f"{self._updates_of(peer)} are too long for the charter's inner_lr: this peer leaves them out")
-
-    def _leave_out(self, peer: PeerId, record: _Record) -> None:
-        record.left_out_for = record.fault
-        advice = ". Look at its data and its trainer" if peer == self._me else ""
-        self._say(f"{self._updates_of(peer)} {record.left_out_for}: this peer leaves them out until they agree{advice}")
 
     def _updates_of(self, peer: PeerId) -> str:
         return "this peer's own updates" if peer == self._me else f"the updates of {peer}"

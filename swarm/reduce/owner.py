@@ -234,8 +234,7 @@ class Owner:
         self.speakers.settled(chunk)
         self._open_sums.discard(chunk)
         self._queue.discard(chunk)
-        outbox = self._outboxes.pop(chunk, None)
-        if outbox is not None:
+        if (outbox := self._outboxes.pop(chunk, None)) is not None:
             outbox.put_nowait(chunk)  # the lane need not wait for this sum
 
     def send_up_by(self, chunk: int, outbox: "asyncio.Queue[int]") -> None:
@@ -275,7 +274,10 @@ class Owner:
     def _close(self, chunk: int) -> None:
         """Adds this peer's own part, and finishes the sum."""
         self._open.discard(chunk)
-        self._add_own(chunk)
+        attempt = self._attempt
+        contribution = attempt.delivery.contribution
+        if contribution is not None and chunk not in self.sums:
+            self._open_sums.add_own(chunk, attempt.seat, contribution.x_N[attempt.run.grid.bounds(chunk)])
         self._finish(chunk)
 
     def _finish(self, chunk: int) -> None:
@@ -291,12 +293,6 @@ class Owner:
         found = self._attempt.plan.scope(self._attempt.seat, chunk, self._attempt.failed)
         assert found is not None
         return found
-
-    def _add_own(self, chunk: int) -> None:
-        attempt = self._attempt
-        contribution = attempt.delivery.contribution
-        if contribution is not None and chunk not in self.sums:
-            self._open_sums.add_own(chunk, attempt.seat, contribution.x_N[attempt.run.grid.bounds(chunk)])
 
     def _conclude(self, chunk: int) -> None:
         """Makes the result, as the root's owner."""
@@ -333,8 +329,7 @@ class Owner:
     def _send_up(self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0) -> None:
         """Keeps the sum for the chunk's owner above, and tells the lane to that owner."""
         self.sums[chunk] = self._signed(wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length))
-        outbox = self._outboxes.pop(chunk, None)
-        if outbox is not None:
+        if (outbox := self._outboxes.pop(chunk, None)) is not None:
             outbox.put_nowait(chunk)
 
     def _make(self, chunk: int, taken: ClosedSum, codec: Codec, rounding: Rounding | None) -> tuple[ClosedSum, Encoded]:

@@ -258,7 +258,8 @@ class ReducePlan:
         if count <= 1:
             return self._peers(numbers)
         seats = self._roster.seats
-        dealt = sorted(numbers, key=lambda n: (not seats[n].dialable, _rank(self._roster.round, seats[n].peer)))
+        ranks = {n: hashlib.sha256(f"{self._roster.round}/{seats[n].peer}".encode()).digest() for n in numbers}
+        dealt = sorted(numbers, key=lambda n: (not seats[n].dialable, ranks[n]))
         if self._owning is not None and self._owning.peer_bps:
             return self._by_links(dealt, self._owning)
         return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::count])) for first in range(count)))
@@ -378,7 +379,3 @@ def in_turn(weights: Sequence[int], turns: int) -> list[int]:
         ((2 * turn + 1) * scale // (2 * count), index) for index, count in enumerate(counts) for turn in range(count)
     ]
     return [index for _, index in sorted(places)]
-
-
-def _rank(round_number: int, peer: str) -> bytes:
-    return hashlib.sha256(f"{round_number}/{peer}".encode()).digest()

@@ -17,7 +17,7 @@ before the round's proposal has named its digest. Peers with another result then
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 
 from swarm import events
 from swarm.chain.roster import Roster
@@ -28,7 +28,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.net.tasks import Signal
+from swarm.net.tasks import Signal, spawn
 from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Arrivals, Attempt, ChunkResults, check_asked
 from swarm.reduce.delivery import Delivery
@@ -36,7 +36,7 @@ from swarm.reduce.exchange import exchange
 from swarm.reduce.flow import Pace, Silence
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.owner import Owner
+from swarm.reduce.owner import Given, Owner
 from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
@@ -48,7 +48,6 @@ _PROBE_LIMIT_S = 2.0
 _PACE_LIMIT_S = 5.0
 """How long a lane may wait for another that does not move, in runs that watch for silent peers."""
 _SILENT = "it has fallen silent"
-_GIVEN = wire.Part | wire.Sum | wire.GetReduced
 
 
 class Sums:
@@ -97,7 +96,8 @@ class Reduction:
         self.roster = roster
         self.plan = plan
         self.inspector = inspector
-        seat = roster.index[caller.peer_id]
+        self.seat = roster.index[caller.peer_id]
+        self.limit_s = limit_s
         self.sums = sums
         self.delivery = sums.delivery
         self.results = ChunkResults(run, roster, store, self._settled)
@@ -109,7 +109,7 @@ class Reduction:
             run=run,
             roster=roster,
             plan=plan,
-            seat=seat,
+            seat=self.seat,
             gate=gate,
             delivery=self.delivery,
             results=self.results,
@@ -133,14 +133,6 @@ class Reduction:
         self._errors: list[BaseException] = []
         self._given: dict[int, set[int]] = {}
         """Chunks that came from a seat. After a lost lane a peer goes to the next owner, so no chunk comes twice."""
-
-    @property
-    def seat(self) -> int:
-        return self._attempt.seat
-
-    @property
-    def limit_s(self) -> float:
-        return self._attempt.limit_s
 
     async def run(self) -> None:
         """Takes part until this peer holds a result for every chunk. Raises StreamLostError if no owner is left."""
@@ -197,15 +189,13 @@ class Reduction:
         assert serving is not None
         self._tasks.add(serving)
         ready: asyncio.Queue[int] = asyncio.Queue()
-        answering = asyncio.create_task(self._answer(stream, ready))
-        self._tasks.add(answering)
-        answering.add_done_callback(self._tasks.discard)
+        answering = spawn(self._tasks, self._answer(stream, ready))
         asked: set[int] = set()
         given_before = self._given.setdefault(seat, set())
         others = Turns()
         try:
             while True:
-                given = await stream.receive(_GIVEN, self._attempt.part_limit_bytes)
+                given = await stream.receive(Given, self._attempt.part_limit_bytes)
                 self._silence.heard(stream.remote)
                 for chunk in given.chunks if isinstance(given, wire.GetReduced) else (given.chunk,):
                     if not 0 <= chunk < self._chunks or chunk in given_before:
@@ -242,16 +232,13 @@ class Reduction:
         """Sends each result that the other peer asked for, as soon as it is there."""
         attempt, chunks, others = self._attempt, self._owner.unfinished, Turns()
         rate_bps = attempt.lane_rate_bps(self.roster.index[stream.remote], chunks)
-        try:
-            with attempt.results_pace.lane(stream, chunks, rate_bps) as lane:
-                while True:
-                    result = self.results[await ready.get()]
-                    await lane.turn()
-                    await self.send_result(stream, result)
-                    lane.sent()
-                    await others.after(attempt.run.grid.length(result.chunk))
-        except StreamLostError:
-            return
+        with suppress(StreamLostError), attempt.results_pace.lane(stream, chunks, rate_bps) as lane:
+            while True:
+                result = self.results[await ready.get()]
+                await lane.turn()
+                await self.send_result(stream, result)
+                lane.sent()
+                await others.after(attempt.run.grid.length(result.chunk))
 
     def _lose(self, seat: int, reason: str = "its stream ended early") -> None:
         self._attempt.report_lost(seat, "sender", reason)
@@ -364,19 +351,14 @@ class Reduction:
         await self._owner.see_to(chunks)
 
     async def _ask_existing(self, peer: PeerId, request: wire.GetReduced) -> None:
-        try:
+        with suppress(StreamLostError, ProtocolError, TimeoutError):  # then the chunks are reduced anew
             async with asyncio.timeout(_PROBE_LIMIT_S):
-                stream = await self._caller.open_bulk(peer, request, _PROBE_LIMIT_S)
-                try:
+                with closing(await self._caller.open_bulk(peer, request, _PROBE_LIMIT_S)) as stream:
                     for chunk in request.chunks:
                         answer = await stream.receive(wire.ChunkResult | wire.Missing, self._attempt.part_limit_bytes)
                         if isinstance(answer, wire.ChunkResult):
                             check_asked(answer, {chunk})
                             self._attempt.adopt(answer, peer)
-                finally:
-                    stream.close()
-        except (StreamLostError, ProtocolError, TimeoutError):
-            return  # this peer has no results to give; the chunks are reduced anew
 
     def _settled(self, chunk: int) -> None:
         self._owner.settled(chunk)

@@ -18,6 +18,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Set
 
 import msgspec
+from msgspec.structs import replace
 
 from swarm import growing
 from swarm.chain.electorate import Electorate
@@ -59,15 +60,13 @@ def promise(state: AcceptorState, round_number: int, ballot: Ballot) -> Acceptor
         return None
     if round_number < state.round:
         before = promise(state.before or AcceptorState(round_number), round_number, ballot)
-        return None if before is None else msgspec.structs.replace(state, before=before)
+        return None if before is None else replace(state, before=before)
     if round_number > state.round:
         is_next = round_number == state.round + 1
-        return AcceptorState(
-            round_number, ballot, None, msgspec.structs.replace(state, before=None) if is_next else None
-        )
+        return AcceptorState(round_number, ballot, None, replace(state, before=None) if is_next else None)
     if state.promised is not None and ballot < state.promised:
         return None
-    return msgspec.structs.replace(state, promised=ballot)
+    return replace(state, promised=ballot)
 
 
 def accept(state: AcceptorState, round_number: int, ballot: Ballot, value: bytes) -> AcceptorState | None:
@@ -76,18 +75,14 @@ def accept(state: AcceptorState, round_number: int, ballot: Ballot, value: bytes
     if promised is None:
         return None
     here = state.of(round_number)
-    if (
-        here is not None
-        and here.accepted is not None
-        and here.accepted.ballot == ballot
-        and here.accepted.value != value
-    ):
+    voted = None if here is None else here.accepted
+    if voted is not None and voted.ballot == ballot and voted.value != value:
         return None  # one ballot carries one value; anything else is its leader's equivocation
     if round_number == promised.round:
-        return msgspec.structs.replace(promised, accepted=Accepted(ballot, value))
+        return replace(promised, accepted=Accepted(ballot, value))
     assert promised.before is not None
-    before = msgspec.structs.replace(promised.before, accepted=Accepted(ballot, value))
-    return msgspec.structs.replace(promised, before=before)
+    before = replace(promised.before, accepted=Accepted(ballot, value))
+    return replace(promised, before=before)
 
 
 def highest(accepted: list[Accepted]) -> Accepted | None:

@@ -18,6 +18,7 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.reduce.attempt import denial
 from swarm.reduce.delivery import Contribution, Delivery, Rounding, loss_of
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums, OpenSums
@@ -61,17 +62,9 @@ class Masking:
         if self._seat not in self.circles.givers:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
             denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
-            self._peer.sink(
-                events.UpdateDenied(
-                    round=self._roster.round, code=denied.code, reason=denied.reason, policy=denied.policy
-                )
-            )
+            self._peer.sink(denial(self._roster.round, denied))
             return False
         return True
-
-    @property
-    def masked_among(self) -> int:
-        return members_in(self._roster, self.circles.summed_by(self._plan.neighbours(self._seat)))
 
     def stage(self, offer: Offer | None) -> Stage:
         """The driver of this attempt's secure sums; `offer` is this peer's input to them."""
@@ -122,13 +115,8 @@ class Aggregator:
         """Forgets what this peer has kept of others' updates as an owner: founders have taken their rounds back."""
         self.rounding = Rounding(self._replica.run.fragments, self._replica.residuals)
         """An auxiliary peer's error feedback."""
-        self.judge = Judge(lambda text: self._peer.sink(events.Note(text=text)), self._peer.me)
+        self.judge = Judge(self._peer.note, self._peer.me)
         """Remembers which peers' updates contradict all others, as this peer has seen it."""
-
-    def use_reduction(self, reduction: Reduction) -> None:
-        """The reduction of a new attempt, after `end_reduction`."""
-        self.reduction = reduction
-        self._replica.news.changed.fire()
 
     def end_reduction(self) -> None:
         """Ends the last attempt's reduction: it serves no peer any more, frees its memory, and teaches deadlines."""
@@ -169,7 +157,8 @@ class Aggregator:
             return Sums(Delivery(run, given, self._replica.residuals), open_sums)
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
         taken = offer if offer is not None and masking.takes(offer) else None
-        given = await self._contribution(roster, plan, taken, masking.masked_among)
+        circle = masking.circles.summed_by(plan.neighbours(roster.index[self._peer.me]))
+        given = await self._contribution(roster, plan, taken, members_in(roster, circle))
         return MaskedSums(run, roster, given, masking.stage(taken), self._replica.residuals)
 
     async def weigh(self, offer: Offer | None) -> None:
@@ -198,11 +187,7 @@ class Aggregator:
             )
             if denied is not None:
                 offer.is_withheld = True
-                self._peer.sink(
-                    events.UpdateDenied(
-                        round=self._replica.round, code=denied.code, reason=denied.reason, policy=denied.policy
-                    )
-                )
+                self._peer.sink(denial(self._replica.round, denied))
         return offer.is_withheld
 
     def current_ranges(self) -> bytes:
@@ -265,9 +250,7 @@ class Aggregator:
             offer.is_withheld = True
             # A secure sum fails for each announced update that does not come, so it must go on without this peer.
             offer.has_diverged = not masked_among and judged.code in (Reason.NORM_BOUND, Reason.OUT_OF_RANGE)
-            self._peer.sink(
-                events.UpdateDenied(round=roster.round, code=judged.code, reason=judged.reason, policy=judged.policy)
-            )
+            self._peer.sink(denial(roster.round, judged))
             return None
         offer.ballots.add(roster.ballot)
         return Contribution(offer.x_N, judged)
@@ -313,10 +296,6 @@ async def settle(
         elif reduction is None or not was_given:
             left.put(chunk, loss_of(run, x_N[run.grid.bounds(chunk)]))
         else:
-            reduction.delivery.settle_chunk(
-                chunk,
-                left,
-                digest=decided.value.chunk_digests[chunk],
-                group_bitmap=decided.roster.bitmap(reduction.plan.neighbours(reduction.seat).intersection(counted)),
-            )
+            near = decided.roster.bitmap(reduction.plan.neighbours(reduction.seat).intersection(counted))
+            reduction.delivery.settle_chunk(chunk, left, digest=decided.value.chunk_digests[chunk], group_bitmap=near)
     return True

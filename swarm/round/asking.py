@@ -6,6 +6,7 @@ attempt that is still forming begins again under the new rules.
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 from swarm import events
 from swarm.chain.electorate import few_of
@@ -147,10 +148,8 @@ def read_documents(ctx: Context) -> None:
 
 async def ask_documents(ctx: Context, peer: PeerId) -> None:
     """Gets the documents of a peer that follows other rules."""
-    try:
+    with suppress(StreamLostError, ProtocolError):  # the next peer that names other rules is asked again
         answer = await ctx.peer.caller.ask(
             peer, wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S
         )
         told_documents(ctx, answer.documents)
-    except (StreamLostError, ProtocolError):
-        return  # the next peer that names other rules is asked again

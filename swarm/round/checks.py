@@ -112,8 +112,8 @@ class MeanChecks:
     def __init__(self, peer: LocalPeer, replica: Replica) -> None:
         self._peer, self._replica = peer, replica
         self.suspects = Suspects(replica.run.id, peer.sink)
-        self._last: tuple[bytes, Inspector] | None = None
-        """The digest of the latest roster, and its inspector, which has measured most results already."""
+        self._last: Inspector | None = None
+        """The inspector of the latest roster, which has measured most results already."""
 
     def on_record(self) -> Lengths:
         """The summary in the last record."""
@@ -129,11 +129,8 @@ class MeanChecks:
             if plan.owner(plan.root, 0, plan.root.seats - {seat}) == seat:
                 self._peer.warn(warnings.cannot_replace(peer))
         limits = Limits(self._replica.run, roster, self.on_record())
-        self._last = (
-            roster.digest,
-            Inspector(self._replica.run, roster, plan, limits, self._peer.identity, self.suspects.refuse),
-        )
-        return self._last[1]
+        self._last = Inspector(self._replica.run, roster, plan, limits, self._peer.identity, self.suspects.refuse)
+        return self._last
 
     async def summary(self, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
         """The summary that a value must state. Raises ProtocolError, and names the leader, if a result is wrong."""
@@ -143,7 +140,7 @@ class MeanChecks:
         return await roster.format.lengths(self.on_record(), lambda: self._measure(run, value, roster, results))
 
     async def _measure(self, run: Run, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
-        inspector = self._last[1] if self._last is not None and self._last[0] == roster.digest else None
+        inspector = self._last if self._last is not None and self._last.roster.digest == roster.digest else None
         measured = {} if inspector is None else inspector.measured
         limits = Limits(run, roster, self.on_record()) if inspector is None else inspector.limits
         scratch_c, others = np.empty(run.grid.length(0), np.float32), Turns()
@@ -203,22 +200,18 @@ class HardwareCheck:
         Raises:
             StateError: they are damaged, and the state folder cannot restore them.
         """
-        news, run = self._replica.news, self._replica.run
+        replica = self._replica
+        news, run = replica.news, replica.run
         chunks = range(run.fragments.whole.chunks) if news.is_state_suspect else self._chunks
         news.is_state_suspect = False
-        if await is_intact(run, self._replica.head, chunks):
+        if await is_intact(run, replica.head, chunks):
             return True
         reason = "a bit of the Shared Base has flipped in its memory"
-        good = await resume(
-            self._replica.run.whole,
-            self._replica.store,
-            lambda text: self._peer.sink(events.Note(text=text)),
-            until=self._replica.head.round,
-        )
-        if good is None or good.state_digest != self._replica.head.state_digest:
+        good = await resume(replica.run.whole, replica.store, self._peer.note, until=replica.head.round)
+        if good is None or good.state_digest != replica.head.state_digest:
             self.name(self._peer.me, reason, is_repaired=False)
             raise StateError("this peer's state is damaged in memory and on disk: start it again to download the state")
-        self._replica.move_head(replace(self._replica.head, vectors=good.vectors, leaves=good.leaves))
+        replica.move_head(replace(replica.head, vectors=good.vectors, leaves=good.leaves))
         self.name(self._peer.me, reason, is_repaired=True)
         return False
 

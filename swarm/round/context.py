@@ -4,6 +4,7 @@ Each part gets only the parts that it needs, and none knows this class. The code
 """
 
 from collections.abc import Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from swarm import events
@@ -265,14 +266,12 @@ class Context:
 
     async def _ask_restarts(self, peer: PeerId) -> None:
         """Gets the restarts of a peer that is in a later term."""
-        try:
+        with suppress(StreamLostError, ProtocolError):  # the next peer that is in a later term is asked again
             answer = await self.peer.caller.ask(
                 peer, wire.GetRestarts(), wire.RestartsAre, wire.MAX_CONTROL_BYTES, SHORT_CALL_S
             )
             if answer.documents:
                 self.replica.told_restarts(answer.documents)
-        except (StreamLostError, ProtocolError):
-            return  # the next peer that is in a later term is asked again
 
     def value_with(self, round_number: int, digest: bytes) -> tuple[Value, Roster] | None:
         """A value, by its digest, that this peer has voted for in the open round or seen committed."""

@@ -92,7 +92,11 @@ class Follower:
         if self._roster is not None and self._roster[0].has_updates:
             await self._begin_reducing(self._roster[0])
         if (asked := await self._take(wire.AskQuality)) is not None:
-            self._score(asked)
+            ctx, attempt = self._ctx, self._ballot.attempt
+            self._asked_s = monotonic_s()
+            ctx.quality.told_votes.put(ctx.round, asked)
+            self._until_s = self._asked_s + 2 * ctx.limit_s(Phase.SCORE, attempt) + ctx.limit_s(Phase.VOTE, attempt)
+            self._scoring = asyncio.create_task(self._say_quality(asked))  # the leader's proposal does not wait for it
 
     async def vote(self) -> None:
         if (proposed := await self._take(wire.Propose)) is not None:
@@ -199,30 +203,12 @@ class Follower:
         # nor does the time by which this peer came too early.
         last_join_s = now_s if len(roster.seats) > self._joined else self._last_join_s
         ctx.book.observe(Phase.JOIN, max(0.0, last_join_s - self._early_s))
-        ctx.sink(
-            events.RosterReady(
-                round=roster.round,
-                attempt=self._ballot.attempt,
-                leader=self._ballot.leader,
-                peers=roster.peers,
-                form_s=now_s - self._joined_s,
-                capped=roster.capped,
-            )
-        )
-        reduction = await begin_reduction(ctx, roster, self._offer)
+        reduction = await begin_reduction(ctx, roster, self._offer, form_s=now_s - self._joined_s)
         # Twice, since an owner may fail at its deadline and its heir then reduces its chunks anew.
         self._until_s = now_s + 2 * reduction.limit_s + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
         self._reducing = asyncio.create_task(_quiet_reduce(ctx, reduction))
         self._early_step = EarlyStep(ctx.replica, reduction, self._reducing)
         self._reducing_since_s = now_s
-
-    def _score(self, asked: wire.AskQuality) -> None:
-        """Begins to score the candidate base; the leader's proposal does not wait for it."""
-        ctx, attempt = self._ctx, self._ballot.attempt
-        self._asked_s = monotonic_s()
-        ctx.quality.told_votes.put(ctx.round, asked)
-        self._until_s = self._asked_s + 2 * ctx.limit_s(Phase.SCORE, attempt) + ctx.limit_s(Phase.VOTE, attempt)
-        self._scoring = asyncio.create_task(self._say_quality(asked))
 
     async def _say_quality(self, asked: wire.AskQuality) -> None:
         await self._await_results()
@@ -266,10 +252,7 @@ class Follower:
         if self._roster is not None:
             encoded = with_roster(encoded, self._roster[1])
         proposal = wire.unseal(sealed, wire.Proposal)
-        if sealed.author != self._ballot.leader or (proposal.round, proposal.ballot) != (
-            ctx.round,
-            self._ballot,
-        ):
+        if sealed.author != self._ballot.leader or (proposal.round, proposal.ballot) != (ctx.round, self._ballot):
             raise ProtocolError("a proposal that is not this attempt's leader's")
         if proposal.run_id != ctx.run.id or proposal.value_digest != value_digest(encoded):
             raise ProtocolError("a proposal whose value is another one")

@@ -6,7 +6,6 @@ The leader waits for every expected peer that answers. It finds dead peers by as
 import asyncio
 from collections import Counter
 from collections.abc import Set
-from dataclasses import dataclass
 
 from swarm import events
 from swarm.charter.passport import CLOCK_SKEW_S
@@ -38,33 +37,12 @@ _VOLUNTEER_MARGIN_S = 2 * CLOCK_SKEW_S
 """A volunteer chooses its own expiry, and could choose the moment at which followers read the roster."""
 
 
-@dataclass(frozen=True)
-class Close:
-    """The roster is closed with the peers that have joined."""
-
-
-@dataclass(frozen=True)
-class Wait:
-    """An expected peer is missing, or the quorum is."""
-
-    has_quorum: bool
-
-
-def decide(
-    *,
-    joined: Set[PeerId],
-    has_quorum: bool,
-    expected: Set[PeerId],
-    waited_s: float,
-    limit_s: float,
-) -> Close | Wait:
-    """Closes once all expected peers have joined, at the latest at the deadline, and never without a quorum.
+def may_close(*, joined: Set[PeerId], has_quorum: bool, expected: Set[PeerId], waited_s: float, limit_s: float) -> bool:
+    """A roster closes once all expected peers have joined, at the latest at the deadline, and never without a quorum.
 
     `has_quorum`: whether the leader holds promises of this ballot by a quorum.
     """
-    if has_quorum and (expected <= joined or waited_s >= limit_s):
-        return Close()
-    return Wait(has_quorum)
+    return has_quorum and (expected <= joined or waited_s >= limit_s)
 
 
 class Forming:
@@ -104,29 +82,20 @@ class Forming:
             waiting = wire.Waiting(len(joined), len(expected | joined))
             for guest in guests:
                 guest.waiting = waiting
-            match decide(
-                joined=joined,
-                has_quorum=self._are_enough(promised, limit_s),
-                expected=expected,
-                waited_s=waited_s,
-                limit_s=limit_s,
-            ):
-                case Close():
-                    spread_s = ctx.seats.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
-                    if ctx.open.call == AWAITING_STEPS:  # called peers say nothing about the time of steps
-                        ctx.book.observe(Phase.JOIN, spread_s)
-                    self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
-                    self._report_absent(self._dead() - expected - joined, "does not answer")
-                    return
-                case wait:
-                    past_limit = self._tried_s >= limit_s
-                    if not wait.has_quorum and past_limit and not has_said_so and not electorate.may_thin:
-                        has_said_so = True
-                        self._say_no_quorum(promised)
-                    if not wait.has_quorum and self._tried_s >= ctx.ceiling_s(Phase.JOIN) + self._called_s:
-                        voices = electorate.voices
-                        came = f"{float(voices.count(promised)):.3g} of {voices.all} voices"
-                        raise AttemptError(f"electors with {came} came: no quorum")
+            has_quorum = self._are_enough(promised, limit_s)
+            if may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s):
+                spread_s = ctx.seats.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
+                if ctx.open.call == AWAITING_STEPS:  # called peers say nothing about the time of steps
+                    ctx.book.observe(Phase.JOIN, spread_s)
+                self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
+                self._report_absent(self._dead() - expected - joined, "does not answer")
+                return
+            if not has_quorum and self._tried_s >= limit_s and not has_said_so and not electorate.may_thin:
+                has_said_so = True
+                self._say_no_quorum(promised)
+            if not has_quorum and self._tried_s >= ctx.ceiling_s(Phase.JOIN) + self._called_s:
+                came = f"{float(electorate.voices.count(promised)):.3g} of {electorate.voices.all} voices"
+                raise AttemptError(f"electors with {came} came: no quorum")
             await ctx.seats.changed.wait_within(0.1)
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
 
@@ -155,12 +124,8 @@ class Forming:
         """Dismisses guests whose joins have no valid passport now. All peers would refuse a roster with one of them."""
         now_unix_s = self._ctx.peer.wall_clock()
         for guest in self.guests:
-            seat = guest.seat
-            if (
-                not seat.valid_from_s
-                <= now_unix_s
-                < seat.expires_s - _VOLUNTEER_MARGIN_S * (seat.member == OPEN_MEMBER)
-            ):
+            margin_s = _VOLUNTEER_MARGIN_S * (guest.seat.member == OPEN_MEMBER)
+            if not guest.seat.valid_from_s <= now_unix_s < guest.seat.expires_s - margin_s:
                 guest.tell(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
                 guest.dismiss()
 

@@ -7,6 +7,7 @@ highest one again. Only without any vote may it make a value of its own.
 import asyncio
 import math
 from collections.abc import Iterable
+from contextlib import suppress
 
 import msgspec
 
@@ -180,22 +181,11 @@ class Leader:
     async def _reduce(self, roster: Roster, empty: Value) -> Candidate:
         """Reduces under the roster, and puts the outcome into its value."""
         ctx = self._ctx
-        ctx.sink(
-            events.RosterReady(
-                round=ctx.round,
-                attempt=self._ballot.attempt,
-                leader=ctx.me,
-                peers=roster.peers,
-                form_s=monotonic_s() - self._forming.began_s,
-                capped=roster.capped,
-            )
-        )
-        reduction = await begin_reduction(ctx, roster, self._offer)
+        reduction = await begin_reduction(ctx, roster, self._offer, form_s=monotonic_s() - self._forming.began_s)
         self._tell_roster(roster, empty.roster)
         await reduce(ctx, reduction)
         self._watch()
-        chunks = range(ctx.run.grid.chunks)
-        results = [reduction.results[chunk] for chunk in chunks]
+        results = [reduction.results[chunk] for chunk in range(ctx.run.grid.chunks)]
         contributors = tuple(result.contributors for result in results)
         if not any(any(bitmap) for bitmap in contributors):
             raise ProtocolError(_NO_UPDATE)
@@ -205,7 +195,7 @@ class Leader:
         if not self._could_go_on(roster, service):
             raise ProtocolError("too many of this roster were lost on the way to commit anything after it")
         encoded = [result.data for result in results]
-        digests = tuple(digest for chunk in chunks if (digest := reduction.results.digest(chunk)) is not None)
+        digests = reduction.results.digests()
         await ctx.hardware.ensure_unflipped()
         successor = await ctx.replica.compute(encoded, roster.effective_peers(contributors))
         scored = ComputedState(digests, encoded, successor)
@@ -297,10 +287,8 @@ class Leader:
         ctx.broadcast.tell_all(guests, wire.Committed(brief))
         told = set(guests)
         without = [guest for guest in self._forming.guests if guest not in told]
-        others = (electorate.voters | ctx.peer.announced().keys()) - {
-            ctx.me,
-            *(guest.peer for guest in (*guests, *without)),
-        }
+        here = {ctx.me, *(guest.peer for guest in (*guests, *without))}
+        others = (electorate.voters | ctx.peer.announced().keys()) - here
         ctx.broadcast.tell_record(record, roster, without, sorted(others))
         return outcome
 
@@ -354,10 +342,8 @@ class Leader:
     ) -> None:
         ctx = self._ctx
         wanted = wire.Vote(ctx.run.id, ctx.round, self._ballot, held.digest)
-        try:
+        with suppress(StreamLostError, ProtocolError):  # a witness that cannot be reached has not voted
             given = await ask_vote(ctx.peer, ctx.replica, peer, question, wanted)
             if given is not None:
                 votes[peer] = given
                 ctx.seats.changed.fire()
-        except (StreamLostError, ProtocolError):
-            return  # a witness that cannot be reached has not voted

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 
 from swarm import events
@@ -16,6 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
+from swarm.net.tasks import spawn
 from swarm.net.transport import StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Permit
@@ -93,6 +95,9 @@ class LocalPeer:
     def me(self) -> PeerId:
         return self.identity.peer_id
 
+    def note(self, text: str) -> None:
+        self.sink(events.Note(text=text))
+
     def warn(self, text: str) -> None:
         """Shows a warning, once in a round."""
         if text not in self.warned:
@@ -111,19 +116,13 @@ class LocalPeer:
             stream = await self.caller.open(peer, request, SHORT_CALL_S, permit)
         except StreamLostError:
             return
-        try:
+        with closing(stream), suppress(StreamLostError, ProtocolError, TimeoutError):
             async with asyncio.timeout(SHORT_CALL_S):
                 await stream.receive(wire.Missing, wire.MAX_REQUEST_BYTES)  # the other end just closes once it has read
-        except (StreamLostError, ProtocolError, TimeoutError):
-            return
-        finally:
-            stream.close()
 
     def in_background(self, work: Coroutine[None, None, None]) -> None:
         """Runs work that no caller waits for; `close` ends it."""
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
+        spawn(self._background, work)
 
     def close(self) -> None:
         for task in self._background:

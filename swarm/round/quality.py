@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.quality import tally_of
-from swarm.chain.records import Value, value_digest
+from swarm.chain.records import value_digest
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import NoFloor
 from swarm.clock import monotonic_s
@@ -99,9 +99,7 @@ class QualityFloor:
             return nothing
         permit = self._peer.gate.check_verdict(round_number=self._replica.round)
         if isinstance(permit, Denied):
-            self._peer.sink(
-                events.Note(text=f"no quality vote of round {self._replica.round}: {permit.reason} ({permit.code})")
-            )
+            self._peer.note(f"no quality vote of round {self._replica.round}: {permit.reason} ({permit.code})")
             return nothing
         vote = wire.QualityVote(
             run_id=self._replica.run.id,
@@ -204,19 +202,13 @@ class QualityFloor:
         value, roster = self._replica.head.mark.read(self._replica.run, encoded)
         accepted = self._replica.acceptor.accepted_in(self._replica.round)
         is_voted = accepted is not None and accepted.value == encoded
-        if (
-            isinstance(self._replica.run_of(value).charter.quality, NoFloor)
-            or is_voted
-            or not stands(roster.ballot, ballot)
-        ):
+        run = self._replica.run_of(value)
+        if isinstance(run.charter.quality, NoFloor) or is_voted or not stands(roster.ballot, ballot):
             return None
-        return self._fault(ballot, value, roster, value_digest(encoded))
-
-    def _fault(self, ballot: wire.Ballot, value: Value, roster: Roster, digest: bytes) -> str | None:
         is_its_own = roster.ballot.leader == ballot.leader
         if is_its_own and self._peer.me in roster.index and not self.told_votes.was_put(value):
             return "a proposal of a base that its leader has not put to the members"
-        left_out = self.told_votes.left_out(self._replica.run_of(value), roster, value)
-        if left_out:
+        if left_out := self.told_votes.left_out(run, roster, value):
             return f"a proposal whose outcome would be the other one with the votes of {', '.join(left_out)}"
-        return "a proposal that this peer has objected to before" if digest in self.told_votes.objected else None
+        has_objected = value_digest(encoded) in self.told_votes.objected
+        return "a proposal that this peer has objected to before" if has_objected else None

@@ -12,7 +12,6 @@ from swarm.chain.position import news_of
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.chain.run import Run
-from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -185,14 +184,10 @@ class Replica:
             ProtocolError: they are not valid, or another restart of the same term was taken.
         """
         newest = news_of(self.run, documents, self.electorate.term, load_restarts(self.store))
-        told_term = ballot_term(self.run, self._told_restart) if self.news.restarts else 0
+        told_term = ballot_term(self.run, read_restarts(self.news.restarts, self.run)) if self.news.restarts else 0
         if newest is None or ballot_term(self.run, newest) <= told_term:
             return
         self.news.restarts = documents
         if newest.round > self.head.round:
             self.news.told_ahead(newest.round)
         self.news.changed.fire()
-
-    @property
-    def _told_restart(self) -> Restart:
-        return read_restarts(self.news.restarts, self.run)

@@ -286,14 +286,8 @@ async def take_restart(ctx: Context) -> bool:
         ctx.news.restarts = ()
     ctx.begin_round()
     ctx.seats.clear_before(ctx.round + 1, 0)
-    ctx.sink(
-        events.Restarted(
-            term=newest.term,
-            round=newest.round,
-            voters=len(mark.electorate.voters),
-            is_elector=ctx.me in mark.electorate.peers,
-        )
-    )
+    voters, is_elector = len(mark.electorate.voters), ctx.me in mark.electorate.peers
+    ctx.sink(events.Restarted(term=newest.term, round=newest.round, voters=voters, is_elector=is_elector))
     others = (mark.electorate.voters | ctx.peer.announced().keys()) - {ctx.me}
     ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushRestarts(mark.electorate.restarts)))
     return True

@@ -58,7 +58,7 @@ def judge(before: Losses, after: Losses, tolerance_percent: float) -> Opinion:
     Both are losses on the same text. The differences between pieces show how far chance alone may move the mean. A
     change is accepted if it is within the tolerance without that share.
     """
-    old, new = _mean(before), _mean(after)
+    old, new = (fmean(losses) if isinstance(losses, tuple) else losses for losses in (before, after))
     if not math.isfinite(new):
         return Opinion(not math.isfinite(old), MAX_CHANGE_PERCENT if math.isfinite(old) else 0)
     if not math.isfinite(old):
@@ -67,10 +67,6 @@ def judge(before: Losses, after: Losses, tolerance_percent: float) -> Opinion:
     change = percent * (new - old)
     bounded = max(-MAX_CHANGE_PERCENT, min(MAX_CHANGE_PERCENT, change))
     return Opinion(change - percent * _chance(before, after) <= tolerance_percent, round(bounded))
-
-
-def _mean(losses: Losses) -> float:
-    return fmean(losses) if isinstance(losses, tuple) else losses
 
 
 def _chance(before: Losses, after: Losses) -> float:

@@ -34,10 +34,10 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             await stream.send(ctx.status())
         case wire.JoinRound(sealed, refused):
             if refused:
-                ctx.means.suspects.hear(
-                    refused, ctx.peer.announced().keys() | dict(ctx.electorate.origin.service).keys()
-                )
-            await _seat(ctx, stream, sealed)
+                known = ctx.peer.announced().keys() | dict(ctx.electorate.origin.service).keys()
+                ctx.means.suspects.hear(refused, known)
+            if (answer := await _seat(ctx, stream, sealed)) is not None:
+                await stream.send(answer)
         case wire.OpenReduce(round_number, ballot):
             reduction = await _reduction_of(ctx, round_number, ballot)
             if reduction is None:
@@ -91,58 +91,47 @@ def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
         ctx.news.changed.fire()
 
 
-async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> None:
-    """Takes a join to an attempt that this peer leads, and holds the stream until either side leaves."""
+async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wire.Frame | None:
+    """Takes a join to an attempt that this peer leads, and holds the stream until either side leaves.
+
+    Returns the answer for a peer that gets no seat.
+    """
     join, seat = read_join(sealed, ctx.run)
     if sealed.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
     if is_outdated(ctx.run.charter, join.release):
-        await stream.send(
-            wire.Refusal("upgrade", f"this run goes on with Tapestry {ONE_PROTOCOL}: upgrade this machine")
-        )
-        return
+        return wire.Refusal("upgrade", f"this run goes on with Tapestry {ONE_PROTOCOL}: upgrade this machine")
     if join.round == ctx.round and stream.remote in ctx.electorate.voters:
         join = await with_value(ctx, join, stream.remote)
-    if join.ballot.term != ctx.electorate.term:
-        is_older = join.ballot.term < ctx.electorate.term
-        answer = (
-            wire.RestartsAre(load_restarts(ctx.replica.store))
-            if is_older
-            else wire.Refusal("term", "an earlier term here")
-        )
-        await stream.send(answer)
-        return
+    if join.ballot.term < ctx.electorate.term:
+        return wire.RestartsAre(load_restarts(ctx.replica.store))
+    if join.ballot.term > ctx.electorate.term:
+        return wire.Refusal("term", "an earlier term here")
     if join.round <= ctx.head.round:
         # A peer that is more than one record behind is told to catch up: a record per round would keep it behind.
         record = ctx.broadcast.last_record_for(stream.remote) if join.round == ctx.head.round else None
-        await stream.send(record or wire.Refusal("ahead", f"round {join.round} is over"))
-        return
+        return record or wire.Refusal("ahead", f"round {join.round} is over")
     if join.round > ctx.round:
         ctx.news.told_ahead(join.round - 1)
-        await stream.send(wire.Refusal("behind", f"this peer is still at round {ctx.round}"))
-        return
+        return wire.Refusal("behind", f"this peer is still at round {ctx.round}")
     if join.base_digest != ctx.head.state_digest:
-        await stream.send(wire.Refusal("other_base", "this peer stands on another base"))
-        return
+        return wire.Refusal("other_base", "this peer stands on another base")
     if join.rules != ctx.run.rules.in_force:
         await ask_documents(ctx, stream.remote)
         if join.rules != ctx.run.rules.in_force:
-            await stream.send(wire.DocumentsAre(ctx.replica.rulebook.shelf.held))
-            return
+            return wire.DocumentsAre(ctx.replica.rulebook.shelf.held)
     _check_ballot(ctx, join.ballot)
     if join.ballot.leader != ctx.me:
         raise ProtocolError("a join for another leader")
     if join.ballot.attempt < ctx.open.attempt:
-        await stream.send(wire.Refusal("late", f"this peer is in attempt {ctx.open.attempt} already"))
-        return
+        return wire.Refusal("late", f"this peer is in attempt {ctx.open.attempt} already")
     is_voter = stream.remote in ctx.electorate.voters
     if len(sealed.payload) > _MOST_JOIN_BYTES + (len(join.accepted.value) if is_voter and join.accepted else 0):
         raise ProtocolError(f"a join of more than {_MOST_JOIN_BYTES} bytes, beside a voter's earlier vote")
     if is_voter:
         check_accepted(ctx.replica, join.ballot, join.accepted)
     elif not ctx.seats.has_room(join, stream.remote, ctx.electorate.peers):
-        await stream.send(wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers"))
-        return
+        return wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers")
     if stream.remote in ctx.electorate.peers:
         ctx.call_to(join.ballot.attempt)
     if ctx.run.charter.deadlines.slowest_bps:
@@ -153,6 +142,7 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
     await guest.attend(ctx.seats.changed, ctx.run.beat_s)
     if not guest.is_dismissed:
         _report_guest(ctx, guest, "it left this leader's table")
+    return None
 
 
 def _report_guest(ctx: Context, guest: Guest, reason: str) -> None:
@@ -200,10 +190,7 @@ async def _give_reduced(
     ctx: Context, stream: AuditedStream, round_number: int, ballot: wire.Ballot, chunks: tuple[int, ...]
 ) -> None:
     reduction = ctx.aggregator.reduction
-    is_this = reduction is not None and (reduction.roster.round, reduction.roster.ballot) == (
-        round_number,
-        ballot,
-    )
+    is_this = reduction is not None and (reduction.roster.round, reduction.roster.ballot) == (round_number, ballot)
     for chunk in chunks:
         if reduction is not None and is_this and chunk in reduction.results:
             await reduction.send_result(stream, reduction.results[chunk])
@@ -217,11 +204,9 @@ async def _give_results(ctx: Context, stream: AuditedStream, request: wire.GetRe
     for chunk in request.chunks:
         if not 0 <= chunk < ctx.run.of_round(request.round).grid.chunks:
             raise ProtocolError(f"there is no chunk {chunk}")
-        data = (
-            None
-            if found is None or found[0].is_empty
-            else ctx.replica.archive.result(found[0], request.value_digest, chunk)
-        )
+        data = None
+        if found is not None and not found[0].is_empty:
+            data = ctx.replica.archive.result(found[0], request.value_digest, chunk)
         if found is None or data is None:
             await stream.send(wire.Missing())
             continue

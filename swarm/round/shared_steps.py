@@ -42,16 +42,14 @@ class EarlyStep:
 
     async def on(self, chunk_digests: tuple[bytes, ...]) -> ComputedState | None:
         """Waits for the step if it is on these results. Else it ends the step, and returns None."""
-        if chunk_digests != self._digests():
+        gathered = self._reduction.results
+        if chunk_digests != gathered.digests():
             self.cancel()
         await asyncio.wait([self._task])
-        return None if self._task.cancelled() or chunk_digests != self._digests() else self._task.result()
+        return None if self._task.cancelled() or chunk_digests != gathered.digests() else self._task.result()
 
     def cancel(self) -> None:
         self._task.cancel()
-
-    def _digests(self) -> tuple[bytes, ...]:
-        return tuple(digest for chunk in self._chunks if (digest := self._reduction.results.digest(chunk)) is not None)
 
     async def _compute(self, reducing: "asyncio.Task[None]") -> ComputedState | None:
         await asyncio.wait([reducing])
@@ -59,7 +57,7 @@ class EarlyStep:
         bitmaps = [gathered[chunk].contributors for chunk in self._chunks] if gathered.are_complete else []
         if not any(map(any, bitmaps)):
             return None
-        digests, results = self._digests(), [gathered[chunk].data for chunk in self._chunks]
+        digests, results = gathered.digests(), [gathered[chunk].data for chunk in self._chunks]
         try:
             successor = await self._replica.compute(results, self._reduction.roster.effective_peers(bitmaps))
         except StateError:  # the step for a proposal meets the full disk again, and reports it
@@ -125,12 +123,22 @@ class Candidate:
     successor: Successor
 
 
-async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> Reduction:
-    """Asks the gate about this peer's update, then opens this peer's side of the roster's all-reduce.
+async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, form_s: float) -> Reduction:
+    """Reports the roster, asks the gate about this peer's update, then opens this peer's side of the all-reduce.
 
     Raises:
         ProtocolError: this roster's updates cannot be summed as the charter demands.
     """
+    ctx.sink(
+        events.RosterReady(
+            round=roster.round,
+            attempt=roster.ballot.attempt,
+            leader=roster.ballot.leader,
+            peers=roster.peers,
+            form_s=form_s,
+            capped=roster.capped,
+        )
+    )
     plan = ctx.aggregator.plan_of(ctx.run, roster)
     inspector = ctx.means.inspector_of(roster, plan) if ctx.run.secure is None else None  # masks have no length
     sums = await ctx.aggregator.sums_of(roster, plan, offer, None if inspector is None else inspector.limits)
@@ -150,7 +158,8 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
         inspector=inspector,
     )
     ctx.others.saw_roster(roster)
-    ctx.aggregator.use_reduction(reduction)
+    ctx.aggregator.reduction = reduction
+    ctx.news.changed.fire()
     return reduction
 
 
@@ -162,15 +171,9 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
         await reduction.run()
     finally:
         measuring.cancel()
-    reduction.arrivals.took_s = monotonic_s() - began_s
-    ctx.sink(
-        events.Reduced(
-            round=reduction.roster.round,
-            attempt=reduction.roster.ballot.attempt,
-            chunks=ctx.run.grid.chunks,
-            reduce_s=reduction.arrivals.took_s,
-        )
-    )
+    took_s = reduction.arrivals.took_s = monotonic_s() - began_s
+    roster, chunks = reduction.roster, ctx.run.grid.chunks
+    ctx.sink(events.Reduced(round=roster.round, attempt=roster.ballot.attempt, chunks=chunks, reduce_s=took_s))
 
 
 async def candidate(
@@ -196,7 +199,16 @@ async def candidate(
     if own is not None and own.successor.peers == peers:
         results, successor = own.results, own.successor
     else:
-        results = await _results_of(ctx, value, digest, roster, holders)
+        first = 0 if are_many(len(roster.seats)) else 1  # all late peers of a large run would ask the same one
+        results = await complete(
+            run=ctx.replica.run_of(value),
+            value=value,
+            digest=digest,
+            reduction=ctx.aggregator.reduction,
+            archive=ctx.replica.archive,
+            caller=ctx.peer.caller,
+            holders=[*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]],
+        )
         successor = await ctx.replica.compute(results, peers)
     if successor.state_digest != value.state_digest:
         successor = await ctx.hardware.compute_again(value, results, successor)
@@ -212,23 +224,6 @@ async def candidate(
     if successor.ranges != value.ranges:
         raise ProtocolError(f"round {value.round} leads to other ranges of secure sums here than at its leader")
     return Candidate(encoded, digest, value, results, successor)
-
-
-async def _results_of(
-    ctx: Context, value: Value, digest: bytes, roster: Roster, holders: Sequence[PeerId]
-) -> list[Buffer]:
-    run = ctx.replica.run_of(value)
-    first = 0 if are_many(len(roster.seats)) else 1  # all late peers of a large run would ask the same one
-    holders = [*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]]
-    return await complete(
-        run=run,
-        value=value,
-        digest=digest,
-        reduction=ctx.aggregator.reduction,
-        archive=ctx.replica.archive,
-        caller=ctx.peer.caller,
-        holders=holders,
-    )
 
 
 async def hold(ctx: Context, held: Candidate) -> None:

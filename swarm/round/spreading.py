@@ -284,12 +284,9 @@ class Broadcast:
 
     def is_drawn(self) -> bool:
         """Whether this peer should do something now that all peers could do, and that a few suffice for."""
-        peers = sorted({self._peer.me, *self._peer.announced(), *dict(self._replica.electorate.origin.service)})
-        return (
-            self._peer.me in self._few_voters()
-            or len(peers) <= FEW
-            or self._peer.me in drawn(peers, FEW, f"{self._peer.me}/{monotonic_s()}")
-        )
+        me = self._peer.me
+        peers = sorted({me, *self._peer.announced(), *dict(self._replica.electorate.origin.service)})
+        return me in self._few_voters() or len(peers) <= FEW or me in drawn(peers, FEW, f"{me}/{monotonic_s()}")
 
     def _to_seats(self, held: Held, roster: Roster, peers: Collection[PeerId]) -> dict[PeerId, wire.FetchFrom]:
         """Refers peers to dialable seats of a record's roster. These hold it once they have computed its state."""

@@ -7,7 +7,6 @@ time counts as silence.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
 from swarm.chain.quality import MAX_CHANGE_PERCENT, tally_of
 from swarm.chain.records import Value
@@ -30,18 +29,16 @@ def stands(first: wire.Ballot, again: wire.Ballot) -> bool:
     return again.term == first.term and is_near
 
 
-@dataclass
 class ToldVotes:
     """The quality votes that one peer was told, one round at a time. An author's first vote on a candidate counts."""
 
-    _round: int = 0
-    _asked: set[tuple[bytes, tuple[bytes, ...]]] = field(default_factory=set[tuple[bytes, tuple[bytes, ...]]])
-    """Candidates that leaders have asked this peer about, with the digests of their chunks."""
-    objected: set[bytes] = field(default_factory=set[bytes])
-    """Digests of the values that this peer refused to vote for, in any round."""
-    _said: dict[PeerId, dict[bytes, wire.Sealed | None]] = field(
-        default_factory=dict[PeerId, dict[bytes, wire.Sealed | None]]
-    )
+    def __init__(self) -> None:
+        self._round = 0
+        self._asked: set[tuple[bytes, tuple[bytes, ...]]] = set()
+        """Candidates that leaders have asked this peer about, with the digests of their chunks."""
+        self.objected: set[bytes] = set()
+        """Digests of the values that this peer refused to vote for, in any round."""
+        self._said: dict[PeerId, dict[bytes, wire.Sealed | None]] = {}
 
     def note(self, run: Run, round_number: int, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
         """Keeps an answer that came from `author` itself, if it is about the open round.

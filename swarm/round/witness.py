@@ -54,11 +54,6 @@ class Witness:
 
         await self.chain.restart(documents, going_back)
 
-    @property
-    def restarts(self) -> tuple[bytes, ...]:
-        """The newest restart that this witness follows, with those before it."""
-        return self.chain.restarts
-
     async def prepare(self, request: wire.Prepare, remote: PeerId) -> wire.PromiseIs | Elsewhere:
         """Promises, durably, to vote in no lower ballot of the open round."""
         elsewhere = self._elsewhere(request.round, request.ballot, remote)

@@ -64,18 +64,12 @@ async def _ask(
                 if not given < first < replica.round:
                     raise ProtocolError("a witness that does not take the records it asks for")
                 given = first
-                await _give_records(local, replica, witness, first)
+                for round_number in range(first, replica.round):
+                    if (record := replica.store.load_record(round_number)) is None:
+                        break
+                    await local.push([witness], wire.PushRecord(record))
             case wire.RecordIs(record):
                 replica.told_record(record)
                 return None
             case _:
                 return answer
-
-
-async def _give_records(local: LocalPeer, replica: Replica, witness: PeerId, first: int) -> None:
-    """Pushes the records from `first` to this peer's head, in order."""
-    for round_number in range(first, replica.round):
-        record = replica.store.load_record(round_number)
-        if record is None:
-            return
-        await local.push([witness], wire.PushRecord(record))

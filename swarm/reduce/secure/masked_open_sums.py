@@ -47,11 +47,6 @@ class MaskedOpenSums(OpenSums):
         if seat not in open_sum.settled:
             self._put(chunk, {seat}, self._parts.masked(chunk))
 
-    @property
-    def go_up(self) -> bool:
-        """Whether sums stay masked on their way up."""
-        return self._stage.circles.is_across
-
     def aside(self, passed: wire.Sum) -> wire.Sum:
         raise ProtocolError("a secure sum from an heir: no owner is replaced there")
 

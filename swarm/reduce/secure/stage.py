@@ -50,42 +50,32 @@ class Secrets:
         return self.private.public_key().public_bytes_raw()
 
 
+@dataclass(kw_only=True, eq=False, repr=False)  # a repr would show the secrets
 class Stage:
     """One peer's part in the secure sums of one attempt."""
 
-    def __init__(
-        self,
-        *,
-        run: Run,
-        roster: Roster,
-        plan: ReducePlan,
-        seat: int,
-        circles: Circles,
-        ranges_K: Vector,
-        secrets: Secrets | None,
-        seal: Callable[[wire.Frame], wire.Sealed],
-        spend: Callable[[], Awaitable[None]],
-        sink: Callable[[events.AnyEvent], None],
-    ) -> None:
-        """`secrets` is None for a peer that gives nothing. `spend` saves durably that this peer's update is spent."""
-        self.circles = circles
-        self.ranges_K = ranges_K
-        self.circle = circles.summed_by(plan.neighbours(seat))
+    run: Run
+    roster: Roster
+    plan: ReducePlan
+    seat: int
+    circles: Circles
+    ranges_K: Vector
+    secrets: Secrets | None
+    """None for a peer that gives nothing."""
+    seal: Callable[[wire.Frame], wire.Sealed]
+    spend: Callable[[], Awaitable[None]]
+    """Saves durably that this peer's update is spent."""
+    sink: Callable[[events.AnyEvent], None]
+
+    def __post_init__(self) -> None:
+        self.circle = self.circles.summed_by(self.plan.neighbours(self.seat))
         self.on_change: Callable[[], None] = lambda: None
         """Called when a self-mask has come."""
         self.on_end: Callable[[str], None] = lambda reason: None
         """Called once, when the sum has failed."""
-        self._run = run
-        self._roster = roster
-        self._plan = plan
-        self._seat = seat
-        self._secrets = secrets
-        self.rounding = b"" if secrets is None else secrets.rounding
+        self.rounding = b"" if self.secrets is None else self.secrets.rounding
         """Kept longer than the masks: a part's loss from quantising may be computed again after the commit."""
         self._pairs: dict[int, bytes] = {}
-        self._seal = seal
-        self._spend = spend
-        self._sink = sink
         self._said: list[tuple[int, Statement]] = []
         """The statements that every lane carries, each with its author's seat."""
         self._outboxes: dict[asyncio.Queue[Statement], int] = {}
@@ -93,9 +83,9 @@ class Stage:
         self._held: dict[int, tuple[blake3.blake3, int]] = {}
         """By seat, a digest of all parts from it, and the number of chunks still to come."""
         self._revealing: asyncio.Task[None] | None = None
-        chunks = range(run.grid.chunks)
-        due = {plan.upstream(seat, chunk, frozenset()) for chunk in chunks if seat in circles.givers}
-        near = plan.neighbours(seat)
+        seat, circles, near = self.seat, self.circles, self.plan.neighbours(self.seat)
+        chunks = range(self.run.grid.chunks)
+        due = {self.plan.upstream(seat, chunk, frozenset()) for chunk in chunks if seat in circles.givers}
         self._phases = phases.Phases(
             seat=seat if seat in circles.givers else None,
             givers=circles.givers,
@@ -104,22 +94,18 @@ class Stage:
 
     def start(self) -> None:
         """Derives the secrets of all pairs, and takes the first actions."""
-        if self._secrets is not None and self._phases.seat is not None:
-            for other in sorted(self.circle - {self._seat}):
+        if self.secrets is not None and self._phases.seat is not None:
+            for other in sorted(self.circle - {self.seat}):
                 try:
-                    self._pairs[other] = pair_secret(self._secrets.private, self._roster.seats[other].mask_key)
+                    self._pairs[other] = pair_secret(self.secrets.private, self.roster.seats[other].mask_key)
                 except ProtocolError:
-                    self.fail(Code.BAD_KEY, f"the mask key of {self._roster.peers[other]} gives no secret")
+                    self.fail(Code.BAD_KEY, f"the mask key of {self.roster.peers[other]} gives no secret")
                     return
         self._do(phases.begin(self._phases))
 
-    @property
-    def seat(self) -> int:
-        return self._seat
-
     def ranges(self, chunk: int) -> Vector:
         """The ranges of a chunk's blocks, float32 [K]."""
-        bounds, codes = self._run.grid.bounds(chunk), self._run.secure_codes
+        bounds, codes = self.run.grid.bounds(chunk), self.run.secure_codes
         begin = bounds.start // codes.block_elements
         return self.ranges_K[begin : begin + codes.blocks(bounds.stop - bounds.start)]
 
@@ -140,22 +126,18 @@ class Stage:
 
     def own_key(self, chunk: int) -> bytes:
         """The key of this peer's self-mask for a chunk. Raises ProtocolError after the secure sum has ended."""
-        if self._secrets is None:
+        if self.secrets is None:
             raise ProtocolError("the secure sum is over")
-        return chunk_key(self._secrets.seed, self.circles.group, "self", chunk)
+        return chunk_key(self.secrets.seed, self.circles.group, "self", chunk)
 
     def self_keys(self, chunk: int) -> Mapping[int, bytes]:
         """The keys of a chunk's known self-masks in the circle, by seat."""
-        return {seat: chunk_key(seed, self.circles.group, "self", chunk) for seat, seed in self._seeds.items()}
+        return {seat: chunk_key(seed, self.circles.group, "self", chunk) for seat, seed in self._phases.seeds.items()}
 
     @property
     def unknown(self) -> frozenset[int]:
         """Seats of the circle whose self-mask has yet to come."""
-        return self.circle - self._seeds.keys()
-
-    @property
-    def _seeds(self) -> dict[int, bytes]:
-        return self._phases.seeds
+        return self.circle - self._phases.seeds.keys()
 
     # --- lanes --------------------------------------------------------------------------------------------------------
 
@@ -176,17 +158,17 @@ class Stage:
         digest.update(data)
         self._held[seat] = digest, left - 1
         if left == 1 and not self.is_over:
-            sender = self._roster.peers[seat]
-            receipt = wire.PartsKept(self._run.id, self.circles.group, sender, digest.digest())
-            outbox.put_nowait(wire.KeptIs(self._seal(receipt)))
+            sender = self.roster.peers[seat]
+            receipt = wire.PartsKept(self.run.id, self.circles.group, sender, digest.digest())
+            outbox.put_nowait(wire.KeptIs(self.seal(receipt)))
 
     def _is_masked_between(self, seat: int) -> bool:
         """Whether parts and sums between this peer and a seat are masked; otherwise they are plain means."""
-        return self.circles.is_across or seat in self._plan.neighbours(self._seat)
+        return self.circles.is_across or seat in self.plan.neighbours(self.seat)
 
     def _chunks_from(self, seat: int) -> int:
-        chunks = range(self._run.grid.chunks)
-        return sum(self._plan.upstream(seat, chunk, frozenset()) == self._seat for chunk in chunks)
+        chunks = range(self.run.grid.chunks)
+        return sum(self.plan.upstream(seat, chunk, frozenset()) == self.seat for chunk in chunks)
 
     def outbox(self, seat: int) -> "asyncio.Queue[Statement]":
         """The queue of a lane to or from a seat: all statements so far, and then each new one."""
@@ -219,7 +201,7 @@ class Stage:
                 author = self._author(sealed, revealed.run_id)
                 if author not in self.circle or len(revealed.seed) != SEED_BYTES:
                     raise ProtocolError("a self-mask that is none, or of another circle")
-                if self._is_of_group(author, revealed.group) and self._seeds.get(author) != revealed.seed:
+                if self._is_of_group(author, revealed.group) and self._phases.seeds.get(author) != revealed.seed:
                     self._say(author, statement)
                     self._do(phases.after(self._phases, phases.Seed(author, revealed.seed)))
                     self.on_change()
@@ -227,25 +209,25 @@ class Stage:
     def _hear_receipt(self, seat: int, sealed: wire.Sealed) -> None:
         receipt = wire.unseal(sealed, wire.PartsKept)
         author = self._author(sealed, receipt.run_id, anybody=True)
-        if (author, receipt.sender) != (seat, self._roster.peers[self._seat]):
+        if (author, receipt.sender) != (seat, self.roster.peers[self.seat]):
             raise ProtocolError("a receipt of or for somebody else")
         if not self._is_of_group(seat, receipt.group):
             return
         sent = self._sent.get(seat)
         if sent is None or sent.digest() != receipt.digest:
-            self.fail(Code.BAD_RECEIPT, f"{self._roster.peers[seat]} signed for other parts than it was sent")
+            self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[seat]} signed for other parts than it was sent")
             return
         self._do(phases.after(self._phases, phases.Receipt(seat)))
 
     def _author(self, sealed: wire.Sealed, run_id: str, *, anybody: bool = False) -> int:
-        author = self._roster.index.get(sealed.author)
-        if author is None or run_id != self._run.id or not (anybody or author in self.circles.givers):
+        author = self.roster.index.get(sealed.author)
+        if author is None or run_id != self.run.id or not (anybody or author in self.circles.givers):
             raise ProtocolError("a statement of a secure sum by a peer that has no part in it")
         return author
 
     def _is_of_group(self, author: int, group: bytes) -> bool:
         if group != self.circles.group:
-            peer = self._roster.peers[author]
+            peer = self.roster.peers[author]
             self.fail(Code.OTHER_GROUP, f"{peer} is in another roster, or goes by other ranges, in the same attempt")
         return not self.is_over
 
@@ -257,7 +239,7 @@ class Stage:
 
     def close(self) -> None:
         """Forgets the secrets. A self-mask that was not revealed before never will be."""
-        self._secrets = None
+        self.secrets = None
         self._pairs.clear()
         if self._revealing is not None:
             self._revealing.cancel()
@@ -267,35 +249,32 @@ class Stage:
         for each in todo:
             match each:
                 case phases.SayAllKept():
-                    word = wire.AllKept(self._run.id, self.circles.group)
-                    self._say(self._seat, wire.AllKeptIs(self._seal(word)))
+                    word = wire.AllKept(self.run.id, self.circles.group)
+                    self._say(self.seat, wire.AllKeptIs(self.seal(word)))
                 case phases.Reveal():
                     self._revealing = asyncio.create_task(self._reveal())
                 case phases.End(code, is_spent):
                     self.close()
-                    self._sink(
+                    number, attempt = self.roster.round, self.roster.ballot.attempt
+                    self.sink(
                         events.SecureSumEnded(
-                            round=self._roster.round,
-                            attempt=self._roster.ballot.attempt,
-                            code=code,
-                            reason=reason,
-                            is_spent=is_spent,
+                            round=number, attempt=attempt, code=code, reason=reason, is_spent=is_spent
                         )
                     )
                     self.on_end(f"the secure sum failed ({code}): {reason}")
 
     async def _reveal(self) -> None:
-        assert self._secrets is not None
+        assert self.secrets is not None
         try:
-            await self._spend()
+            await self.spend()
         except StateError as error:
             self.fail(Code.TOO_LATE, f"this peer cannot note that its update is spent: {error}")
             return
         if self.is_over:
             return
-        seed = self._secrets.seed
-        self._say(self._seat, wire.SelfMaskIs(self._seal(wire.SelfMask(self._run.id, self.circles.group, seed))))
-        self._do(phases.after(self._phases, phases.Seed(self._seat, seed)))
+        seed = self.secrets.seed
+        self._say(self.seat, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.circles.group, seed))))
+        self._do(phases.after(self._phases, phases.Seed(self.seat, seed)))
         self.on_change()
 
     def _say(self, author: int, statement: Statement) -> None:
@@ -305,6 +284,6 @@ class Stage:
 
     def _put(self, outbox: "asyncio.Queue[Statement]", seat: int, author: int, statement: Statement) -> None:
         """Queues a statement, but not for its author. Self-masks go only to peers that sum the same parts."""
-        is_near = self.circles.is_across or seat in self._plan.neighbours(author)
+        is_near = self.circles.is_across or seat in self.plan.neighbours(author)
         if seat != author and (is_near or not isinstance(statement, wire.SelfMaskIs)):
             outbox.put_nowait(statement)

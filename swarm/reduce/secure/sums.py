@@ -1,20 +1,137 @@
 """Secure sums with the methods of `Sums`: owners see only masked parts, and the loss of one peer ends the attempt."""
 
+import asyncio
+import math
 from collections.abc import Callable
+from typing import Any
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.delivery import Contribution
+from swarm.reduce.owner import Given, Owner
 from swarm.reduce.reduction import Sums
-from swarm.reduce.secure.lane import MaskedLane
+from swarm.reduce.secure.circles import members_in
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
-from swarm.reduce.secure.owner import MaskedOwner
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
-from swarm.reduce.secure.stage import Stage
+from swarm.reduce.secure.stage import Stage, Statement
+from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
+
+_MASKED = wire.Part | wire.Sum
+
+
+class MaskedLane(AuditedStream):
+    """A stream to or from one seat. While its context is active, it also carries signed statements and receipts.
+
+    An owner signs only for parts that it has added to a sum. A part has been added when the owner reads the next frame.
+    """
+
+    def __init__(self, stream: AuditedStream, stage: Stage, seat: int, heard: Callable[[PeerId], None]) -> None:
+        """`heard` is called with the other end's peer id whenever a statement comes."""
+        super().__init__(stream._stream, stream._ledger, stream._standing, stream._reads, stream._throttle)
+        self.patience_s = stream.patience_s
+        self._stage = stage
+        self._seat = seat
+        self._heard = heard
+        self._unsigned: wire.Part | wire.Sum | None = None
+        """The last masked part or sum, which has no receipt yet."""
+
+    def __enter__(self) -> "MaskedLane":
+        self._outbox = self._stage.outbox(self._seat)
+        self._telling = asyncio.create_task(self._tell())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._telling.cancel()
+
+    async def send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
+        if isinstance(frame, _MASKED):
+            self._stage.note_sent(self._seat, frame.chunk, frame.data)
+        await super().send(frame, permit)
+
+    async def receive(self, expected: Any, max_bytes: int) -> Any:
+        if self._unsigned is not None:
+            self._stage.note_held(self._seat, self._unsigned.chunk, self._unsigned.data, self._outbox)
+            self._unsigned = None
+        while True:
+            frame = await super().receive(expected | Statement, max_bytes)
+            if not isinstance(frame, Statement):
+                self._unsigned = frame if isinstance(frame, _MASKED) else None
+                return frame
+            self._heard(self.remote)
+            self._stage.hear(self._seat, frame)
+
+    def limit_rate(self, bytes_per_s: int | None) -> None:
+        """Does nothing: rates are planned for parts and results that share a link, but here results come last."""
+
+    async def _tell(self) -> None:
+        """Sends statements until the other end is gone, which the reading task handles."""
+        try:
+            while True:
+                statement = await self._outbox.get()
+                if self._stage.is_over:
+                    return
+                await self.send(statement)
+        except StreamLostError:
+            return
+        finally:
+            self._stage.drop(self._outbox)
+
+
+class MaskedOwner(Owner):
+    """An owner of masked parts: closes a sum once it has all parts of a circle, and then removes the masks."""
+
+    def __init__(self, attempt: Attempt, open_sums: MaskedOpenSums, stage: Stage) -> None:
+        super().__init__(attempt, open_sums)
+        self._masked = open_sums
+        self._stage = stage
+
+    async def room_for(self, chunk: int, given: Given) -> None:
+        """Waits until this peer owns the chunk. There is no window: all sums stay open until the last part is here."""
+        while chunk not in self._attempt.results and chunk not in self._queue:
+            await self._attempt.changed.wait()
+
+    def awaited(self) -> dict[int, float]:
+        """Peers that answer have no limit: a self-mask waits for all parts."""
+        return dict.fromkeys(super().awaited(), math.inf)
+
+    def members_behind(self, passed: wire.Sum) -> int:
+        """A masked sum hides each update among the members of the whole circle."""
+        members = super().members_behind(passed)
+        is_masked = members and self._stage.circles.is_across
+        return members_in(self._attempt.roster, self._stage.circle) if is_masked else members
+
+    def _give_up_waiting(self, chunk: int, level: int) -> None:
+        """Fails the secure sum at the chunk's last deadline only, because self-masks come after all parts."""
+        if self._scope(chunk)[0] <= level:
+            after_s = self._attempt.closes_after_s(level)
+            peers = ", ".join(self._attempt.roster.peers[seat] for seat in sorted(self._missing(chunk)))
+            self._stage.fail(Code.TOO_LATE, f"after {after_s:.1f} s parts or self-masks are missing: {peers}")
+
+    def _close_if_whole(self, chunk: int) -> None:
+        if not self._stage.is_over:
+            super()._close_if_whole(chunk)
+
+    def _close(self, chunk: int) -> None:
+        """Closes a sum only when all self-masks are known, this peer's own included."""
+        if self._masked.may_close(self._scope(chunk)[1].seats):
+            super()._close(chunk)
+
+    def _finish(self, chunk: int) -> None:
+        if self._masked.unmask(chunk, self._scope(chunk)[1].seats):
+            super()._finish(chunk)
+
+    def _pass_up(self, chunk: int) -> None:
+        if self._stage.circles.is_across:
+            self._send_up(chunk, *self._masked.take_masked(chunk))
+        else:
+            super()._pass_up(chunk)
 
 
 class MaskedSums(Sums):

@@ -191,9 +191,9 @@ def _each_mask_once() -> Generator[None]:
 
     def watched(masking: Masking, offer: Offer | None) -> Stage:
         stage = make(masking, offer)
-        if offer is None or stage._secrets is None:
+        if offer is None or stage.secrets is None:
             return stage
-        secrets, spend = {stage._secrets.mask_key, stage._secrets.seed}, stage._spend
+        secrets, spend = {stage.secrets.mask_key, stage.secrets.seed}, stage.spend
         assert keys.isdisjoint(secrets), "a mask is used twice"
         keys.update(secrets)
 
@@ -203,7 +203,7 @@ def _each_mask_once() -> Generator[None]:
             assert update not in opened or not any(update), "one update is opened in two secure sums"
             opened.add(update)
 
-        stage._spend = spend_once
+        stage.spend = spend_once
         return stage
 
     with patch.object(Masking, "stage", watched):

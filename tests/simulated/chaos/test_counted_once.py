@@ -115,10 +115,10 @@ class Given:
         self._given: dict[tuple[Any, ...], np.ndarray] = {}
         begin = shared_steps.begin_reduction
 
-        async def begin_and_note(ctx: Any, roster: Any, offer: Any) -> Any:
+        async def begin_and_note(ctx: Any, roster: Any, offer: Any, form_s: float) -> Any:
             if offer is not None:
                 self._given[ctx.me, roster.round, roster.ballot] = offer.x_N.copy()
-            return await begin(ctx, roster, offer)
+            return await begin(ctx, roster, offer, form_s=form_s)
 
         for module in ("swarm.round.lead", "swarm.round.follow"):
             monkeypatch.setattr(f"{module}.begin_reduction", begin_and_note)

@@ -10,7 +10,7 @@ from swarm.chain.electorate import Electorate
 from swarm.charter.manifest import Deadlines
 from swarm.identity.peer_id import PeerId
 from swarm.round.deadlines import DeadlineBook, Phase, deadline_s
-from swarm.round.forming import Close, Wait, decide
+from swarm.round.forming import may_close
 
 RULE = Deadlines(floor_s=2.0, ceiling_s=60.0, mad_factor=6.0)
 NAMES = [PeerId(name) for name in "abcdefg"]
@@ -26,13 +26,13 @@ def test_a_roster_never_closes_without_a_quorum(
     waited_s: float,
     limit_s: float,
 ) -> None:
-    decision = decide(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s)
+    closes = may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s)
     if not has_quorum:
-        assert decision == Wait(has_quorum=False)
+        assert not closes
     elif expected <= joined or waited_s >= limit_s:
-        assert decision == Close()
+        assert closes
     else:
-        assert decision == Wait(has_quorum=True)
+        assert not closes
 
 
 def electorate(*names: PeerId, undialable: frozenset[PeerId] = frozenset()) -> Electorate:
