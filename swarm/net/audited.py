@@ -5,7 +5,6 @@ These classes wrap any transport and any DHT. The gate has decided before whethe
 
 import asyncio
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from types import UnionType
 from typing import Any, TypeVar, overload
 
@@ -274,23 +273,23 @@ class AuditedTransport:
         return AuditedStream(stream, self._ledger, self._standing, reads, self._throttle)
 
 
-@dataclass(eq=False)
 class AuditedDHT:
     """A DHT whose announcements are on record."""
 
-    dht: DHT
-    ledger: Ledger
-    standing: Permit
+    def __init__(self, dht: DHT, ledger: Ledger, standing: Permit) -> None:
+        self._dht = dht
+        self._ledger = ledger
+        self._standing = standing
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        self.ledger.record(DIRECTORY, Kind.ANNOUNCE, sealed, self.standing.id)
-        await self.dht.announce(sealed, lifetime_s)
+        self._ledger.record(DIRECTORY, Kind.ANNOUNCE, sealed, self._standing.id)
+        await self._dht.announce(sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:
-        return await self.dht.announcements()
+        return await self._dht.announcements()
 
     async def some(self, named: Collection[PeerId] = ()) -> Some:
-        return await self.dht.some(named)
+        return await self._dht.some(named)
 
 
 def is_service(recipient: str) -> bool:
