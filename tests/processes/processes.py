@@ -171,14 +171,16 @@ class Peer(Running):
     def address(self) -> str:
         return self.happened(events.NodeStarted)[-1].address
 
-    def wait_for(self, kind: type[events.Event], matches: Callable[..., bool] = lambda event: True) -> events.AnyEvent:
+    def wait_for(
+        self, kind: type[events.Event], matches: Callable[..., bool] = lambda event: True, limit_s: float = LIMIT_S
+    ) -> events.AnyEvent:
         """The first event of a kind that matches."""
 
         def found() -> list:
             assert self.is_running or any(map(matches, self.happened(kind))), self.stderr
             return [event for event in self.happened(kind) if matches(event)]
 
-        wait_for(f"{kind.__name__} of {self.state.name}", lambda: bool(found()))
+        wait_for(f"{kind.__name__} of {self.state.name}", lambda: bool(found()), limit_s)
         return found()[0]
 
     def wait_for_round(self, number: int) -> None:

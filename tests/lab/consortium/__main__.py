@@ -15,8 +15,9 @@ from typing import Any
 from benchmarks.harness import fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from swarm.charter import files
-from tests.lab.consortium import plain, shared
+from tests.lab.consortium import fourth_member, plain, shared
 from tests.lab.consortium.conversations import MEMBERS, fetch_conversations, write_rows
+from tests.lab.consortium.machines import HOMES
 from tests.lab.consortium.parts import kept
 from tests.lab.consortium.tutorial import MODEL, Tutorial
 
@@ -48,6 +49,7 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
         commands = used.result()
         parts["shared"] = begin("shared", plain.scored, "model", held_out)
         models = {name: part.result() for name, part in parts.items()}
+        fourth = begin("fourth member", fourth_member.go_on_from, HOMES, tutorial).result()
     training = charter.training
     return {
         "origin": charter.model.origin,
@@ -58,6 +60,7 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
         "run": run,
         "commands": commands,
         "models": models,
+        "fourth_member": fourth,
     } | _falls(models)
 
 
@@ -70,7 +73,7 @@ def _falls(models: dict[str, Any]) -> dict[str, float]:
 def bars(result: dict[str, Any]) -> dict[str, bool]:
     models, run, ours = result["models"], result["run"], result["commands"]["eval"]
     peers, loss, first = run["peers"], models["shared"]["loss"], MEMBERS[0].name
-    frozen_bytes = result["recipe"]["adapter"].frozen_bytes
+    frozen_bytes, fourth = result["recipe"]["adapter"].frozen_bytes, result["fourth_member"]
     return {
         "the shared adapter beats each member alone": all(
             loss["all"] < models[f"{name} alone"]["loss"]["all"] for name in peers
@@ -84,6 +87,10 @@ def bars(result: dict[str, Any]) -> dict[str, bool]:
         "a peer gets the frozen weights from peers": any(
             peer["file_bytes_from_peers"] >= frozen_bytes for peer in peers.values()
         ),
+        "a fourth member counts in a round, and the run goes on after it has left": run["rounds"]
+        < fourth["counted_in_round"]
+        <= fourth["left_after_round"]
+        < fourth["last_round"],
         "all ledgers verify": all(peer["ledger_verifies"] for peer in peers.values()),
         "all peers hold the exported digest": not run["forks"]
         and {peer["state_digest"] for peer in peers.values()} == {result["commands"]["export"]["state_digest"]},

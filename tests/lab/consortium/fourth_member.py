@@ -1,0 +1,112 @@
+"""The tutorial's last part, in terminals of one machine: a fourth member is invited, counts in a round, and leaves."""
+
+import json
+import re
+import shutil
+import subprocess
+import threading
+from collections.abc import Sequence
+from contextlib import ExitStack, chdir, closing
+from pathlib import Path
+from typing import Any
+
+from benchmarks.wan import namespace
+from swarm import events
+from tests.lab.consortium.tutorial import Tutorial
+from tests.processes.conftest import LOOPBACK
+from tests.processes.processes import LIMIT_S, Peer, Terminal, digests_of, done, wait_for
+
+REAL_ROUND_S = 1800.0
+"""Four trainers of the real model may share two cores."""
+
+
+class Person(Terminal):
+    """Agrees to everything, and takes the default of other questions."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_done = threading.Event()
+        threading.Thread(target=self._answer, daemon=True).start()
+
+    def finds(self, pattern: str) -> str:
+        wait_for(pattern, lambda: bool(re.search(pattern, self.text)))
+        return re.findall(pattern, self.text)[0]
+
+    def close(self) -> None:
+        self._is_done.set()
+        super().close()
+        print(self.text[:6000], self.text[-1500:])
+
+    def _answer(self) -> None:
+        answered = 0
+        while not self._is_done.wait(0.2):
+            if (text := self.text).endswith("]: ") and len(text) > answered:
+                answered = len(text)
+                self.type("y\n" if text.lower().endswith("[y/n]: ") else "\n")
+
+
+class Terminals:
+    """Gives each member a terminal. `stack` ends all that was started."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack, self.people = stack, dict[str, Person]()
+
+    def start(self, name: str, command: str, words: Sequence[str]) -> Peer:
+        fd = None
+        if command == "join":
+            self.people[name] = self._stack.enter_context(closing(Person()))
+            fd = self.people[name].fd
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command, terminal_fd=fd)
+        self._stack.callback(peer.kill)
+        return peer
+
+
+def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float = LIMIT_S) -> dict[str, Any]:
+    start, people = terminals.start, terminals.people
+
+    def run(words: list[str], *more: str) -> dict[str, Any]:
+        return done(*(invite if word == "INVITE" else word for word in words), *more)
+
+    first, second, third, invites, joins, *signs, leaves = tutorial.fourth_member
+    peers = [tutorial.join(start, words) for words in (first, second, third)]
+    invite = people["berlin"].finds(r"the run's invite.*: (\w+)\s")
+    tutorial.invitations["rome"] = run(invites)["invitation"]
+    rome = tutorial.join(start, joins)
+    key = people["rome"].finds(r"key fingerprint.*: ([0-9a-f-]{49})")
+    assert 'residency = "IT"' in Path("text/rome/policy.toml").read_text()
+    (proposal,) = {
+        people[peer.state.name].finds(rf"proposal (\w+): .*rome with key fingerprint {key}") for peer in peers
+    }
+    assert [run(words, "--proposal", proposal)["in_force"] for words in signs] == [False, False, True]
+    counted = peers[0].wait_for(events.RoundCommitted, lambda event: len(event.trained) == 4, round_s)
+    assert rome.id in counted.trained and counted.crossed == "masked"
+    assert run(leaves)["members"] == 3
+    assert rome.end(limit_s=round_s) == 0 and (rome.state / "final-model").is_dir()
+    for peer in peers:
+        peer.wait_for(
+            events.RoundCommitted, lambda event: event.round > rome.round and len(event.trained) == 3, round_s
+        )
+    assert all(len(digests) == 1 for digests in digests_of(rome, *peers).values())
+    assert not list(Path().glob("proposal-*")), "no file was needed"
+    return {"counted_in_round": counted.round, "left_after_round": rome.round, "last_round": peers[0].round}
+
+
+def go_on_from(homes: Path, tutorial: Tutorial) -> dict[str, Any]:
+    """Adds the member to a copy of the run that has ended in `homes`. This thread leaves its network namespace."""
+    shutil.rmtree(folder := Path("fourth"), ignore_errors=True)
+    shutil.copytree("text", folder / "text")
+    for home in homes.iterdir():
+        shutil.copytree(home, folder, dirs_exist_ok=True)
+    entrance = json.loads((homes / "bootstrap/screen.txt").read_text().splitlines()[0])
+    tutorial.invitations, address = entrance["invitations"], entrance["join"].partition("/p2p/")[0]
+    namespace.leave_for_new()
+    setup = f"link set lo up\naddress add {address.split('/')[2]} dev lo\n"  # the invitations name this address
+    subprocess.run(("ip", "-batch", "-"), input=setup, text=True, check=True)
+    with chdir(folder), ExitStack() as stack:
+        (listed,) = Path().glob("*/invitations.json")
+        words = ("--charter", listed.with_name("charter.toml"), "--listen", address)
+        node = Peer(Path("state").absolute(), *words, by="bootstrap")
+        stack.callback(node.kill)
+        wait_for("the bootstrap node", lambda: bool(node.stdout) or not node.is_running)
+        assert node.is_running, node.stderr
+        return add_a_fourth_member(tutorial, Terminals(stack), REAL_ROUND_S)
