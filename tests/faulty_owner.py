@@ -14,7 +14,7 @@ import numpy as np
 
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.owner import Owner
-from swarm.vector.codec import Codec, Encoded
+from swarm.vector.codec_base import Codec, Encoded
 
 _FACTOR_FILE = "factor"
 _SITECUSTOMIZE = """

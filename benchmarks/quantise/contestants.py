@@ -14,7 +14,8 @@ import numpy as np
 import torch
 
 from swarm.charter.manifest import BLOCK_ELEMENTS, Reduce
-from swarm.vector.codec import Encoded, make_codec
+from swarm.vector.codec import make_codec
+from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
 
 CHUNK_ELEMENTS = Reduce().chunk_elements

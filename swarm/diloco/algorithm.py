@@ -28,7 +28,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.delivery import share_in
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
-from swarm.vector.codec import Codec
+from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Grid, Vector
 from swarm.vector.weights import effective_peers
 

@@ -33,7 +33,7 @@ from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.codec import Codec, Encoded
+from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.grid import Fragments, Readable, Vector
 from swarm.vector.stored import Int8Chunks, int8_slot_bytes
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import ALIKE, Agreements, Judge, Pattern, likenesses, pattern, structure
-from swarm.vector.codec import Codec
+from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, squares
 
 MOST_LENGTHS = 2.0

@@ -27,7 +27,7 @@ from swarm.reduce.delivery import Rounding
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
 from swarm.vector.blocks import BlockCodec
-from swarm.vector.codec import Codec
+from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, squares
 from swarm.vector.kernels import kernels
 

@@ -21,7 +21,7 @@ from swarm.reduce.delivery import Rounding
 from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
-from swarm.vector.codec import Codec, Encoded
+from swarm.vector.codec_base import Codec, Encoded
 
 _STALL_S = 20.0
 _STALL_FRAMES = 4

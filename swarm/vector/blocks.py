@@ -14,12 +14,13 @@ A bfloat16 scale takes half the bytes of a float32, so blocks can be half as lon
 `kernels`.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 
 import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
+from swarm.vector.codec_base import Codec
 from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Codes, Quantised, ScaleBits, Vector, check_size, unfit
 from swarm.vector.kernels import kernels
 
@@ -29,14 +30,13 @@ _LIFT = np.uint8(16)
 """Moves a code to the high half of its byte. numpy multiplies bytes twelve times as fast as it shifts them left."""
 
 
-class BlockCodec(ABC):
-    """All of a `Codec` but the bytes of the codes. `Codec` documents the methods.
+class BlockCodec(Codec):
+    """All of a `Codec` but the bytes of the codes.
 
     Layout: all scales (little-endian bfloat16, one per block), then all codes. The last block may be short. A block of
     zeros, or of values too small for a normal scale, has scale 0 and codes 0.
     """
 
-    name: str
     _limit: int
     """Codes lie in [-_limit, _limit]."""
 
@@ -93,30 +93,8 @@ class BlockCodec(ABC):
             return True
         return kernels.squares(codes_N, self._block, bits_K) <= max_rms * max_rms * elements
 
-    def decode(self, data: Buffer, elements: int) -> Vector:
-        out_N = np.empty(elements, np.float32)
-        self.decode_into(data, out_N)
-        return out_N
-
-    def decode_into(self, data: Buffer, out_N: Vector, is_checked: bool = False) -> None:
-        if not is_checked:
-            self.check(data, out_N.size)
-        bits_K, codes_N = self._parts(data, out_N.size)
-        kernels.dequantise(codes_N, self._block, bits_K, 1.0, out_N)
-
-    def accumulate(
-        self,
-        data: Buffer,
-        elements: int,
-        weight: float,
-        sum_N: Vector,
-        is_first: bool = False,
-        is_checked: bool = False,
-    ) -> None:
-        assert sum_N.size == elements, (sum_N.size, elements)
-        if not is_checked:
-            self.check(data, elements)
-        bits_K, codes_N = self._parts(data, elements)
+    def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
+        bits_K, codes_N = self._parts(data, sum_N.size)
         kernel = kernels.dequantise if is_first else kernels.accumulate
         kernel(codes_N, self._block, bits_K, weight, sum_N)
 

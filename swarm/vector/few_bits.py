@@ -14,57 +14,18 @@ block is a contiguous run. With int3, B/8 more bytes hold the upper bits in the 
 The scale is the least-squares fit of those magnitudes to all values except the largest. For the fit, values above 1.2
 times the mean magnitude count as four scales. With int3 they count as 3, 6 and 10 scales above 0.6, 1.3 and 2.3 times
 the mean. With these guesses one fit is nearly as good as several.
+
+`fallback/few_bits.py` documents the functions. They accept any content, and raise ValueError for wrong sizes.
 """
 
-from typing import Protocol, cast
+from typing import TYPE_CHECKING
 
-import numpy as np
-import numpy.typing as npt
-
-from swarm.vector.grid import ScaleBits, Vector
-
-Bytes = npt.NDArray[np.uint8]
-
-
-class FewBits(Protocol):
-    """The functions of both modules, for codes of 2 or 3 bits.
-
-    They accept any content, and raise ValueError for sizes that do not match.
-    """
-
-    def encode(
-        self,
-        bits: int,
-        values_N: Vector,
-        block: int,
-        scales_K: ScaleBits,
-        tops_K: ScaleBits,
-        places_K: Bytes,
-        packed: Bytes,
-        lost_N: Vector | None,
-    ) -> float:
-        """Fills all arrays but `values_N`; `lost_N` gets the encoding error. Returns the largest magnitude, or NaN."""
-        ...
-
-    def decode(
-        self,
-        bits: int,
-        out_N: Vector,
-        block: int,
-        scales_K: ScaleBits,
-        tops_K: ScaleBits,
-        places_K: Bytes,
-        packed: Bytes,
-        weight: float,
-        is_adding: bool,
-    ) -> None:
-        """Writes the decoded values times `weight` to `out_N`, or adds them there."""
-        ...
-
-
-try:
-    from swarm.vector import _few_bits as _found  # pyright: ignore[reportAttributeAccessIssue]
-except ImportError:
+if TYPE_CHECKING:
     from swarm.vector.fallback import few_bits as _found
+else:
+    try:
+        from swarm.vector import _few_bits as _found
+    except ImportError:
+        from swarm.vector.fallback import few_bits as _found
 
-few_bits = cast(FewBits, _found)
+few_bits = _found

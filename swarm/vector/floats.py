@@ -4,7 +4,7 @@ A bfloat16 is the upper half of a float32, rounded half to even. Both directions
 so the bits are the same on every CPU, even for subnormal values.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
+from swarm.vector.codec_base import Codec
 from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Vector, all_fit, check_size, unfit
 
 _F32 = np.dtype("<f4")
@@ -20,13 +21,12 @@ _TILE_ELEMENTS = 65_536
 _MAX_BF16_BITS = np.float32(MAX_MAGNITUDE).view(np.uint32) >> 16
 
 
-class TiledCodec(ABC):
-    """The decoding half of a `Codec`, which documents the methods.
+class TiledCodec(Codec):
+    """The decoding half of a `Codec`.
 
     Each codec adds its layout: encoding, the check, and decoding of one tile.
     """
 
-    name: str
     _dtype: np.dtype[Any]
     """Of an encoded value."""
 
@@ -35,12 +35,6 @@ class TiledCodec(ABC):
 
     def encoded_bytes(self, elements: int) -> int:
         return elements * self._dtype.itemsize
-
-    @abstractmethod
-    def encode(self, values_N: Vector, lost_N: Vector | None = None) -> bytes: ...
-
-    @abstractmethod
-    def check(self, data: Buffer, elements: int) -> None: ...
 
     def is_within(self, data: Buffer, elements: int, max_rms: float) -> bool:
         encoded_N = np.frombuffer(data, self._dtype)
@@ -51,28 +45,9 @@ class TiledCodec(ABC):
             squares += float(np.dot(values_n, values_n))
         return squares <= max_rms * max_rms * elements
 
-    def decode(self, data: Buffer, elements: int) -> Vector:
-        out_N = np.empty(elements, np.float32)
-        self.decode_into(data, out_N)
-        return out_N
-
-    def decode_into(self, data: Buffer, out_N: Vector, is_checked: bool = False) -> None:
-        self.accumulate(data, out_N.size, 1, out_N, is_first=True, is_checked=is_checked)
-
-    def accumulate(
-        self,
-        data: Buffer,
-        elements: int,
-        weight: float,
-        sum_N: Vector,
-        is_first: bool = False,
-        is_checked: bool = False,
-    ) -> None:
-        assert sum_N.size == elements, (sum_N.size, elements)
-        if not is_checked:
-            self.check(data, elements)
+    def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
         encoded_N = np.frombuffer(data, self._dtype)
-        for tile in self._tiles(elements):
+        for tile in self._tiles(sum_N.size):
             sum_n = sum_N[tile]
             values_n = sum_n if is_first else self._scratch[: sum_n.size]
             self._widen(encoded_N[tile], values_n)

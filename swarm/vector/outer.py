@@ -12,34 +12,23 @@ The loops are compiled C if the build had a compiler (`_outer.c`), and numpy if 
 
 import math
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from functools import lru_cache
-from typing import Protocol, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from swarm.errors import TapestryError
+from swarm.vector.fallback import outer as loops
 from swarm.vector.fallback.outer import Mean, Vectors
 from swarm.vector.grid import Vector
 
 _SUBNORMAL = 1e-310
 
 
-class Loops(Protocol):
-    """The functions of both modules; `fallback/outer.py` documents them."""
-
-    def descend(self, mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None: ...
-
-    def nesterov(self, mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None: ...
-
-    def adamw(self, mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None: ...
-
-
-try:
-    from swarm.vector import _outer as _found  # pyright: ignore[reportAttributeAccessIssue]
-except ImportError:
-    from swarm.vector.fallback import outer as _found
-
-loops = cast(Loops, _found)
+if not TYPE_CHECKING:
+    with suppress(ImportError):
+        from swarm.vector import _outer as loops
 
 
 class OuterRule(ABC):

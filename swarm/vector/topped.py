@@ -6,12 +6,11 @@ beside the codes, as a bfloat16 with its place. Every other value becomes plus o
 Decoded values are the same bits on every CPU, as with `int8`. Encoding decoded values need not give the same bytes.
 """
 
-from abc import ABC
-
 import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
+from swarm.vector.codec_base import Codec
 from swarm.vector.fallback.few_bits import SIZES, unpacked
 from swarm.vector.few_bits import few_bits
 from swarm.vector.grid import MAX_MAGNITUDE, MIN_SCALE_BITS, Buffer, ScaleBits, Vector, check_size, squares, unfit
@@ -27,14 +26,13 @@ _Parts = tuple[ScaleBits, ScaleBits, _Bytes, _Bytes]
 """Scales, largest values, their places, and codes."""
 
 
-class ToppedCodec(ABC):
-    """All of a `Codec` but the size of its codes. `Codec` documents the methods.
+class ToppedCodec(Codec):
+    """All of a `Codec` but the size of its codes.
 
     Layout: the scales of all blocks, their largest values, the places of those values, then all codes (`few_bits`). The
     codes of a short last block are padded with zeros to a whole block. A block of zeros is encoded as zeros.
     """
 
-    name: str
     _bits: int
     """Of a code."""
 
@@ -95,29 +93,8 @@ class ToppedCodec(ABC):
         self.decode_into(data, values_N, is_checked=True)
         return squares(values_N) <= max_rms * max_rms * elements
 
-    def decode(self, data: Buffer, elements: int) -> Vector:
-        out_N = np.empty(elements, np.float32)
-        self.decode_into(data, out_N)
-        return out_N
-
-    def decode_into(self, data: Buffer, out_N: Vector, is_checked: bool = False) -> None:
-        if not is_checked:
-            self.check(data, out_N.size)
-        few_bits.decode(self._bits, out_N, self._block, *self._parts(data, out_N.size), 1.0, False)
-
-    def accumulate(
-        self,
-        data: Buffer,
-        elements: int,
-        weight: float,
-        sum_N: Vector,
-        is_first: bool = False,
-        is_checked: bool = False,
-    ) -> None:
-        assert sum_N.size == elements, (sum_N.size, elements)
-        if not is_checked:
-            self.check(data, elements)
-        few_bits.decode(self._bits, sum_N, self._block, *self._parts(data, elements), weight, not is_first)
+    def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
+        few_bits.decode(self._bits, sum_N, self._block, *self._parts(data, sum_N.size), weight, not is_first)
 
     def _parts(self, data: Buffer, elements: int) -> _Parts:
         raw, blocks = np.frombuffer(data, np.uint8), self._blocks(elements)

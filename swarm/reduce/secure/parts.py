@@ -13,7 +13,7 @@ from swarm.errors import StateError
 from swarm.reduce.delivery import Contribution, Delivery, share_in
 from swarm.reduce.secure.stage import Stage
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.codec import Codec, Encoded
+from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.grid import Vector
 from swarm.vector.masks import chunk_key, mask, stream
 from swarm.vector.secure_codes import WORD, Words

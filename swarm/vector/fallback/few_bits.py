@@ -47,6 +47,7 @@ def encode(
     packed: Bytes,
     lost_N: Vector | None,
 ) -> float:
+    """Fills all arrays but `values_N`; `lost_N` gets the encoding error. Returns the largest magnitude, or NaN."""
     blocks, elements, sizes = scales_K.size, values_N.size, SIZES[bits]
     if not elements:
         return 0.0
@@ -94,6 +95,7 @@ def decode(
     weight: float,
     is_adding: bool,
 ) -> None:
+    """Writes the decoded values times `weight` to `out_N`, or adds them there."""
     if not out_N.size:
         return
     factor = np.float32(weight)

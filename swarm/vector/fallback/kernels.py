@@ -22,6 +22,11 @@ Subtracting it again leaves the integer as a float, and never a negative zero.""
 
 
 def encode(values_N: Vector, block: int, limit: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> float:
+    """Writes the scales, the codes, and the error to `lost_N`. Returns the largest magnitude, or NaN if any.
+
+    A block's scale is its largest magnitude / limit. A code is value / scale rounded half to even, and 0 at scale
+    0. Codes and errors mean nothing if a value is not finite.
+    """
     largest = _find_scales(values_N, block, bits_K, limit)
     if math.isfinite(largest):
         _quantise(values_N, block, bits_K, codes_N, lost_N)
@@ -68,6 +73,11 @@ def _quantise(values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, l
 def check(
     codes_N: Codes, block: int, bits_K: ScaleBits, max_bits: int, limit: int
 ) -> Literal["", "scale", "code", "zero scale"]:
+    """Names the first error that no encoder makes, or returns "".
+
+    Errors are a scale that is neither zero nor normal, a scale above `max_bits`, a code below -limit, and a code
+    other than 0 in a block of scale zero.
+    """
     is_zero_K = bits_K == 0
     if not (is_zero_K | ((bits_K >= MIN_SCALE_BITS) & (bits_K <= max_bits))).all():
         return "scale"
@@ -79,6 +89,7 @@ def check(
 
 
 def dequantise(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, out_N: Vector) -> None:
+    """Writes code * (scale * weight)."""
     scales_K1 = torch.from_numpy(_scales(bits_K) * np.float32(weight)).unsqueeze(1)
     for tile, blocks in _tiles(out_N.size, block):
         np.copyto(out_N[tile], codes_N[tile])
@@ -86,6 +97,7 @@ def dequantise(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, out
 
 
 def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum_N: Vector) -> None:
+    """Adds code * (scale * weight)."""
     scales_K1 = torch.from_numpy(_scales(bits_K) * np.float32(weight)).unsqueeze(1)
     for tile, blocks in _tiles(sum_N.size, block):
         decoded_n = codes_N[tile].astype(np.float32)
@@ -94,16 +106,19 @@ def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum
 
 
 def squares(codes_N: Codes, block: int, bits_K: ScaleBits) -> float:
+    """The sum of all (code * scale)**2, in float64. The modules may differ in its last bits."""
     sums_K = np.add.reduceat(np.square(codes_N, dtype=np.int16), np.arange(0, codes_N.size, block), dtype=np.float64)
     return float(np.dot(sums_K, np.square(_scales(bits_K), dtype=np.float64)))
 
 
 def squared_norm(values_N: Vector) -> float:
+    """The sum of all value**2, in float32. The modules add in different orders."""
     with np.errstate(over="ignore", invalid="ignore"):
         return float(np.dot(values_N, values_N))
 
 
 def checksum(values_N: Vector) -> int:
+    """The sum of the values' bits as unsigned integers, modulo 2**32."""
     return int(np.add.reduce(values_N.view(np.uint32), dtype=np.uint32))
 
 

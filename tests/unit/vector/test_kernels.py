@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import numpy.typing as npt
@@ -10,7 +11,7 @@ import pytest
 from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import kernels as plain_kernels
 from swarm.vector.grid import MAX_MAGNITUDE, Codes, ScaleBits, Vector
-from swarm.vector.kernels import ARE_COMPILED, Kernels, kernels
+from swarm.vector.kernels import ARE_COMPILED, kernels
 from tests.extensions import CAN_COMPILE, TARGETS, built_for
 
 BOTH = (kernels, plain_kernels)
@@ -28,7 +29,7 @@ def values_of(elements: int) -> Vector:
     return values
 
 
-def quantised(by: Kernels, values: Vector, block: int, limit: int) -> tuple[ScaleBits, Codes, Vector]:
+def quantised(by: ModuleType, values: Vector, block: int, limit: int) -> tuple[ScaleBits, Codes, Vector]:
     bits = np.empty(-(-values.size // block), np.uint16)
     codes, lost = np.empty(values.size, np.int8), np.empty_like(values)
     by.encode(values, block, limit, bits, codes, lost)
@@ -93,7 +94,7 @@ def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("by", BOTH)
-def test_the_largest_of_all_is_told_even_if_it_is_none(by: Kernels) -> None:
+def test_the_largest_of_all_is_told_even_if_it_is_none(by: ModuleType) -> None:
     values = values_of(1000)
     bits, codes = np.empty(8, np.uint16), np.empty(1000, np.int8)
     assert by.encode(values, 128, 127, bits, codes, None) == np.abs(values).max()
@@ -106,7 +107,7 @@ def test_the_largest_of_all_is_told_even_if_it_is_none(by: Kernels) -> None:
 
 @pytest.mark.parametrize("by", BOTH)
 @pytest.mark.parametrize("elements", [130, 256])
-def test_each_fault_is_named(by: Kernels, elements: int) -> None:
+def test_each_fault_is_named(by: ModuleType, elements: int) -> None:
     bits, codes = np.array([0x3F80, 0], np.uint16), np.ones(elements, np.int8)
     codes[128:] = 0
     assert by.check(codes, 128, bits, 0x7000, 127) == ""
@@ -167,7 +168,7 @@ def test_a_codec_writes_the_same_bytes_with_either(
 
 @pytest.mark.parametrize("by", BOTH)
 @pytest.mark.parametrize("elements", [0, 1, 63, 64, 65, 1000, 300_001])
-def test_sums_count_each_value_once(by: Kernels, elements: int) -> None:
+def test_sums_count_each_value_once(by: ModuleType, elements: int) -> None:
     values = np.random.default_rng(elements).integers(1, 8, elements).astype(np.float32)  # their sums are exact
     assert by.squared_norm(values) == np.square(values, dtype=np.float64).sum()
     values = values_of(elements)
@@ -176,6 +177,6 @@ def test_sums_count_each_value_once(by: Kernels, elements: int) -> None:
 
 @pytest.mark.parametrize("by", BOTH)
 @pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e30])
-def test_a_norm_shows_an_unfit_value_at_any_place(by: Kernels, bad: float) -> None:
+def test_a_norm_shows_an_unfit_value_at_any_place(by: ModuleType, bad: float) -> None:
     for values in np.where(np.eye(150), bad, 1).astype(np.float32):
         assert not np.isfinite(by.squared_norm(values))

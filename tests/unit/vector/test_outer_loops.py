@@ -3,6 +3,7 @@
 import json
 import subprocess
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -14,7 +15,6 @@ from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import outer as plain_outer
 from swarm.vector.fallback.outer import Mean
 from swarm.vector.grid import Quantised, Vector
-from swarm.vector.outer import Loops
 from tests.extensions import CAN_COMPILE, TARGETS, built_for, compile_into, source_of
 from tests.unit.vector.test_outer import FIXTURE, fixture, inputs, make_rules
 
@@ -25,7 +25,7 @@ _EDGES = np.array([0.0, 1e-45, 1e-40, 2.0**-126, 1.0, 2.0**100, 3.4e38, np.inf],
 
 
 @pytest.fixture(scope="module", params=["installed", *TARGETS])
-def compiled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Loops:
+def compiled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
     if request.param == "installed":
         return outer.loops
     return built_for(request.param, "_outer", tmp_path_factory.mktemp("outer"))
@@ -57,7 +57,7 @@ def test_they_are_compiled_where_that_is_possible() -> None:
     seed=st.integers(0, 2**32),
 )
 def test_both_give_the_same_bits(
-    compiled: Loops, rule: str, elements: int, block: int | None, is_in_place: bool, seed: int
+    compiled: ModuleType, rule: str, elements: int, block: int | None, is_in_place: bool, seed: int
 ) -> None:
     rng, (vectors, count) = np.random.default_rng(seed), RULES[rule]
     mean_N: Mean = values(rng, elements)
@@ -72,7 +72,7 @@ def test_both_give_the_same_bits(
     assert bits_of(found) == bits_of(expected)
 
 
-def test_each_build_computes_the_committed_bits(compiled: Loops, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_build_computes_the_committed_bits(compiled: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outer, "loops", compiled)
     assert fixture() == json.loads(FIXTURE.read_text())
 

@@ -2,6 +2,7 @@
 
 import struct
 from collections.abc import Callable
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -12,7 +13,7 @@ from hypothesis.extra import numpy as hnp
 from swarm.chain.run import quantised
 from swarm.errors import ProtocolError
 from swarm.vector.fallback import few_bits as plain_few_bits
-from swarm.vector.few_bits import FewBits, few_bits
+from swarm.vector.few_bits import few_bits
 from swarm.vector.grid import MAX_MAGNITUDE, Vector
 from swarm.vector.topped import Int2Block, Int3Block, ToppedCodec
 
@@ -133,7 +134,7 @@ def test_compiled_or_not_the_bits_are_the_same(values: Vector, block: int, bits:
     assert compiled == plain
 
 
-def _both_ways(loops: FewBits, bits: int, values: Vector, block: int) -> list[bytes]:
+def _both_ways(loops: ModuleType, bits: int, values: Vector, block: int) -> list[bytes]:
     blocks = -(-values.size // block)
     heads = np.empty(blocks, np.uint16), np.empty(blocks, np.uint16), np.empty(blocks, np.uint8)
     packed, lost = np.empty(blocks * block // 8 * bits, np.uint8), np.empty_like(values)
