@@ -10,16 +10,15 @@ from typing import Annotated
 import msgspec
 import typer
 
-from peers.data.digests import read_limited
 from swarm.charter.checks import check_name
 from swarm.charter.countries import all_codes, code_of
+from swarm.charter.documents import read_document
 from swarm.charter.manifest import Region
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.errors import ModelError, UsageError
 from swarm.identity.peer_id import PeerId, parse_peer_id
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.sovereignty.entry import Tier
-from swarm.written import NotTextError, as_text
 
 DAY_S = 86_400
 _QUOTES = "\"'“”„«»\u2018\u2019"
@@ -155,11 +154,7 @@ def compact_json(path: Path, option: str) -> str:
         UsageError: `path` does not exist.
         ModelError: the file cannot be read, is too long, or is not JSON.
     """
-    existing_file(path, option)
-    try:
-        text = as_text(read_limited(path, MAX_CONFIG_BYTES, ModelError)).removesuffix("\n")
-    except NotTextError as error:
-        raise ModelError(f"{path}, {error}: save it as UTF-8") from None
+    text = read_document(existing_file(path, option), MAX_CONFIG_BYTES, ModelError).decode().removesuffix("\n")
     try:
         return msgspec.json.format(text, indent=-1)
     except (msgspec.DecodeError, RecursionError) as error:

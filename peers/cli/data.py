@@ -103,7 +103,7 @@ def _as_document(choice: "Choice", census: "Census", *, with_text: bool) -> dict
         "held_out": held_out,
         **said,
         "left_out": [accounting.entry(each) for each in choice.left_out],  # all of them, unlike other commands
-        "hints": [*said["warnings"], *_warnings(choice), *_read_as_text(choice.trained)],
+        "hints": [*said["warnings"], *_warnings(choice)],
         "conversations_by_cause": dict(accounting.tally.counts),
         "total": {
             "files": len(trained),
@@ -131,7 +131,11 @@ def _require_use_somewhere(choice: "Choice") -> None:
 
 
 def _warnings(choice: "Choice") -> list[str]:
-    """Sentences on data that a peer would train on in vain, or only in a country that does not exist."""
+    """Sentences on data that a peer would train on in vain, in a country that does not exist, or with its prompts."""
+    from peers.data.chat_census import hides_conversations
+    from peers.data.gather import DataFile
+    from swarm.sovereignty.files import data_folder
+
     datasets = {file.dataset.name: file.dataset for file in choice.trained}.values()
     said: list[str] = []
     for each in datasets:
@@ -144,20 +148,12 @@ def _warnings(choice: "Choice") -> list[str]:
         said.append(
             f"no update leaves this peer: {closed[0]!r} is private, and no data set here names a protection (privacy)"
         )
+    if hiding := [file.path for file in choice.trained if hides_conversations(DataFile.of(file))]:
+        said.append(
+            f"the field 'text' is read, and not the conversation beside it, in {data_folder.counted(hiding)}: "
+            'to learn only the answers, set field = "messages" in the policy'
+        )
     return said
-
-
-def _read_as_text(files: "Sequence[LabelledFile]") -> list[str]:
-    """A sentence on conversations that are learnt as text, with their prompts."""
-    from peers.data.chat_census import hides_conversations
-    from peers.data.gather import DataFile
-    from swarm.sovereignty.files import data_folder
-
-    hiding = [file.path for file in files if hides_conversations(DataFile.of(file))]
-    remedy = 'to learn only the answers, set field = "messages" in the policy'
-    if not hiding:
-        return []
-    return [f"the field 'text' is read, and not the conversation beside it, in {data_folder.counted(hiding)}: {remedy}"]
 
 
 def _no_text(files: "Sequence[LabelledFile]", census: "Census") -> DataError:

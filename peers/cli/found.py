@@ -15,6 +15,7 @@ from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.founding import corpora, plan
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
+from peers.founding.recipe import is_for_cpus
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import in_bytes
 from swarm.charter import files, passport, rules
@@ -124,7 +125,6 @@ def found(
     from peers.founding.charter import write_charter
     from peers.founding.first_model import among_peers
     from peers.founding.presets import HOME_LINKS
-    from peers.founding.recipe import is_for_cpus
     from peers.machine.fit import traffic
     from peers.machine.needs import needs_of
     from swarm.governance.draft import Invitee, save_invitees

@@ -1,6 +1,5 @@
 """Reads a run's rules: the founders' charter, and the governance documents that follow it."""
 
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -11,7 +10,8 @@ from swarm.charter import epochs, files
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES, Rules, SignedDocument
 from swarm.charter.holdings import Equivocation, Rejected, Taken, judge, newest_of
-from swarm.charter.signing import SignedCharter, check_not_expired, verify_charter
+from swarm.charter.signing import check_not_expired, verify_charter
+from swarm.clock import unix_s
 from swarm.errors import CharterError
 
 DocumentsOption = Annotated[
@@ -25,32 +25,23 @@ DocumentsOption = Annotated[
 CharterOption = Annotated[Path, typer.Option("--charter", help="The run's founding charter.")]
 
 
-@dataclass(frozen=True)
-class Governed:
-    """A verified charter with the documents that follow it."""
+def governed(charter: Path, documents: list[Path] | None) -> Rules:
+    """The rules of a run, with every valid document in force, even those for a later round.
 
-    founding: SignedCharter
-    rules: Rules
-    """With every valid document in force, even those for a later round."""
-    held: tuple[bytes, ...]
-
-
-def governed(charter: Path, documents: list[Path] | None, now_s: float) -> Governed:
-    """The rules of a run. Its expiry is judged by the newest charter: an amendment may have moved it.
+    Its expiry is judged by the newest charter: an amendment may have moved it.
 
     Raises:
         UsageError: a path does not exist.
         CharterError: the charter or a document is not valid, or the run has expired.
     """
-    founding = files.read(charter)
-    genesis = Rules.genesis(verify_charter(founding))
+    genesis = Rules.genesis(verify_charter(files.read(charter)))
     paths: list[Path] = []
     for path in documents or []:
         paths += sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [existing_file(path, "--documents")]
     held = _held(genesis, [read_document(path, MAX_DOCUMENT_BYTES, CharterError) for path in paths])
     rules = newest_of(genesis, held)
-    check_not_expired(rules.charter, now_s)
-    return Governed(founding, rules, held)
+    check_not_expired(rules.charter, unix_s())
+    return rules
 
 
 def document_in(path: Path) -> SignedDocument:

@@ -53,11 +53,6 @@ def with_whole_invites(words: Sequence[str]) -> list[str]:
     return whole
 
 
-def has_split_invite(words: Sequence[str]) -> bool:
-    """Whether neighbouring words look like the parts of an invite."""
-    return any(is_piece and _is_long(list(group)) for is_piece, group in groupby(words, _is_piece))
-
-
 def _is_piece(word: str) -> bool:
     return "/" not in word and _PIECE.fullmatch(word) is not None
 
@@ -106,7 +101,8 @@ class TapestryGroup(TyperGroup):
             cause = error.format_message().rstrip(".")
             for words, remedy in _NO_NUMBER.items():
                 cause = cause.partition(words)[0] + remedy if words in cause else cause
-            if "extra argument" in cause and has_split_invite(typed):
+            pieces = (list(group) for is_piece, group in groupby(typed, _is_piece) if is_piece)
+            if "extra argument" in cause and any(map(_is_long, pieces)):
                 cause = "too many words: if they are parts of an invite, it is cut or has a wrong letter; copy it again"
             _fail(f"{cause} (see `{command} --help`)", error.exit_code)
         except TapestryError as error:

@@ -60,7 +60,7 @@ def revoke(
     Your own need your signature only. Those of another member, or of a volunteer (its key is its peer id), need as many
     members as an amendment: each signs the same file with this command.
     """
-    rules = governed(charter, documents, unix_s()).rules
+    rules = governed(charter, documents)
     signer = Identity.load(identity)
     if signer.peer_id not in rules.voters:
         raise CharterError(f"{signer.peer_id} is not the key of a member in force")
@@ -126,7 +126,7 @@ def issue(
     """Sign a passport with a member's key: this peer is ours, and stands here."""
     now_s = unix_s()
     arguments.new_file(out)
-    rules = governed(charter, documents, now_s).rules
+    rules = governed(charter, documents)
     signed = passports.issue(
         Identity.load(identity),
         rules.charter,
@@ -149,10 +149,9 @@ def verify(
     json: JsonFlag = False,
 ) -> None:
     """Check a passport against a charter; exit 1 with the cause when the run would refuse it."""
-    now_s = unix_s()
-    rules = governed(charter, documents, now_s).rules
+    rules = governed(charter, documents)
     signed = passports.read(file)
-    verdict = rules.admit(signed, signed.payload.peer_id, now_s)
+    verdict = rules.admit(signed, signed.payload.peer_id, unix_s())
     if isinstance(verdict, Refused):
         raise PassportError(f"passport refused ({verdict.reason}): {_CAUSES[verdict.reason]}")
     show(_document(signed), f"valid: {_line(signed)}", as_json=json)

@@ -25,7 +25,14 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
     for folder in running:
         pausing.pause(folder)
     for folder in running:
-        _await_rest(folder)
+        until_s = process_s() + _LIMIT_S
+        while not pausing.rests(folder) and state_folders.is_held(folder):  # until its trainer has ended
+            if process_s() > until_s:
+                pausing.resume(folder)
+                raise StateError(
+                    f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
+                )
+            pause_s(_LOOK_EVERY_S)
     lines = [
         f"paused: {folder}" + (f"; it was resting, and will not begin at {at}" if (at := _rests_until(folder)) else "")
         for folder in running
@@ -65,15 +72,3 @@ def _rests_until(folder: Path) -> str:
     """The time at which a peer's hours begin; empty if it may work now."""
     hours = pausing.hours_of(folder)
     return "" if hours is None or hours.allow(datetime.fromtimestamp(unix_s())) else f"{hours.begin:%H:%M}"
-
-
-def _await_rest(folder: Path) -> None:
-    """Waits until the peer's trainer has ended. Raises StateError for a peer that does not listen."""
-    until_s = process_s() + _LIMIT_S
-    while not pausing.rests(folder) and state_folders.is_held(folder):
-        if process_s() > until_s:
-            pausing.resume(folder)
-            raise StateError(
-                f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
-            )
-        pause_s(_LOOK_EVERY_S)

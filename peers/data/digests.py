@@ -1,4 +1,4 @@
-"""Digests folders of weights, refuses pickle files in them, and reads small files up to a limit. Parses nothing."""
+"""Digests folders of weights, and refuses pickle files in them. Parses nothing."""
 
 import hashlib
 import os
@@ -9,23 +9,9 @@ from typing import Any, NoReturn, cast
 import blake3
 import msgspec
 
-from swarm.errors import ModelError, TapestryError, UsageError
+from swarm.errors import ModelError
 
 _PICKLE_SUFFIXES = frozenset({".bin", ".pt", ".pth", ".pkl", ".pickle", ".ckpt"})
-
-
-def read_limited(path: Path, max_bytes: int, error_type: type[TapestryError]) -> bytes:
-    """Raises UsageError if the file is missing, and `error_type` if it is unreadable or too long."""
-    try:
-        with path.open("rb") as file:
-            data = file.read(max_bytes + 1)
-    except FileNotFoundError:
-        raise UsageError(f"{path} does not exist") from None
-    except OSError as error:
-        raise error_type(f"cannot read {path}: {error.strerror}") from None
-    if len(data) > max_bytes:
-        raise error_type(f"{path} is longer than {max_bytes} bytes")
-    return data
 
 
 def weights_digest(folder: Path) -> str:

@@ -90,7 +90,13 @@ def config_of(shape: Shape, sequence_length: int) -> dict[str, object]:
 
 def with_first_model(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter with the largest shape that fits. The tokens of the draft's model stay as they are."""
-    drafts = [_with(charter, shape, options) for shape in SHAPES]
+    before, drafts = json.loads(charter.model.config_json), list[Charter]()
+    tokens = {name: before[name] for name in ("vocab_size", "bos_token_id", "eos_token_id")}
+    for shape in SHAPES:
+        parameters = shape.parameters(tokens["vocab_size"])
+        config = config_of(shape, options.sequence_length or length_for(parameters)) | tokens
+        model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
+        drafts.append(msgspec.structs.replace(charter, model=model))
     if is_for_cpus(options):  # their time runs out before their memory
         in_time = [one for one in drafts if possible_tokens(one, options) >= TOKENS_A_PARAMETER * one.model.parameters]
         drafts = in_time or drafts[-1:]
@@ -111,16 +117,6 @@ def _holds_with_ease(charter: Charter, gpu_gb: float) -> bool:
     pc = described(gpu_gb, usual_memory_gb(gpu_gb) / 2)
     ways = [pc.on("float32"), *([pc.on("lean")] if charter.model.parameters >= _LEAST_LEAN else [])]
     return any(way.fit(charter) is Fit.GOOD and way.needs(charter).placement == IN_MEMORY for way in ways)
-
-
-def _with(charter: Charter, shape: Shape, options: RunOptions) -> Charter:
-    tokens = ("vocab_size", "bos_token_id", "eos_token_id")
-    before = json.loads(charter.model.config_json)
-    parameters = shape.parameters(before["vocab_size"])
-    length = options.sequence_length or length_for(parameters)
-    config = config_of(shape, length) | {name: before[name] for name in tokens}
-    model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
-    return msgspec.structs.replace(charter, model=model)
 
 
 def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw") -> Charter:

@@ -19,8 +19,9 @@ from peers.machine.fit import Fit, described
 from peers.machine.needs import Needs, needs_of, rungs_for
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_time
+from swarm.chain.run import Run
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov
-from swarm.charter.model import Adapter, text_config
+from swarm.charter.model import text_config
 
 _OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
 _SWARMS = (50, 200, 1000)
@@ -35,7 +36,9 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     """The recipe of the built-in trainer, as fields for `--json` and as lines."""
     dangers = warnings(charter, options)
     dangers += [line for text in options.corpus or () for line in too_long(text, charter.training.sequence_length)]
-    fields = {"recipe": document(charter), "rungs": rungs_document(charter), "enough": asdict(predicted(charter))}
+    keys = ("accelerator_bytes", "memory_bytes", "without_files_bytes")
+    rungs = [{"rung": rung} | {key: getattr(least, key) for key in keys} for rung, least in _least(charter).items()]
+    fields = {"recipe": document(charter), "rungs": rungs, "enough": asdict(predicted(charter))}
     return fields | {"plan": plan_document(charter, options), "warnings": dangers}, [
         *lines(charter, options),
         *plan_lines(charter, options),
@@ -73,8 +76,12 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     shape = f"{training.batch_size:,} x {training.sequence_length:,}"
     expiry = datetime.fromtimestamp(charter.run.expires, UTC)
     whose = "all peers together" if training.due == "seconds" else "each peer"
+    of_adapter = [
+        ("adapter", f"LoRA of rank {model.adapter.rank}, alpha {model.adapter.alpha}", "--lora"),
+        ("layers", ",".join(model.adapter.targets), "--lora-targets"),
+    ]
     rows = [
-        *_adapter_rows(model.adapter),
+        *(of_adapter if model.is_adapter else []),
         ("tokens", f"{tokens:,} by all peers together", "--tokens"),
         ("context", f"{training.sequence_length:,} tokens", "--sequence-length"),
         ("batch", f"{shape} = {step_tokens:,} tokens a step and peer", "--batch-size"),
@@ -151,7 +158,6 @@ def enough_lines(charter: Charter) -> list[str]:
 
 def auxiliary_document(charter: Charter) -> list[dict[str, int]]:
     """The auxiliary peers that a small and a large swarm need, for `--json`; unknown without `round_seconds`."""
-    from swarm.chain.run import Run
     from swarm.reduce.cohorts import auxiliary_peers  # numpy
 
     swarms = _SWARMS if charter.training.round_seconds else ()
@@ -196,16 +202,18 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         found.append("the loss does not balance the experts: set output_router_logits in the model's config.json")
-    return found + _of_machines(charter, options)
-
-
-def _adapter_rows(adapter: Adapter) -> list[tuple[str, str, str]]:
-    if not adapter.rank:
-        return []
-    return [
-        ("adapter", f"LoRA of rank {adapter.rank}, alpha {adapter.alpha}", "--lora"),
-        ("layers", ",".join(adapter.targets), "--lora-targets"),
-    ]
+    found += small_pc_warnings(charter, options.gpu_gb)
+    if charter.training.due != "seconds":
+        return found
+    round_s = charter.training.round_seconds
+    if round_s < (link_s := link_round_seconds(charter, options.link_mbit)):
+        found.append(
+            f"links of {options.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: "
+            "raise --round-seconds, or take a smaller model"
+        )
+    if round_s < peer_step_seconds(charter, options):
+        found.append(f"{_peer(options)}'s step takes longer than a round: raise --round-seconds, or lower --batch-size")
+    return found
 
 
 def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, str]]:
@@ -237,26 +245,6 @@ def _peer(options: RunOptions) -> str:
 
 def _days(charter: Charter) -> int:
     return (charter.run.expires - charter.run.created) // DAY_S
-
-
-def _of_machines(charter: Charter, options: RunOptions) -> list[str]:
-    round_s, found = charter.training.round_seconds, small_pc_warnings(charter, options.gpu_gb)
-    if charter.training.due != "seconds":
-        return found
-    if round_s < (link_s := link_round_seconds(charter, options.link_mbit)):
-        found.append(
-            f"links of {options.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: "
-            "raise --round-seconds, or take a smaller model"
-        )
-    if round_s < peer_step_seconds(charter, options):
-        found.append(f"{_peer(options)}'s step takes longer than a round: raise --round-seconds, or lower --batch-size")
-    return found
-
-
-def rungs_document(charter: Charter) -> list[dict[str, Any]]:
-    """The needs of each rung, for `--json`."""
-    keys = ("accelerator_bytes", "memory_bytes", "without_files_bytes")
-    return [{"rung": rung} | {key: getattr(least, key) for key in keys} for rung, least in _least(charter).items()]
 
 
 def rungs_lines(charter: Charter, gpu_gb: float) -> list[str]:

@@ -70,7 +70,11 @@ def download(named: HubId, *, weights: bool) -> Path:
         if missing := [name for name in shards if name not in files]:
             raise ModelError(f"{named.repo} lacks {missing[0]}, which its index names: take another revision or model")
         _fetch(named, folder, [files[name] for name in shards])
-    _remember(named, commit)
+    if named.revision != commit:  # noted for times without a network, where the library looks for it too
+        ref = named.cache / "refs" / named.revision
+        with suppress(OSError, StateError):  # a cache may be read-only
+            ref.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(ref, [commit.encode()])
     return folder
 
 
@@ -92,22 +96,18 @@ def _fetch(named: HubId, folder: Path, files: Sequence[RepoSibling]) -> None:
     """Downloads those of the files that the snapshot lacks."""
     try:
         lacking = [file for file in files if not (folder / file.rfilename).is_file()]
-        _require_room(named, lacking)
+        # Another revision may have brought the same content.
+        new = [file for file in lacking if not (file.lfs and (named.cache / "blobs" / file.lfs.sha256).exists())]
+        needed_bytes = sum(file.size or 0 for file in new)
+        free_bytes = shutil.disk_usage(next(path for path in named.cache.parents if path.exists())).free
+        if needed_bytes > free_bytes:
+            raise _no_room(named, f"{in_bytes(needed_bytes)} are needed, and {in_bytes(free_bytes)} free")
         for file in lacking:
             with quietly():
                 hf_hub_download(named.repo, file.rfilename, revision=folder.name)
             _verify(named, folder / file.rfilename, file)
     except (HTTP_ERROR, OSError, RuntimeError, errors.XetDownloadError) as error:  # hf_xet raises RuntimeError
         raise _refusal(named, error) or _failure(named, error) from None
-
-
-def _require_room(named: HubId, files: Sequence[RepoSibling]) -> None:
-    # Another revision may have brought the same content.
-    new = [file for file in files if not (file.lfs and (named.cache / "blobs" / file.lfs.sha256).exists())]
-    needed_bytes = sum(file.size or 0 for file in new)
-    free_bytes = shutil.disk_usage(next(path for path in named.cache.parents if path.exists())).free
-    if needed_bytes > free_bytes:
-        raise _no_room(named, f"{in_bytes(needed_bytes)} are needed, and {in_bytes(free_bytes)} free")
 
 
 def _verify(named: HubId, path: Path, file: RepoSibling) -> None:
@@ -120,15 +120,6 @@ def _verify(named: HubId, path: Path, file: RepoSibling) -> None:
     path.resolve().unlink()
     path.unlink(missing_ok=True)
     raise ModelError(f"{file.rfilename} of {named.repo} arrived damaged, and was removed: run the command again")
-
-
-def _remember(named: HubId, commit: str) -> None:
-    """Notes the commit of a branch or tag for times without a network, where the library looks for it too."""
-    if named.revision != commit:
-        ref = named.cache / "refs" / named.revision
-        with suppress(OSError, StateError):  # a cache may be read-only
-            ref.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(ref, [commit.encode()])
 
 
 @contextmanager

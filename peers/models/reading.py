@@ -40,9 +40,11 @@ class Reading:
 
     def scorer(self, paths: Sequence[Path], window: int) -> Callable[[Any], float] | None:
         """A scorer in bits per byte on the beginnings of these text files together; None without files."""
-        if not paths:
-            return None
-        return self.scorer_of(b"\n".join(_beginning(path, MAX_SCORED_BYTES // len(paths)) for path in paths), window)
+        beginnings: list[bytes] = []
+        for path in paths:
+            with path.open("rb") as file:
+                beginnings.append(file.read(MAX_SCORED_BYTES // len(paths)))
+        return self.scorer_of(b"\n".join(beginnings), window) if paths else None
 
     def piecewise(self, text: bytes, window: int, at_once: int = WINDOWS_AT_ONCE) -> Callable[[Any], Sequence[float]]:
         """A scorer in bits per byte on each piece of a text's beginning."""
@@ -55,11 +57,6 @@ class Reading:
         if words is None:
             return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES, at_once)
         return lambda model: bits_per_byte_of_tokens(model, words, boundary, text, window, at_once)
-
-
-def _beginning(path: Path, size: int) -> bytes:
-    with path.open("rb") as file:
-        return file.read(size)
 
 
 def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = False) -> Reading:

@@ -20,7 +20,7 @@ from peers.models.hub import has_weights
 from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.corpora.model_files import Files, as_tensors
-from swarm.errors import StateError, TapestryError
+from swarm.errors import StateError, TapestryError, disk_errors
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.paths import BROUGHT_NAME
 from swarm.storage.disk import free_bytes
@@ -43,7 +43,7 @@ class NewState0:
     def room(self, elements: int) -> Vector:
         """The base, float32 [N], to be filled before `finish`."""
         size_bytes = _BASE_AT + 4 * elements
-        with _told(self._path):
+        with disk_errors(self._path, "write"):
             if (room_bytes := free_bytes(self._hidden)) < size_bytes:
                 raise StateError(
                     f"state 0 needs {in_bytes(size_bytes)} of disk space, and {in_bytes(room_bytes)} are free: "
@@ -60,7 +60,7 @@ class NewState0:
         """Adds the files, and gives the whole its name."""
         end = 4 * self._elements
         header = {"base": {"dtype": "F32", "shape": [self._elements], "data_offsets": [0, end]}}
-        with _told(self._path):
+        with disk_errors(self._path, "write"):
             for name, data in sorted(as_tensors(files).items()):
                 header[name] = {"dtype": "U8", "shape": [data.size], "data_offsets": [end, end + data.size]}
                 write_all(self._fd, data.data, _BASE_AT + end)
@@ -78,18 +78,10 @@ class NewState0:
 def new_state0(path: Path) -> Generator[NewState0]:
     """Leaves nothing unless `finish` is called. Raises StateError."""
     with ExitStack() as stack:
-        with _told(path):
+        with disk_errors(path, "write"):
             hidden = stack.enter_context(hidden_beside(path, "tapestry")) / path.name
             file = stack.enter_context(hidden.open("w+b"))
         yield NewState0(path, hidden, file.fileno())
-
-
-@contextmanager
-def _told(path: Path) -> Generator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise StateError(f"cannot write {path}: {error.strerror}") from None
 
 
 def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None:

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from peers.data.digests import read_limited
+from swarm.charter.documents import read_limited
 from swarm.errors import DataError, ModelError, UsageError
 
 REFERENCES = 1023

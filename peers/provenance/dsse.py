@@ -9,10 +9,10 @@ from pathlib import Path
 
 import msgspec
 
-from peers.data.digests import read_limited
 from peers.provenance import statement
 from peers.provenance.statement import Statement
 from swarm import growing
+from swarm.charter.documents import read_limited
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId, verify_dsse

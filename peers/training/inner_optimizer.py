@@ -62,7 +62,8 @@ def inner_optimizer(
     if recipe == Recipe() and states == "full":
         return torch.optim.AdamW(trained(model), lr=lr, weight_decay=training.inner_weight_decay)
     matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []
-    embeddings = _embeddings(model) if states == "8bit" else []
+    tables = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
+    embeddings = [each for each in trained(model) if id(each) in tables] if states == "8bit" else []
     apart = set(map(id, matrices + embeddings))
     groups = _groups((each for each in trained(model) if id(each) not in apart), training)
     betas = (recipe.beta1, recipe.beta2)
@@ -175,11 +176,6 @@ def _has_fused(device: torch.device) -> bool:
     except RuntimeError:
         return False
     return True
-
-
-def _embeddings(model: nn.Module) -> list[Tensor]:
-    tables = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
-    return [each for each in trained(model) if id(each) in tables]
 
 
 def _hidden_matrices(model: nn.Module, training: Training) -> list[Tensor]:

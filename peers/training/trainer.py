@@ -7,6 +7,7 @@ folder, and the socket and shared memory from its node process.
 import gc
 import os
 import shutil
+import socket
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from peers.machine.accelerator import Choice
+from peers.machine.trainer_memory import shared_sequences
 from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
@@ -177,10 +179,8 @@ def train(config: TrainerConfig) -> None:
 
 def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
     """The first rank's link to the node, the data that all ranks begin with, and this rank's place."""
-    import socket
 
     from peers.data.handover import take_over
-    from peers.machine.trainer_memory import shared_sequences
     from peers.training.parallel import Begun, meet, offered
     from swarm.charter import files
     from swarm.node.training.link import TrainerEnd

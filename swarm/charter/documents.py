@@ -12,21 +12,15 @@ from typing import Any, TypeVar, cast
 import msgspec
 import rfc8785
 
-from swarm.errors import CharterError, PassportError, UsageError
+from swarm.errors import CharterError, TapestryError, UsageError
 from swarm.written import NotTextError, as_text
 
 D = TypeVar("D")
-DocumentError = type[CharterError] | type[PassportError]
+DocumentError = type[TapestryError]
 
 
-def read_document(path: Path, max_bytes: int, error_type: DocumentError) -> bytes:
-    """The document in a file as UTF-8, with "\\n" at the end of each line, whatever editor or mail program saved it.
-
-    Raises:
-        UsageError: nothing lies at `path`.
-        CharterError | PassportError: as `error_type` says, when it cannot be read, is no text or is longer than
-            `max_bytes`.
-    """
+def read_limited(path: Path, max_bytes: int, error_type: DocumentError) -> bytes:
+    """Raises UsageError if the file is missing, and `error_type` if it is unreadable or too long."""
     try:
         with path.open("rb") as file:
             data = file.read(max_bytes + 1)
@@ -36,8 +30,18 @@ def read_document(path: Path, max_bytes: int, error_type: DocumentError) -> byte
         raise error_type(f"cannot read {path}: {error.strerror}") from None
     if len(data) > max_bytes:
         raise error_type(f"{path} is longer than {max_bytes} bytes")
+    return data
+
+
+def read_document(path: Path, max_bytes: int, error_type: DocumentError) -> bytes:
+    """The document in a file as UTF-8, with "\\n" at the end of each line, whatever editor or mail program saved it.
+
+    Raises:
+        UsageError: nothing lies at `path`.
+        TapestryError: as `error_type` says, when it cannot be read, is no text or is longer than `max_bytes`.
+    """
     try:
-        return as_text(data).encode()
+        return as_text(read_limited(path, max_bytes, error_type)).encode()
     except NotTextError as error:
         raise error_type(f"{path}, {error}: save it as UTF-8") from None
 
@@ -62,7 +66,7 @@ def decode_as_written(
     """The document in these bytes, if `encode` makes the same bytes of it. Nothing in it is verified yet.
 
     Raises:
-        CharterError | PassportError: as `error_type` says: too long, not JSON, a key that is missing, unknown or of the
+        TapestryError: as `error_type` says: too long, not JSON, a key that is missing, unknown or of the
             wrong type, or another spelling. `what` names the document.
     """
     if len(data) > max_bytes:
@@ -81,7 +85,7 @@ def write_document(path: Path, data: bytes, error_type: DocumentError) -> None:
 
     Raises:
         UsageError: the folder does not exist.
-        CharterError | PassportError: as `error_type` says, when it cannot be written; the old file stays.
+        TapestryError: as `error_type` says, when it cannot be written; the old file stays.
     """
     if not path.parent.is_dir():
         raise UsageError(f"folder {path.parent} does not exist")

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from swarm.charter.amendment import MAX_EPOCH, SignedAmendment, amendment_digest
 from swarm.charter.epochs import Rules, amendment_signers, decode, digest_of, plus
-from swarm.charter.revocation import MAX_REVOCATIONS, SignedRevocation
+from swarm.charter.revocation import MAX_REVOCATIONS
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 
@@ -112,9 +112,19 @@ def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Taken | Known | R
         return Known()
     if len(held) >= MAX_DOCUMENTS:
         return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
-    if isinstance(document, SignedRevocation):
-        return _judge_revocation(rules, held, data, document)
-    return _judge_amendment(rules, held, data, document)
+    if isinstance(document, SignedAmendment):
+        return _judge_amendment(rules, held, data, document)
+    newest = newest_of(rules, held)
+    if document.revocation in newest.revoked.entries:
+        return Known()
+    cause = ""
+    for point in {newest, rules}:
+        try:
+            plus(point, data)
+            return Taken(data)
+        except CharterError as error:
+            cause = cause or str(error)
+    return Rejected("refused", cause)
 
 
 def _judge_amendment(
@@ -145,19 +155,3 @@ def _judge_amendment(
         f"a second amendment of epoch {epoch} ({amendment_digest(signed.amendment)[:16]}): the first one "
         f"({here.digest[:16]}) stands",
     )
-
-
-def _judge_revocation(
-    rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedRevocation
-) -> Taken | Known | Rejected:
-    newest = newest_of(rules, held)
-    if signed.revocation in newest.revoked.entries:
-        return Known()
-    cause = ""
-    for point in {newest, rules}:
-        try:
-            plus(point, data)
-            return Taken(data)
-        except CharterError as error:
-            cause = cause or str(error)
-    return Rejected("refused", cause)

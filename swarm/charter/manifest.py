@@ -361,7 +361,4 @@ class Charter(_Part, frozen=True, kw_only=True):
 
     def region_of(self, jurisdiction: str) -> str | None:
         """None if the charter has no region for the jurisdiction."""
-        for region in self.regions:
-            if jurisdiction in region.jurisdictions:
-                return region.name
-        return None
+        return next((region.name for region in self.regions if jurisdiction in region.jurisdictions), None)

@@ -122,8 +122,7 @@ def verify_restart(signed: SignedRestart, charter: Charter) -> Restart:
     check_restart(signed.restart, charter)
     if len(signed.signatures) > MAX_FOUNDERS:
         raise CharterError(f"the restart carries more than {MAX_FOUNDERS} signatures")
-    strangers = sorted({entry.key for entry in signed.signatures} - set(charter.founders.keys))
-    if strangers:
+    if strangers := sorted({entry.key for entry in signed.signatures} - set(charter.founders.keys)):
         raise CharterError(f"the restart is signed by {strangers[0]}, which is not one of the charter's founders")
     founders = charter.founders
     check_quorum("the restart", len(valid_signers(signed)), founders.threshold, f"{len(founders.keys)} founders")

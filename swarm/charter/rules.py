@@ -121,7 +121,10 @@ def check_charter(charter: Charter) -> None:
     _check_training(charter)
     _check_round(charter)
     _check_people(charter)
-    _check_due(charter)
+    if charter.training.round_seconds:
+        check_number("training.round_seconds", charter.training.round_seconds, MIN_ROUND_S, MAX_ROUND_S)
+        if charter.training.target_tokens:
+            raise CharterError("a round is due after training.round_seconds or training.target_tokens: set only one")
     _check_quorum(charter)
     check_positive("privacy.delta", charter.privacy.delta, MAX_DELTA)
     if charter.privacy.epsilon or charter.privacy.noise_multiplier:
@@ -160,17 +163,13 @@ def _check_run_and_model(charter: Charter) -> None:
         if len(text) > MAX_ORIGIN_CHARACTERS or not is_printable(text):
             raise CharterError(f"{key} must be at most {MAX_ORIGIN_CHARACTERS} printable characters")
     if charter.model.config_json:
-        _check_config(charter.model.config_json)
+        if len(charter.model.config_json.encode()) > MAX_CONFIG_BYTES:
+            raise CharterError(f"model.config_json is longer than {MAX_CONFIG_BYTES} bytes")
+        try:
+            msgspec.json.decode(charter.model.config_json, type=dict[str, msgspec.Raw])
+        except (msgspec.DecodeError, RecursionError):
+            raise CharterError("model.config_json is not a JSON object") from None
     check_vector(charter.model)
-
-
-def _check_config(config_json: str) -> None:
-    if len(config_json.encode()) > MAX_CONFIG_BYTES:
-        raise CharterError(f"model.config_json is longer than {MAX_CONFIG_BYTES} bytes")
-    try:
-        msgspec.json.decode(config_json, type=dict[str, msgspec.Raw])
-    except (msgspec.DecodeError, RecursionError):
-        raise CharterError("model.config_json is not a JSON object") from None
 
 
 def _check_training(charter: Charter) -> None:
@@ -309,15 +308,6 @@ def check_electors_members(what: str, peers: Sequence[PeerId], members: Sequence
     for name in members:
         if name not in known:
             raise CharterError(f"{what} counts a peer as {name[:MAX_NAME_CHARACTERS]!r}'s, which is no member")
-
-
-def _check_due(charter: Charter) -> None:
-    training = charter.training
-    if training.round_seconds == 0:
-        return
-    check_number("training.round_seconds", training.round_seconds, MIN_ROUND_S, MAX_ROUND_S)
-    if training.target_tokens:
-        raise CharterError("a round is due after training.round_seconds or training.target_tokens: set only one")
 
 
 def _check_quorum(charter: Charter) -> None:

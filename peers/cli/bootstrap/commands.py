@@ -1,5 +1,6 @@
 """`tapestry bootstrap`: the well-known address of a run."""
 
+import asyncio
 import shlex
 import sys
 from collections.abc import Sequence
@@ -20,10 +21,12 @@ from peers.running.options import (
     checkpoint_bytes,
     memory_limit_bytes,
 )
+from peers.running.state_folders import bootstrap_folder
 from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Corpus
 from swarm.charter.signing import verify_charter
+from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import (
@@ -33,6 +36,9 @@ from swarm.node.lifecycle.paths import (
     IDENTITY_NAME,
     INVITE_NAME,
 )
+from swarm.node.lifecycle.signals import outlasting_output
+from swarm.node.lifecycle.state_lock import StateLock
+from swarm.storage.disk import replace_file
 
 if TYPE_CHECKING:
     from swarm.corpora.folder import CorpusFolder
@@ -96,7 +102,6 @@ def bootstrap(
 
     For a draft of `found --member`, it first prints each member's invitation, and collects their signatures.
     """
-    import asyncio
 
     import uvloop
 
@@ -104,10 +109,8 @@ def bootstrap(
     from peers.cli.bootstrap.draft import serve_draft
     from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary, limits_of
     from peers.models.lora.frozen_sources import point_to_frozen
-    from peers.running.state_folders import bootstrap_folder
     from peers.running.visiting import run_until_signal
     from swarm.chain.run import Run
-    from swarm.clock import unix_s
     from swarm.corpora.uploading import HOSTED_NAME
     from swarm.governance.draft import Draft, is_draft
     from swarm.net.addresses import parse_listen_address
@@ -117,9 +120,6 @@ def bootstrap(
     from swarm.node.discovery.network import open_network
     from swarm.node.lifecycle.config import NodeConfig
     from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
-    from swarm.node.lifecycle.signals import outlasting_output
-    from swarm.node.lifecycle.state_lock import StateLock
-    from swarm.storage.disk import replace_file
     from swarm.storage.store import DiskStore
 
     keep_freed_chunks()

@@ -12,7 +12,6 @@ from swarm.charter import epochs, files, proposal
 from swarm.charter.amendment import SignedAmendment, amendment_digest
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, amendment_signers
-from swarm.clock import unix_s
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
@@ -38,7 +37,7 @@ def new(
 ) -> None:
     """Write an unsigned amendment: the next epoch, with its whole charter."""
     arguments.new_file(out)
-    rules = governed(charter, documents, unix_s()).rules
+    rules = governed(charter, documents)
     edited = files.read(arguments.existing_file(to, "--to")).charter
     unsigned = proposal.next_epoch(rules, edited, reason, from_round)
     write_document(out, epochs.encode(unsigned), CharterError)
@@ -62,7 +61,7 @@ def sign(
     json: JsonFlag = False,
 ) -> None:
     """Add a member's signature to an amendment."""
-    rules = governed(charter, documents, unix_s()).rules
+    rules = governed(charter, documents)
     signed = proposal.signed(_read(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
     valid = len(amendment_signers(signed, rules.voters))
@@ -72,7 +71,7 @@ def sign(
 @app.command("verify")
 def verify(file: File, charter: CharterOption, documents: DocumentsOption = None, json: JsonFlag = False) -> None:
     """Print what a valid amendment is; exit 1 with the cause of an invalid one."""
-    rules = governed(charter, documents, unix_s()).rules
+    rules = governed(charter, documents)
     signed = _read(file)
     epochs.plus(rules, epochs.encode(signed))
     amendment = signed.amendment

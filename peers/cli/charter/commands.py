@@ -6,9 +6,10 @@ from typing import Annotated
 import typer
 
 from peers.cli.charter import amend, new, restart, text
-from peers.cli.governing import DocumentsOption, Governed, governed
+from peers.cli.governing import DocumentsOption, governed
 from peers.cli.output import JsonFlag, show
 from swarm.charter import files
+from swarm.charter.epochs import Rules
 from swarm.charter.revocation import revocation_digest, scope
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter, check_not_expired, run_id, sign_charter, valid_signers, verify_charter
@@ -54,7 +55,7 @@ def show_charter(file: File, documents: DocumentsOption = None, json: JsonFlag =
     With --documents it is the charter that these amendments and revocations leave.
     """
     if documents:
-        _show_governed(governed(file, documents, unix_s()), as_json=json)
+        _show_governed(governed(file, documents), as_json=json)
         return
     signed = files.read(file)
     check_charter(signed.charter)
@@ -70,8 +71,7 @@ def show_charter(file: File, documents: DocumentsOption = None, json: JsonFlag =
         text.print_charter(signed, cause)
 
 
-def _show_governed(found: Governed, *, as_json: bool) -> None:
-    rules = found.rules
+def _show_governed(rules: Rules, *, as_json: bool) -> None:
     revocations = sorted(rules.revoked.entries, key=revocation_digest)
     if as_json:
         document = {

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from peers.cli import arguments
+from peers.cli.long_work import ended_by_signals
 from peers.cli.output import JsonFlag, say, show
 from peers.terminal.figures import counted
 from swarm.charter.rules import MAX_RUN_TOKENS
@@ -78,7 +79,6 @@ def pack_corpus(
     """
     from peers.cli.corpus.progress import shown
     from peers.cli.corpus.source import source_of
-    from peers.cli.long_work import ended_by_signals
     from peers.data.shards.manifest import MANIFEST_NAME
     from peers.data.shards.pack import Order, pack
     from peers.data.shards.vocabulary import require_size

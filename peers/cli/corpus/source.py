@@ -178,7 +178,8 @@ def _new_dataset(folder: Path, licence: str | None, country: str | None = None, 
         typer.echo(_LABELS, err=True)
         label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
         if label is not Label.OPEN:
-            usual = country or _country_of_locale()
+            of_locale = (os.environ.get("LC_ALL") or os.environ.get("LANG", "")).partition("_")[2][:2]
+            usual = country or (of_locale if of_locale in all_codes() else None)
             residency = _ask("Country whose law applies, such as DE", usual, arguments.country)
         language = _ask("Language, such as de (und leaves it unnamed)", language, lambda text: _line(text, "language"))
     name = "".join(filter(is_printable, folder.resolve().name))[:MAX_NAME_CHARACTERS].strip()
@@ -236,8 +237,3 @@ def spelt_licence(text: str) -> str:
 
 def _label(text: str) -> Label:
     return Label(arguments.one_of(text.strip().lower(), list(Label), "label"))
-
-
-def _country_of_locale() -> str | None:
-    code = (os.environ.get("LC_ALL") or os.environ.get("LANG", "")).partition("_")[2][:2]
-    return code if code in all_codes() else None

@@ -192,17 +192,15 @@ async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
     """Raises CharterError for a change that the run's peers would refuse, and UsageError for a harmful one."""
     steering = await steering_of(at)
     before = steering.rules
-    charter = amended(before.charter, wanted)
-    found = changes(before.charter, charter)
+    old, charter = before.charter, amended(before.charter, wanted)
+    found = changes(old, charter)
     if not found:
         outcome = Outcome({"run_id": before.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
         if wanted.text is not None:  # a server may have lost it
             await upload_corpus(at, wanted.text, before, None, outcome)
         return outcome
     _check_rate(charter.training.inner_lr, before)
-    if charter.lr_decay.tokens != before.charter.lr_decay.tokens and charter.lr_decay.tokens <= (
-        had := steering.tokens()
-    ):
+    if charter.lr_decay.tokens != old.lr_decay.tokens and charter.lr_decay.tokens <= (had := steering.tokens()):
         raise UsageError(
             f"--tokens counts the whole run, and {had:,} are on record already: give more, "
             "or end the run with `tapestry run finish`"
@@ -212,7 +210,14 @@ async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
     if wanted.text is not None:
         await upload_corpus(at, wanted.text, before, amendment, outcome)
     await enact(at, steering, [amendment], outcome)
-    outcome.add(*_notes(before.charter, charter))
+    if (old.training.inner_lr, old.lr_decay) != (charter.training.inner_lr, charter.lr_decay):
+        outcome.add("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
+    if charter.training.inner_lr > _STEEP * old.training.inner_lr:
+        outcome.add("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
+    if passports_end_s(old, charter.run.expires) < charter.run.expires:
+        outcome.add("members' passports keep their old end: `tapestry admit` issues new ones")
+    if old.admits_volunteers and not charter.admits_volunteers:
+        outcome.add("all volunteers end. `tapestry join` then shows each the `tapestry admit` line to send you")
     return outcome
 
 
@@ -268,16 +273,3 @@ def _readable(charter: Charter, option: str) -> Charter:
             "`tapestry export` the model, and go on with `tapestry found --adopt`"
         )
     return charter
-
-
-def _notes(before: Charter, after: Charter) -> list[str]:
-    notes: list[str] = []
-    if (before.training.inner_lr, before.lr_decay) != (after.training.inner_lr, after.lr_decay):
-        notes.append("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
-    if after.training.inner_lr > _STEEP * before.training.inner_lr:
-        notes.append("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
-    if passports_end_s(before, after.run.expires) < after.run.expires:
-        notes.append("members' passports keep their old end: `tapestry admit` issues new ones")
-    if before.admits_volunteers and not after.admits_volunteers:
-        notes.append("all volunteers end. `tapestry join` then shows each the `tapestry admit` line to send you")
-    return notes

@@ -246,8 +246,11 @@ def _places(
         yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
     if is_on_hub and cached is None:
         yield model.origin, lambda: _adopted(locate.resolve(model.origin).folder, fetcher)
-    if isinstance(source, Path) and (met := _peers_met(run, source)).addresses:
-        yield "the run's peers", lambda: fetcher.visit(met, 0).base_N
+    if isinstance(source, Path):
+        book = AddressBook(source / "addresses", PeerId(""), lambda text: None)
+        book.open(run)
+        if met := tuple(str(each) for addresses in in_turn(book.ways(), 0).values() for each in addresses):
+            yield "the run's peers", lambda: fetcher.visit(Invite(run.id, met), 0).base_N
 
 
 def _seeded(run: Run, fetcher: BaseFetcher) -> Readable:
@@ -264,12 +267,6 @@ def _adopted(folder: Path, fetcher: BaseFetcher) -> Readable:
         base_N, take = new_base(outline.parameters, file.room, fetcher.say)
         load_each(folder, outline, take)
     return base_N
-
-
-def _peers_met(run: Run, state: Path) -> Invite:
-    book = AddressBook(state / "addresses", PeerId(""), lambda text: None)
-    book.open(run)
-    return Invite(run.id, tuple(str(each) for addresses in in_turn(book.ways(), 0).values() for each in addresses))
 
 
 def _verified(run: Run, base_N: Readable | None, place: str) -> Readable:

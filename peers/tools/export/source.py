@@ -31,6 +31,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import NetworkError, PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, decode
+from swarm.node.discovery.network import fresh_identity
 from swarm.node.lifecycle.paths import CHARTER_NAME, IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -111,7 +112,6 @@ class BaseFetcher:
 
     @contextmanager
     def _visitor(self, joined: Path | None) -> Generator["Visitor"]:
-        from swarm.node.discovery.network import fresh_identity
         from swarm.observer.entrance import Visitor
 
         if joined is None:

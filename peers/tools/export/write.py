@@ -72,8 +72,15 @@ class Export:
         (folder / CARD_NAME).write_text(card, encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
         if self.form == "gguf":
+            from peers.tools.export.gguf_file import write_gguf
+
             say("converting the model to GGUF")
-            folder = _as_gguf(verified, folder, scratch / "gguf")
+            model, folder, name = folder, scratch / "gguf", run.charter.run.name
+            plain = re.sub(r"\W+", "-", name)[:_NAME_CHARACTERS].strip("-") or "model"
+            folder.mkdir()
+            write_gguf(model, folder / f"{plain}-round-{verified.mark.round}.gguf", name=name)
+            shutil.copyfile(model / CARD_NAME, folder / CARD_NAME)
+            put_licences(model, folder)
         for path in folder.glob("*.safetensors"):
             shutil.copymode(folder / CARD_NAME, path)  # safetensors writes for the owner alone, whatever the umask
         sync_folder(folder)
@@ -95,18 +102,6 @@ class Export:
 
     def _no_room(self, cause: str) -> StateError:
         return StateError(f"cannot write {self.out} ({cause}): make room, or give an --out on another disk")
-
-
-def _as_gguf(verified: Verified, model: Path, folder: Path) -> Path:
-    from peers.tools.export.gguf_file import write_gguf
-
-    name = verified.run.charter.run.name
-    plain = re.sub(r"\W+", "-", name)[:_NAME_CHARACTERS].strip("-") or "model"
-    folder.mkdir()
-    write_gguf(model, folder / f"{plain}-round-{verified.mark.round}.gguf", name=name)
-    shutil.copyfile(model / CARD_NAME, folder / CARD_NAME)
-    put_licences(model, folder)
-    return folder
 
 
 def export_final(state: Path, say: Callable[[str], None]) -> Path:

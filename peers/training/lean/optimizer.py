@@ -144,7 +144,10 @@ def step_down(
     noise = Noise("cpu")
     for parameter in [each for each, state in inner.state.items() if state]:
         if is_matrix(parameter) and not is_lean_state(inner.state[parameter]):
-            inner.state[parameter] = _lean_on_host(inner.state[parameter], parameter, noise)
+            names = LeanAdamW.MOMENTS if len(moments_of(inner.state[parameter])) == 2 else LeanMuon.MOMENTS
+            on_host = new_state(parameter, names, torch.device("cpu"))
+            fill(on_host, sources_of(inner.state[parameter]), parameter, noise)
+            inner.state[parameter] = on_host
     make_lean(model, kind)
     new = make_inner()
     assert isinstance(new, LeanOptimizer), "the model is lean"
@@ -159,10 +162,3 @@ def step_down(
             fill(new.state[parameter], sources_of(state), parameter, noise)
     new.take_place_of(inner)
     return new
-
-
-def _lean_on_host(state: dict[str, Any], parameter: Tensor, noise: Noise) -> dict[str, Any]:
-    names = LeanAdamW.MOMENTS if len(moments_of(state)) == 2 else LeanMuon.MOMENTS
-    made = new_state(parameter, names, torch.device("cpu"))
-    fill(made, sources_of(state), parameter, noise)
-    return made

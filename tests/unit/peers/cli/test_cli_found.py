@@ -13,7 +13,6 @@ from peers.models.model import initial_state
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, admit
 from swarm.charter.signing import run_id, verify_charter
-from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.identity.key import Identity
 
@@ -116,7 +115,7 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
     ):
         result = CliRunner().invoke(app, line.split())
         assert result.exit_code == 0, result.output
-    rules = governed(Path("run/charter.toml"), [Path("a.json"), Path("r.json")], unix_s()).rules
+    rules = governed(Path("run/charter.toml"), [Path("a.json"), Path("r.json")])
     assert rules.charter.training.round_seconds == 9
     assert rules.revoked.withdraws(passport.volunteer(volunteer, rules.charter, "DE", 2, 1, run=rules.run_id))
 
