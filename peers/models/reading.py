@@ -8,6 +8,7 @@ That adds no token to the model's vocabulary, so an adapter fits every later Sha
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -103,8 +104,9 @@ def write_tokenizer(folder: Path, longest: int) -> None:
 
 def reading_of(folder: Path, config: Any) -> Reading:
     """The tokenizer and rules by which the model in a folder reads text. Raises ModelError."""
-    if _is_ours(folder):
-        return Reading(None, None, 0)
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        if json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"] == byte_vocabulary():
+            return Reading(None, None, 0)  # the tokenizer that `write_tokenizer` writes
     return Reading(folder, read_tokenizer(folder), boundary_of(config))
 
 
@@ -114,12 +116,3 @@ def encoder(reading: Reading) -> Encode:
     if words is None:
         return list
     return lambda text: words.encode(text.decode("utf-8", "ignore"))
-
-
-def _is_ours(folder: Path) -> bool:
-    """Whether a folder's tokenizer is the one that `write_tokenizer` writes."""
-    try:
-        vocabulary = json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"]
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
-    return vocabulary == byte_vocabulary()

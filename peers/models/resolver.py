@@ -96,8 +96,16 @@ def clean(folder: CorpusFolder, count: Count) -> list[str]:
     Raises:
         StateError: the disk refuses, or the folder is the user's own.
     """
+    # A user may link, mount or move a model's folder to this place. Its other files would be deleted below.
+    with disk_errors(folder.path):
+        names = {path.name for path in folder.path.glob("[!.]*") if not path.is_dir()}
+    other = {name for name in names if not name.startswith(CONTENTS_NAME)} - {file.name for file in folder.files}
+    if other and CONTENTS_NAME not in names:
+        raise StateError(
+            f"{folder.path} holds {printable(min(other))}, and this folder is only for checked frozen weights: put "
+            "that model elsewhere, and give it to `tapestry peer --adopt`"
+        )
     faults: list[str] = []
-    _require_own(folder)
     CorpusFolder.begin(folder.path, folder.encoded)
     files = {file.name: file for file in folder.files}
     known = {CONTENTS_NAME, *(folder.part(number).name for number in range(len(files)))}
@@ -112,18 +120,6 @@ def clean(folder: CorpusFolder, count: Count) -> list[str]:
                 faults.append(fault)
                 path.unlink()
     return faults
-
-
-def _require_own(folder: CorpusFolder) -> None:
-    """A user may link, mount or move a model's folder to this place. `clean` would delete its other files."""
-    with disk_errors(folder.path):
-        names = {path.name for path in folder.path.glob("[!.]*") if not path.is_dir()}
-    other = {name for name in names if not name.startswith(CONTENTS_NAME)} - {file.name for file in folder.files}
-    if other and CONTENTS_NAME not in names:
-        raise StateError(
-            f"{folder.path} holds {printable(min(other))}, and this folder is only for checked frozen weights: put "
-            "that model elsewhere, and give it to `tapestry peer --adopt`"
-        )
 
 
 def from_folder(source: Path, count: Count, folder: CorpusFolder) -> list[str]:

@@ -20,7 +20,7 @@ from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
 from peers.models.mapped import header_of
 from peers.models.model import Say, progress
 from swarm.node.lifecycle.heap import return_freed
-from swarm.vector.chunk_store import write_all
+from swarm.storage.disk import write_at
 from swarm.vector.flatten import check_length, named_parameters, places, put
 from swarm.vector.grid import Readable
 
@@ -107,19 +107,15 @@ def _write(folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[
     done = progress(say, "writing the weights", sum(each.numel() for each in planned.values()))
     for key, tensor in tensors:
         assert (tensor.shape, tensor.dtype) == (planned[key].shape, planned[key].dtype), key
-        _write_at(*left.pop(key), tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
+        path, start = left.pop(key)
+        write_at(path, tensor.contiguous().view(-1).view(torch.uint8).numpy().data, start)
         done(tensor.numel())
         del tensor  # before the next one is read
         return_freed(planned[key].nbytes)
     assert not left, min(left)
     for path, header in headers.items():  # last, so that no reader takes the holes of an unfinished file for zeros
-        _write_at(path, 0, memoryview(header))
+        write_at(path, header, 0)
     write_index(folder, shards, total_bytes)
-
-
-def _write_at(path: Path, start: int, data: memoryview) -> None:
-    with path.open("r+b") as file:
-        write_all(file.fileno(), data, start)
 
 
 def _in_shards(planned: Mapping[str, Tensor]) -> list[list[str]]:

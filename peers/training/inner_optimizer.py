@@ -143,9 +143,14 @@ def _groups(parameters: Iterable[Tensor], training: Training) -> Groups:
 
 
 def _adamw(groups: Groups, *, lr: float, betas: tuple[float, float]) -> torch.optim.Optimizer:
-    """AdamW, with torch's fused kernels if the device has them."""
-    is_fused = _has_fused(groups[0]["params"][0].device)
-    return torch.optim.AdamW(groups, lr=lr, betas=betas, fused=is_fused or None)
+    """AdamW, with torch's fused kernels if the device has them: only a step tells."""
+    tried = nn.Parameter(torch.zeros(1, device=groups[0]["params"][0].device))
+    tried.grad = torch.zeros_like(tried)
+    try:
+        torch.optim.AdamW([tried], fused=True).step()
+    except RuntimeError:
+        return torch.optim.AdamW(groups, lr=lr, betas=betas)
+    return torch.optim.AdamW(groups, lr=lr, betas=betas, fused=True)
 
 
 def _adamw_of_8_bits(
@@ -165,17 +170,6 @@ def _adamw_of_8_bits(
         raise DeviceError(
             f"--inner-state 8bit does not work on this machine's {device.type} ({cause}): leave it out"
         ) from None
-
-
-def _has_fused(device: torch.device) -> bool:
-    """Whether torch has a fused AdamW here: only a step tells."""
-    tried = nn.Parameter(torch.zeros(1, device=device))
-    tried.grad = torch.zeros_like(tried)
-    try:
-        torch.optim.AdamW([tried], fused=True).step()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _hidden_matrices(model: nn.Module, training: Training) -> list[Tensor]:

@@ -203,9 +203,8 @@ def _take_place(node: GivenNode, ranks: Ranks) -> Swarm:
 def _policy(policy: PathText | None, charter: PathText | None) -> Policy:
     """The policy for the loop's data. In an open run without a policy, the built-in one takes all data for open."""
     path = Path(policy) if policy is not None else None
-    if path is None and charter is not None:
-        beside = Path(charter).with_name("policy.toml")
-        path = beside if beside.exists() else None
+    if path is None and charter is not None and (beside := Path(charter).with_name("policy.toml")).exists():
+        path = beside
     if path is not None:
         read = read_policy(path)
         if not is_enough(NONE, read.isolation):

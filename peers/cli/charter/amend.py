@@ -64,8 +64,8 @@ def sign(
     rules = governed(charter, documents)
     signed = proposal.signed(_read(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
-    valid = len(amendment_signers(signed, rules.voters))
-    show(_document(signed, rules), f"signed: {valid} valid signatures, {rules.threshold} needed", as_json=json)
+    found = _document(signed, rules)
+    show(found, f"signed: {found['signatures']} valid signatures, {rules.threshold} needed", as_json=json)
 
 
 @app.command("verify")

@@ -57,7 +57,10 @@ def head_size(config: Any) -> int:
 
 def add_hyperparameters(writer: GGUFWriter, config: Any) -> None:
     writer.add_vocab_size(config.vocab_size)
-    writer.add_context_length(_context_length(config))
+    # llama.cpp slides no window in these architectures, so it computes the same model only within the first one.
+    slides = config.model_type == "mistral" or "sliding_attention" in (getattr(config, "layer_types", None) or ())
+    window = getattr(config, "sliding_window", None) if slides else None
+    writer.add_context_length(min(config.max_position_embeddings, window or config.max_position_embeddings))
     writer.add_block_count(config.num_hidden_layers)
     writer.add_embedding_length(config.hidden_size)
     writer.add_feed_forward_length(config.intermediate_size)
@@ -85,13 +88,6 @@ def add_hyperparameters(writer: GGUFWriter, config: Any) -> None:
 def _rotated(config: Any) -> int:
     """Number of a head's dimensions that RoPE turns."""
     return int(head_size(config) * config.rope_parameters.get("partial_rotary_factor", 1))
-
-
-def _context_length(config: Any) -> int:
-    """llama.cpp slides no window in these architectures, so it computes the same model only within the first one."""
-    slides = config.model_type == "mistral" or "sliding_attention" in (getattr(config, "layer_types", None) or ())
-    window = getattr(config, "sliding_window", None) if slides else None
-    return min(config.max_position_embeddings, window or config.max_position_embeddings)
 
 
 def _unknown_settings(config: Any) -> Iterator[str]:
