@@ -8,6 +8,7 @@ That adds no token to the model's vocabulary, so an adapter fits every later Sha
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -40,9 +41,11 @@ class Reading:
 
     def scorer(self, paths: Sequence[Path], window: int) -> Callable[[Any], float] | None:
         """A scorer in bits per byte on the beginnings of these text files together; None without files."""
-        if not paths:
-            return None
-        return self.scorer_of(b"\n".join(_beginning(path, MAX_SCORED_BYTES // len(paths)) for path in paths), window)
+        beginnings: list[bytes] = []
+        for path in paths:
+            with path.open("rb") as file:
+                beginnings.append(file.read(MAX_SCORED_BYTES // len(paths)))
+        return self.scorer_of(b"\n".join(beginnings), window) if paths else None
 
     def piecewise(self, text: bytes, window: int, at_once: int = WINDOWS_AT_ONCE) -> Callable[[Any], Sequence[float]]:
         """A scorer in bits per byte on each piece of a text's beginning."""
@@ -55,11 +58,6 @@ class Reading:
         if words is None:
             return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES, at_once)
         return lambda model: bits_per_byte_of_tokens(model, words, boundary, text, window, at_once)
-
-
-def _beginning(path: Path, size: int) -> bytes:
-    with path.open("rb") as file:
-        return file.read(size)
 
 
 def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = False) -> Reading:
@@ -106,8 +104,9 @@ def write_tokenizer(folder: Path, longest: int) -> None:
 
 def reading_of(folder: Path, config: Any) -> Reading:
     """The tokenizer and rules by which the model in a folder reads text. Raises ModelError."""
-    if _is_ours(folder):
-        return Reading(None, None, 0)
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        if json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"] == byte_vocabulary():
+            return Reading(None, None, 0)  # the tokenizer that `write_tokenizer` writes
     return Reading(folder, read_tokenizer(folder), boundary_of(config))
 
 
@@ -117,12 +116,3 @@ def encoder(reading: Reading) -> Encode:
     if words is None:
         return list
     return lambda text: words.encode(text.decode("utf-8", "ignore"))
-
-
-def _is_ours(folder: Path) -> bool:
-    """Whether a folder's tokenizer is the one that `write_tokenizer` writes."""
-    try:
-        vocabulary = json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"]
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
-    return vocabulary == byte_vocabulary()
