@@ -89,11 +89,7 @@ def decode(data: bytes) -> Contents:
         raise DataError(f"these are no contents of a corpus: {error}") from None
     files = contents.files
     for file in files:
-        if (
-            _NAME.fullmatch(file.name) is None
-            or file.name == CONTENTS_NAME
-            or HEX_DIGEST.fullmatch(file.digest) is None
-        ):
+        if not _NAME.fullmatch(file.name) or file.name == CONTENTS_NAME or not HEX_DIGEST.fullmatch(file.digest):
             raise DataError(f"the contents of a corpus name a file that cannot be one of it: {file.name[:100]!r}")
         if not 0 <= file.bytes <= 2**50:
             raise DataError(f"the contents of a corpus name a file of {file.bytes} bytes")

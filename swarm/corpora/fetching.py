@@ -32,15 +32,10 @@ async def fetch_contents(
     """
     if (begun := await asyncio.to_thread(CorpusFolder.open, path, digest)) is not None:
         return begun
+    request, most_bytes = wire.GetCorpus(digest), MAX_CONTENTS_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES
     for donor in donors:
         try:
-            answer = await caller.ask(
-                donor,
-                wire.GetCorpus(digest),
-                wire.CorpusIs | wire.Missing,
-                MAX_CONTENTS_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES,
-                _CONTENTS_LIMIT_S,
-            )
+            answer = await caller.ask(donor, request, wire.CorpusIs | wire.Missing, most_bytes, _CONTENTS_LIMIT_S)
             if isinstance(answer, wire.Missing):
                 continue
             if digest_of(answer.contents) != digest:

@@ -96,7 +96,12 @@ class CorpusFolder:
 
     def missing_bytes(self) -> int:
         """The bytes that have yet to come."""
-        return sum(self.files[number].bytes - self._begun_bytes(number) for number in self.lacking())
+        missing = 0
+        for number in self.lacking():
+            missing += (size := self.files[number].bytes)
+            with suppress(OSError):  # an unfinished file may have holes, so its blocks count
+                missing -= min(512 * self.part(number).stat().st_blocks, size)
+        return missing
 
     def has_shard(self, shard: int) -> bool:
         return all(map(self.has, self.numbers_of(shard)))
@@ -133,13 +138,6 @@ class CorpusFolder:
         """The pieces of an unfinished file, as they lie on the disk. They are not checked yet."""
         with suppress(OSError):
             yield from pieces_of(self.part(number))
-
-    def _begun_bytes(self, number: int) -> int:
-        """The room that an unfinished file takes. It may have holes."""
-        try:
-            return min(512 * self.part(number).stat().st_blocks, self.files[number].bytes)
-        except OSError:
-            return 0
 
     def put(self, number: int, index: int, data: bytes) -> None:
         """Writes a checked piece of an unfinished file. Raises StateError."""

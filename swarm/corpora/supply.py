@@ -286,16 +286,9 @@ class ShardSupply:
         if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), self._donors_of(turn)):
             return False
         self._since_s, self._said = monotonic_s(), ""
-        size = folder.shard_bytes(turn.shard[1])
-        self.sink(
-            events.ShardReady(
-                corpus=self._name(turn.shard),
-                shard=turn.shard[1],
-                epoch=turn.epoch,
-                bytes=size,
-                seconds=monotonic_s() - began_s,
-            )
-        )
+        name, number = self._name(turn.shard), turn.shard[1]
+        size, seconds = folder.shard_bytes(number), monotonic_s() - began_s
+        self.sink(events.ShardReady(corpus=name, shard=number, epoch=turn.epoch, bytes=size, seconds=seconds))
         return True
 
     async def _fetch_files(self, folder: CorpusFolder, numbers: range, donors: Sequence[PeerId]) -> bool:

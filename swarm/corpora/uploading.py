@@ -51,8 +51,7 @@ async def upload(
     gate = Gate(region="", label=Label.OPEN, min_contributors=wire.MAX_PEERS)
     permit = gate.check_corpus(corpus=folder.digest, shared={folder.digest}, recipient=host)
     assert not isinstance(permit, Denied), "it is shared"
-    stream = await caller.open_bulk(host, wire.GiveCorpus(folder.digest, amendment), _STALL_S)
-    with closing(stream):
+    with closing(await caller.open_bulk(host, wire.GiveCorpus(folder.digest, amendment), _STALL_S)) as stream:
         await _answer(stream)
         await stream.send(wire.CorpusIs(folder.encoded), permit)
         wanted = await _answer(stream)

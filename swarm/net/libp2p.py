@@ -228,7 +228,10 @@ class LibP2PTransport:
             current = ticket or await self._ask_ticket(peer)
             has_door = bool(current.addresses)
             try:
-                lane = await self._dial_lane(peer, current)
+                if peer in self.tunnels.open:
+                    lane = self.lanes.again(peer) or await self.lanes.dial_by(self.tunnels.another(peer), peer, current)
+                else:
+                    lane = await self.lanes.dial(peer, current)
             except StreamLostError:
                 continue
             self._tickets[peer] = current
@@ -238,11 +241,6 @@ class LibP2PTransport:
         if has_door:  # bootstrap nodes of earlier releases have no lanes
             self._say(f"no direct lane to {peer}: its parts go over libp2p, at several times the processor time")
         return None
-
-    async def _dial_lane(self, peer: PeerId, ticket: Ticket) -> Stream:
-        if peer not in self.tunnels.open:
-            return await self.lanes.dial(peer, ticket)
-        return self.lanes.again(peer) or await self.lanes.dial_by(self.tunnels.another(peer), peer, ticket)
 
     @property
     def rates_bps(self) -> tuple[int, int]:

@@ -72,16 +72,12 @@ class Signal:
         self._event = self._event or asyncio.Event()
         return self._event
 
-    def wait(self) -> Coroutine[Any, Any, None]:
-        return _until_set(self._next())
+    def wait(self) -> Coroutine[Any, Any, Any]:
+        return self._next().wait()
 
     def wait_within(self, seconds: float) -> Coroutine[Any, Any, bool]:
         """False if the signal did not fire in time."""
         return set_within(self._next(), seconds)
-
-
-async def _until_set(event: asyncio.Event) -> None:
-    await event.wait()
 
 
 async def set_within(event: asyncio.Event, seconds: float) -> bool:

@@ -7,7 +7,7 @@ own encryption runs from end to end. A machine that has reached a peer directly 
 import asyncio
 import socket
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Protocol, TypeVar
 
 from multiaddr import Multiaddr
@@ -210,12 +210,9 @@ class Tunnels:
             door.close()  # every user of this machine could dial it
             spawn(self._tasks, self._carry(proxy, peer, target, (reader, writer)))
 
-        door = await asyncio.start_server(accept, sock=socket.create_server((_LOOPBACK, 0)))
-        try:
+        with closing(await asyncio.start_server(accept, sock=socket.create_server((_LOOPBACK, 0)))) as door:
             port: int = door.sockets[0].getsockname()[1]
             await self._daemon.dial([Multiaddr(f"/ip4/{_LOOPBACK}/tcp/{port}/p2p/{peer}")], _DAEMON_LIMIT_S)
-        finally:
-            door.close()
         if peer in self.open:
             self._is_direct, self.proxy = False, str(proxy.at)
             if self._told:

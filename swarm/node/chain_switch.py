@@ -127,13 +127,9 @@ class ChainSwitch:
 
     async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
-        return await find_fork(
-            StoredChain(ctx.run, ctx.replica.store, ctx.head.mark),
-            donor_source(self.caller, peer),
-            our_round=ctx.head.round,
-            their_round=their_round,
-            first_look=ctx.run.kept_rounds,
-        )
+        chain, source = StoredChain(ctx.run, ctx.replica.store, ctx.head.mark), donor_source(self.caller, peer)
+        first_look = ctx.run.kept_rounds
+        return await find_fork(chain, source, our_round=ctx.head.round, their_round=their_round, first_look=first_look)
 
     # --- going over ---------------------------------------------------------------------------------------------------
 
@@ -157,7 +153,15 @@ class ChainSwitch:
             say_rollback(ctx.run, ctx.news.restarts, self.sink)
         mark = kept_mark(ctx.run, ctx.replica.store.load_record, newest.round)
         if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
-            return await self._follow_unknown(donors)
+            if await self._go_towards(newest, donors):  # a donor may have the chain with that unknown record
+                return True
+            # The restart stays due: this chain has lost, whether or not the other can be had.
+            if self._awaited != newest:
+                self._awaited = newest
+                text = f"the founders restart from round {newest.round}: this peer waits for a peer with that chain"
+                self.sink(events.Note(text=text, holds_up="peer"))
+            await asyncio.sleep(COMPARE_EVERY_S)
+            return False
         lost = ctx.head.round - mark.round
         followers = partial(donors_in_term, ctx.peer, ballot_term(ctx.run, newest), donors)
         if not await self._switch(mark, mark.restarted(ctx.run, ctx.news.restarts), followers):
@@ -169,20 +173,6 @@ class ChainSwitch:
             mark, lost, 0, 0, f"the chain that founders restarted from round {mark.round} in term {newest.term}"
         )
         return True
-
-    async def _follow_unknown(self, donors: Sequence[PeerId]) -> bool:
-        """Handles a restart that names an unknown record: a donor may have the chain with that record."""
-        ctx = self.ctx
-        newest = read_restarts(ctx.news.restarts, ctx.run)
-        if await self._go_towards(newest, donors):
-            return True
-        # The restart stays due: this chain has lost, whether or not the other can be had.
-        if self._awaited != newest:
-            self._awaited = newest
-            text = f"the founders restart from round {newest.round}: this peer waits for a peer with that chain"
-            self.sink(events.Note(text=text, holds_up="peer"))
-        await asyncio.sleep(COMPARE_EVERY_S)
-        return False
 
     async def _go_towards(self, restart: Restart, donors: Sequence[PeerId]) -> bool:
         """Goes to the chain of the donors that follow a restart, however long ago it parted from this one."""

@@ -140,7 +140,8 @@ class Engine:
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
         )
         self._bytes_out = BytesOut(ledger, self._presence.region, self._sink)
-        self._tasks: list[asyncio.Task[None]] = []
+        self.keeping: list[asyncio.Task[None]] = []
+        """Tasks that run beside the rounds. One ends by itself only after an error that a person must mend."""
         self.ctx: Context | None = None
         self.membership = Membership(self._rulebook, wall_clock)
         self.naming: Naming | None = None
@@ -202,7 +203,7 @@ class Engine:
             self.restart(taken)
             if known not in (None, taken):  # it has slept through a rollback to a round that it had not reached
                 say_rollback(self.run_info, taken, self._sink)
-        self._tasks = [
+        self.keeping = [
             asyncio.create_task(self._presence.keep_looking(self._leads, self._looked)),
             asyncio.create_task(self._presence.keep_announcing()),
             asyncio.create_task(self.checkpoints.run()),
@@ -212,7 +213,7 @@ class Engine:
         ]
         if self._history is not None:
             self._sink(self._history.budget)
-            self._tasks.append(asyncio.create_task(self._history.keep(lambda: self.run_now)))
+            self.keeping.append(asyncio.create_task(self._history.keep(lambda: self.run_now)))
         return head
 
     async def come_up(self) -> None:
@@ -283,7 +284,7 @@ class Engine:
             if self._evidence is not None:
                 await self._evidence.finish(self.caller)
         finally:
-            for task in self._tasks:
+            for task in self.keeping:
                 task.cancel()
         if self.ctx is not None:
             self.ctx.close()
@@ -308,11 +309,6 @@ class Engine:
     def is_sampled(self) -> bool:
         """Whether `announced` is only a sample of a large swarm."""
         return self._presence.is_sampled
-
-    @property
-    def keeping(self) -> Sequence[asyncio.Task[None]]:
-        """Tasks that run beside the rounds. One ends by itself only after an error that a person must mend."""
-        return self._tasks
 
     @property
     def training(self) -> TrainerRounds | None:

@@ -8,7 +8,7 @@ and for amendments and revocations, which are as public as the charter. So no up
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import astuple, dataclass
 from itertools import count
@@ -82,7 +82,8 @@ class Watcher:
         """The newest round of which each answering peer has a record."""
         self._releases: dict[PeerId, str] = {}
         """The release that each answering peer runs."""
-        self._known: dict[PeerId, wire.Announcement] = {}
+        self.announced: dict[PeerId, wire.Announcement] = {}
+        """The latest announcement of each peer."""
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
         self._remark = remarker(self.take, self.wall_clock)
         self._rules = self.run.rules
@@ -95,11 +96,6 @@ class Watcher:
         mark = self._chain.mark
         open_round = mark.round + 1 if mark.round else None
         return self.run.under(in_force_now(mark.rules, self._shelf.held, open_round))
-
-    @property
-    def announced(self) -> Mapping[PeerId, wire.Announcement]:
-        """The latest announcement of each peer."""
-        return self._known
 
     async def keep_watching(self, looks: int | None = None) -> None:
         """Looks again and again: so many times, or until cancelled."""
@@ -115,9 +111,10 @@ class Watcher:
             await self._read_documents(number // DOCUMENTS_EVERY)
         await self._read_dht()
         few = few_of(self._doors, MOST_ASKED, f"{self.caller.peer_id}/{number}")
-        hidden = [peer for peer, entry in self._known.items() if not entry.dialable and entry.relays]
+        hidden = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]
         relayed = few_of(hidden, MOST_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
-        source = self._source(few, number)
+        best = [peer for peer in few if self._heads.get(peer, 0) > self._chain.mark.round] or few
+        source = best[number % len(best)] if best else None
         asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
         await asyncio.gather(*asked)
         self._tell_of_chain()
@@ -129,16 +126,10 @@ class Watcher:
         told = ", ".join(f"{running[release]} on {release}" for release in sorted(running, key=_release_order))
         self._remark("releases", f"nodes run different releases: {told}" if len(running) > 1 else "")
 
-    def _source(self, peers: Sequence[PeerId], number: int) -> PeerId | None:
-        """The peer to ask for records this time."""
-        ahead = [peer for peer in peers if self._heads.get(peer, 0) > self._chain.mark.round]
-        best = ahead or list(peers)
-        return best[number % len(best)] if best else None
-
     @property
     def _doors(self) -> list[PeerId]:
         """Peers that can be asked without a relay."""
-        dialable = (peer for peer, entry in self._known.items() if entry.dialable)
+        dialable = (peer for peer, entry in self.announced.items() if entry.dialable)
         return [*dict.fromkeys((*self.entries, *dialable))]
 
     # --- the rules ----------------------------------------------------------------------------------------------------
@@ -161,10 +152,10 @@ class Watcher:
         if run.charter != self._rules.charter:
             self.take(run_seen(run.id, run.charter, now_s))
         self._rules = run.rules
-        for peer, entry in [*self._known.items()]:
+        for peer, entry in [*self.announced.items()]:
             signed = passports.decode(entry.passport)
             if not isinstance(run.rules.admit(signed, peer, signed.payload.not_before), Admitted):
-                del self._known[peer]
+                del self.announced[peer]
                 self._heads.pop(peer, None)
 
     # --- the DHT ------------------------------------------------------------------------------------------------------
@@ -180,9 +171,9 @@ class Watcher:
         self._remark("directory", "")
         for data in found:
             entry = read_announcement(data, run, now_s)
-            if entry is None or self._known.get(entry.peer) == entry:
+            if entry is None or self.announced.get(entry.peer) == entry:
                 continue
-            self._known[entry.peer] = entry
+            self.announced[entry.peer] = entry
             passport = passports.decode(entry.passport).payload
             self.take(
                 seen.Announced(
@@ -196,7 +187,7 @@ class Watcher:
                     reach="direct" if entry.dialable else "through a proxy" if entry.is_proxied else "behind NAT",
                 )
             )
-        await asyncio.gather(*(self._dial(peer, entry) for peer, entry in self._known.items() if entry.dialable))
+        await asyncio.gather(*(self._dial(peer, entry) for peer, entry in self.announced.items() if entry.dialable))
 
     async def _dial(self, peer: PeerId, entry: wire.Announcement) -> None:
         if self._dialled.get(peer) == entry.addresses or not entry.addresses:

@@ -5,6 +5,7 @@ import os
 import platform
 import struct
 import sys
+from contextlib import suppress
 
 MACHINE = platform.machine()
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -129,12 +130,10 @@ def hide_memory() -> None:
 
 def drop_capabilities() -> None:
     """Gives up every capability, and the means to get one back. Raises OSError."""
-    try:
+    with suppress(OSError):  # an ordinary user has none to give up, and numbers end where the kernel's capabilities do
         prctl(_PR_SET_SECUREBITS, _NO_ROOT_LOCKED)
         for capability in range(64):
             prctl(_PR_CAPBSET_DROP, capability)
-    except OSError:
-        pass  # an ordinary user has none to give up, and numbers end where the kernel's capabilities do
     prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL)
     header = struct.pack("=Ii", _CAPABILITY_VERSION_3, 0)
     system_call("capset", header, bytes(24))

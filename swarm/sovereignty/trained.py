@@ -72,7 +72,14 @@ def begin(
     )
     session = Session(at=at, entry=ledger.size, policy=policy, data=artefacts)
     line = growing.to_json(session)
-    _append(folder / TRAINED_NAME, line)
+    path = folder / TRAINED_NAME
+    try:
+        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY), "ab+") as file:
+            file.write(b"\n" * ends_inside_a_line(file) + line + b"\n")
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        raise StateError(f"cannot write {path}, so nothing may leave: {error.strerror}") from None
     ledger.note(line, f"{POLICY_ENTRY}{policy}")
     now = {each.source: each.version for each in artefacts}
     earlier = before[-1].data if before else ()
@@ -95,16 +102,6 @@ def read_lines(folder: Path) -> list[tuple[Session, str]]:
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             found.append((_DECODER.decode(line), blake3.blake3(line).hexdigest()))
     return found
-
-
-def _append(path: Path, line: bytes) -> None:
-    try:
-        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY), "ab+") as file:
-            file.write(b"\n" * ends_inside_a_line(file) + line + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
-    except OSError as error:
-        raise StateError(f"cannot write {path}, so nothing may leave: {error.strerror}") from None
 
 
 _DECODER = msgspec.json.Decoder(Session)

@@ -49,7 +49,9 @@ class DocumentStore:
                         taken.append(data)
                         del waiting[data]
                         is_moving = True
-                        self._say_taken(data)
+                        document = decode(data)
+                        told = describe_document(document)
+                        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=told))
                     case Rejected(code, reason):
                         waiting[data] = f"{code}:{reason}"
                     case Equivocation(epoch, both, reason):
@@ -91,12 +93,6 @@ class DocumentStore:
         """Writes documents into the state folder. Raises StateError."""
         for data in documents:
             await self._store.save_document(f"{_kind_of(decode(data))}-{digest_of(data)[:_NAME_HEX]}.json", data)
-
-    def _say_taken(self, data: bytes) -> None:
-        document = decode(data)
-        self._sink(
-            events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=describe_document(document))
-        )
 
     def _say_once(self, reason: str, event: events.AnyEvent) -> None:
         if reason not in self._told and len(self._told) < MOST_TOLD:

@@ -5,6 +5,7 @@ every one that does not fit is reported.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from swarm.chain.records import Decided, LoadRecord, value_in
@@ -71,17 +72,11 @@ def _reached(state: Path, until: int) -> int | None:
     """The last round up to `until` that the checkpoints and results in a folder lead to; None without a checkpoint."""
     reached = max((number for number in snapshot_rounds(state) if number <= until), default=None)
     if reached is not None:
-        results = result_rounds(state)
-        while reached < until and (reached + 1 in results or _keeps_base(state, reached + 1)):
-            reached += 1
+        results, load = result_rounds(state), record_reader(state)
+        with suppress(ProtocolError):  # a missing or damaged record
+            while reached < until and (reached + 1 in results or value_in(load(reached + 1) or b"").keeps_base):
+                reached += 1
     return reached
-
-
-def _keeps_base(state: Path, round_number: int) -> bool:
-    try:
-        return value_in(record_reader(state)(round_number) or b"").keeps_base
-    except ProtocolError:
-        return False
 
 
 def copies(state: Path, since: int) -> tuple[Path, ...]:

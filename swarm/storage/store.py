@@ -270,9 +270,8 @@ class DiskStore:
     def _remove_old_snapshots(self, saved: int) -> None:
         with disk_errors(self.folder / "snapshots"):
             for old in self.snapshots()[self.kept_snapshots :]:
-                if old == saved or (old == 0 and (self._archive or self.keeps_zero)):
-                    continue
-                (self.folder / "snapshots" / _name(old)).unlink(missing_ok=True)
+                if old != saved and (old or not (self._archive or self.keeps_zero)):
+                    (self.folder / "snapshots" / _name(old)).unlink(missing_ok=True)
 
     def snapshots(self) -> Sequence[int]:
         return snapshot_rounds(self.folder)

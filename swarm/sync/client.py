@@ -61,12 +61,11 @@ async def survey(caller: Caller, donors: Sequence[PeerId]) -> Survey:
         try:
             async with asyncio.timeout(_SURVEY_LIMIT_S):
                 status = await caller.ask(donor, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _SURVEY_LIMIT_S)
+            found.statuses[donor] = status
         except ProtocolError as error:
             found.refusals[donor] = str(error)
         except (StreamLostError, TimeoutError):
             return
-        else:
-            found.statuses[donor] = status
 
     others = [donor for donor in dict.fromkeys(donors) if donor != caller.peer_id]
     await asyncio.gather(*map(ask, others))

@@ -88,16 +88,12 @@ class Download(Sources):
             return answer
         if len(answer.leaves) != count or root_of_state(answer.leaves) != self._target.state_digest:
             raise ProtocolError("its state is not the one that its quorum signed")
-        await self._begin(answer.leaves)
-        return None
-
-    async def _begin(self, leaves: tuple[bytes, ...]) -> None:
-        """Takes the first right leaves, and finds the pieces of an earlier download that fit them."""
+        # The first right leaves show which pieces of an earlier download fit.
         async with self._checking:
             if self._pieces is not None:
-                return
+                return None
             self._partial = partial = await self._partials.open(self._target)
-            self.leaves = leaves
+            self.leaves = leaves = answer.leaves
             grid = self._run.grid
             while partial.unchecked:
                 index = partial.unchecked.pop()
@@ -110,6 +106,7 @@ class Download(Sources):
             self._pieces = Pieces(index for index in in_order if index not in partial.held)
             self._tell(is_due=True)
             self._changed.fire()
+        return None
 
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
         limit_bytes = 4 * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES

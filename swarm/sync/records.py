@@ -7,6 +7,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass
 from itertools import takewhile
 
 from swarm.chain.position import ChainPosition
@@ -96,6 +97,7 @@ async def fetch_records(
     return found
 
 
+@dataclass(eq=False)
 class OldRecords:
     """One fetch of a long stretch of old records: in batches, from several donors at once, in a fixed amount of memory.
 
@@ -103,14 +105,14 @@ class OldRecords:
     donor that stalls or gives a wrong record is left, and others get its rounds. The newest records are not fetched.
     """
 
-    def __init__(
-        self, chain: StoredChain, caller: Caller, progress: Callable[[int], None], blame: Callable[[PeerId, str], None]
-    ) -> None:
-        """`progress` gets the bytes of each saved batch, and `blame` a donor of wrong records with their fault."""
-        self._chain = chain
-        self._caller = caller
-        self._progress = progress
-        self._blame = blame
+    chain: StoredChain
+    caller: Caller
+    progress: Callable[[int], None]
+    """Gets the bytes of each saved batch."""
+    blame: Callable[[PeerId, str], None]
+    """Gets a donor of wrong records, with their fault."""
+
+    def __post_init__(self) -> None:
         self._until: dict[PeerId, int] = {}
         """The donors that have not been left, each with its last old round."""
         self._arrived: dict[int, tuple[PeerId, bytes]] = {}
@@ -140,7 +142,7 @@ class OldRecords:
 
     @property
     def _next(self) -> int:
-        return self._chain.mark.round + 1
+        return self.chain.mark.round + 1
 
     async def _check_next(self) -> None:
         """Checks and saves the next records, as far as they come from one donor."""
@@ -149,17 +151,17 @@ class OldRecords:
         rounds = takewhile(lambda n: n in arrived and arrived[n][0] == donor, range(first, first + self._batch))
         batch = [arrived[number][1] for number in rounds]
         try:
-            await self._chain.add_batch(batch)
+            await self.chain.add_batch(batch)
         except ProtocolError as error:
             self._arrived = {number: each for number, each in arrived.items() if each[0] != donor}
             self._until.pop(donor, None)
-            self._blame(donor, str(error))
+            self.blame(donor, str(error))
             return
         for number in range(first, self._next):
             del arrived[number]
         size_bytes = sum(map(len, batch))
         self._batch = max(1, min(RECORDS_AT_ONCE, _BATCH_BYTES * len(batch) // size_bytes))
-        self._progress(size_bytes)
+        self.progress(size_bytes)
 
     async def _keep_asking(self, donor: PeerId) -> None:
         while self._next <= self._until.get(donor, 0):
@@ -194,7 +196,7 @@ class OldRecords:
         found: list[bytes] = []
         left_bytes, until_s = 2 * _BATCH_BYTES, monotonic_s() + _BATCH_S
         with suppress(StreamLostError, ProtocolError, TimeoutError):
-            stream = await self._caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
+            stream = await self.caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
             with closing(stream):
                 while not found or (len(found) < len(rounds) and left_bytes > 0 and monotonic_s() < until_s):
                     async with asyncio.timeout(_STALL_LIMIT_S):

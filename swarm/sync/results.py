@@ -56,7 +56,7 @@ async def fetch_results(
         others, chunks, lambda holder, some: results_from(run, caller, holder, value, digest, some, check), hold
     )
     if chunks and others:
-        await fetch.run()
+        await first_of(fetch.complete.wait(), fetch.ask_all())
     return fetch.found
 
 
@@ -71,13 +71,10 @@ class _Fetch:
         self._lacking: list[PeerId] = []
         self._owing = Counter[int]()
         self._changed = Signal()
-        self._complete = Signal()
+        self.complete = Signal()
         self.found: dict[int, Buffer] = {}
 
-    async def run(self) -> None:
-        await first_of(self._complete.wait(), self._ask_all())
-
-    async def _ask_all(self) -> None:
+    async def ask_all(self) -> None:
         is_first_done, first_ends = False, Signal()
 
         async def begin() -> None:
@@ -119,7 +116,7 @@ class _Fetch:
                         continue
                     self.found[chunk] = self.hold(data)
                     if len(self.found) == len(order):
-                        self._complete.fire()
+                        self.complete.fire()
             self._owing.subtract(wanted)
             self._changed.fire()
             if not answered.issuperset(wanted):

@@ -103,21 +103,19 @@ class Upload:
     async def turn(self, size_bytes: int) -> None:
         """Waits until so many bytes may go."""
         if self._is_yielding:
-            await self._wait(8 * size_bytes / max(SHARE * (self._up_bps() or _UNMEASURED_BPS), self._spare_bps))
+            cost_s = 8 * size_bytes / max(SHARE * (self._up_bps() or _UNMEASURED_BPS), self._spare_bps)
+            self._free_s = until_s = max(monotonic_s(), self._free_s) + cost_s
+            try:
+                while self._is_yielding and (left_s := until_s - monotonic_s()) > 0:
+                    await self._changed.wait_within(left_s)
+            except asyncio.CancelledError:
+                self._free_s -= cost_s  # a guest that gives up costs the others no time
+                raise
         lasted_s = monotonic_s() - self._window_s
         if lasted_s >= _WINDOW_S:
             self._given_bps.append(8 * self._window_bytes / lasted_s)
             self._window_s, self._window_bytes = monotonic_s(), 0
         self._window_bytes += size_bytes
-
-    async def _wait(self, cost_s: float) -> None:
-        self._free_s = until_s = max(monotonic_s(), self._free_s) + cost_s
-        try:
-            while self._is_yielding and (left_s := until_s - monotonic_s()) > 0:
-                await self._changed.wait_within(left_s)
-        except asyncio.CancelledError:
-            self._free_s -= cost_s  # a guest that gives up costs the others no time
-            raise
 
 
 def free_upload() -> Upload:

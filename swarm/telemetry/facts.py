@@ -106,15 +106,8 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
     at, peer, event = seen.at, seen.peer, seen.event
     match event:
         case events.NodeStarted():
-            return _with_peer(
-                facts,
-                peer,
-                at,
-                region=event.region,
-                member=event.member,
-                phase="joining",
-                is_auxiliary=event.is_auxiliary,
-            )
+            facts = _with_peer(facts, peer, at, region=event.region, member=event.member)
+            return _with_peer(facts, peer, at, phase="joining", is_auxiliary=event.is_auxiliary)
         case events.Reachable():
             return _with_peer(facts, peer, at, reach=event.how)
         case events.TrainerReady():
@@ -231,11 +224,9 @@ def _told(facts: Facts, seen: Told) -> Facts:
 def _with_peer(facts: Facts, peer: str, at: float, **fields: object) -> Facts:
     """Keeps the latest value of each field. Of two at the same instant the larger in content wins, whatever their
     order."""
-    known = facts.peers.get(peer)
-    if known is None:
-        if len(facts.peers) >= KEPT_PEERS:
-            return facts
-        known = PeerFacts()
+    if peer not in facts.peers and len(facts.peers) >= KEPT_PEERS:
+        return facts
+    known = facts.peers.get(peer, PeerFacts())
     latest = known.latest
     for name, value in fields.items():
         old = latest.get(name)
@@ -255,16 +246,13 @@ def _counted(facts: Facts, peer: str, at: float, count: Literal["refused", "deni
 def _with_part(facts: Facts, number: int, peer: str, part: RoundPart) -> Facts:
     """Merges a peer's part of a round: known values stay known, and of two values the larger wins."""
     known = facts.rounds.get(number, RoundFacts())
-    merged = part if peer not in known.parts else _merged(known.parts[peer], part)
+    before = known.parts.get(peer, part)
+    # The time of a part is that of its commit; until then, that of its newest value.
+    commits = [each.at for each in (before, part) if each.committed]
+    larger = {name: _larger(getattr(before, name), getattr(part, name)) for name in RoundPart.__struct_fields__}
+    merged = replace(part, **larger | {"at": min(commits, default=larger["at"])})
     facts = _with_round(facts, number, replace(known, parts=known.parts | {peer: merged}))
     return _with_peer(facts, peer, part.at)
-
-
-def _merged(one: RoundPart, other: RoundPart) -> RoundPart:
-    # The time of a part is that of its commit; until then, that of its newest value.
-    commits = [part.at for part in (one, other) if part.committed]
-    larger = {name: _larger(getattr(one, name), getattr(other, name)) for name in RoundPart.__struct_fields__}
-    return replace(one, **larger | {"at": min(commits, default=larger["at"])})
 
 
 def _with_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:

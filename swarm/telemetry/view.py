@@ -145,12 +145,16 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
 
 def view(facts: Facts, now_s: float) -> View:
     """The view at `now_s`, in Unix seconds. For logs of a run that has ended, pass the time of the last line."""
-    peers = tuple(sorted((_peer_row(name, each, now_s) for name, each in facts.peers.items()), key=_by_region))
+    rows = (_peer_row(name, each, now_s) for name, each in facts.peers.items())
+    peers = tuple(sorted(rows, key=lambda row: (row.region == UNPLACED, row.region, row.member, row.peer)))
     regions_of = {row.peer: row.region for row in peers}
     rounds = tuple(_round_rows(facts, regions_of))
     committed = [row for row in rounds if row.committed]
     live = [row for row in peers if row.state not in ("silent", "stopped")]
     crossings = _crossings(facts)
+    by_kind = Counter[str]()
+    for each in facts.peers.values():
+        by_kind.update(value_of(each, "bytes_by_kind", dict, {}))
     return View(
         at=now_s,
         run=facts.run,
@@ -166,7 +170,7 @@ def view(facts: Facts, now_s: float) -> View:
             sent_bytes=sum(row.sent_bytes for row in peers),
             inside_bytes=sum(inside for inside, _ in crossings.values()),
             across_bytes=sum(across for _, across in crossings.values()),
-            by_kind=_by_kind(facts.peers.values()),
+            by_kind=dict(by_kind.most_common()),
             refused=sum(row.refused for row in peers),
             denied=sum(row.denied for row in peers),
             aborted=sum(row.aborted for row in peers),
@@ -210,10 +214,6 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
     )
 
 
-def _by_region(row: PeerRow) -> tuple[bool, str, str, str]:
-    return row.region == UNPLACED, row.region, row.member, row.peer
-
-
 def _round_rows(facts: Facts, regions_of: dict[str, str]) -> Iterable[RoundRow]:
     before: dict[str, tuple[int, int, int]] = {}
     for number in sorted(facts.rounds)[-SHOWN_ROUNDS:]:
@@ -222,6 +222,7 @@ def _round_rows(facts: Facts, regions_of: dict[str, str]) -> Iterable[RoundRow]:
         inside, across = _sent_in(number, each, before)
         record = record_of(facts, number)
         digests = each.digests if record is None else each.digests | {record.state_digest}
+        held_out = [part.held_out for part in parts if part.held_out is not None]
         yield RoundRow(
             round=number,
             committed=bool(digests) or any(part.committed for part in parts),
@@ -240,7 +241,7 @@ def _round_rows(facts: Facts, regions_of: dict[str, str]) -> Iterable[RoundRow]:
             inside_bytes=inside,
             across_bytes=across,
             loss=_losses(each.parts, regions_of),
-            held_out=_mean(part.held_out for part in parts),
+            held_out=sum(held_out) / len(held_out) if held_out else None,
             state_digest=min(digests, default="") if record is None else record.state_digest,
             is_empty=each.is_empty if record is None else record.is_empty,
             accepting=each.accepting if record is None else record.accepting,
@@ -343,18 +344,6 @@ def _links(facts: Facts, peers: Sequence[PeerRow]) -> Links:
         regions=tuple(order if is_by_region else (regions_of.get(peer, UNPLACED) for peer in order)),
         bytes=tuple(tuple(sent.get((source, target), 0) for target in order) for source in order),
     )
-
-
-def _by_kind(peers: Iterable[PeerFacts]) -> dict[str, int]:
-    totals = Counter[str]()
-    for peer in peers:
-        totals.update(value_of(peer, "bytes_by_kind", dict, {}))
-    return dict(totals.most_common())
-
-
-def _mean(values: Iterable[float | None]) -> float | None:
-    known = [value for value in values if value is not None]
-    return sum(known) / len(known) if known else None
 
 
 def _most(values: Iterable[float | None]) -> float | None:

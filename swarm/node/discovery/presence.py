@@ -71,7 +71,8 @@ class Presence:
         """Entries in the DHT, also those that this peer has not read."""
         self.needs_all: Callable[[], bool] = lambda: False
         """Whether this peer reads all entries even of a large swarm."""
-        self._has_all = True
+        self.is_sampled = False
+        """Whether peers may be missing from `known` although they announce themselves."""
         self._look_now = asyncio.Event()
         self.region = self.passport.signed().payload.region
         self._passed_over = 0
@@ -85,11 +86,6 @@ class Presence:
     def tell(self) -> None:
         """Announces changes soon."""
         self._announce_now.set()
-
-    @property
-    def is_sampled(self) -> bool:
-        """Whether peers may be missing from `known` although they announce themselves."""
-        return not self._has_all
 
     def roles_changed(self) -> None:
         """Looks soon if this peer now needs entries that it has not read."""
@@ -152,7 +148,7 @@ class Presence:
             found, total = Some(await self.dht.announcements(), 0) if reads_all else await self.dht.some(named)
         except (TimeoutError, OSError):
             return  # the last view stays
-        self.total, self._has_all = max(total, len(found)), total <= WHOLE_ENTRIES
+        self.total, self.is_sampled = max(total, len(found)), total > WHOLE_ENTRIES
         fresh: dict[PeerId, wire.Announcement] = {}
         passed_over, now_s, run = 0, self.wall_clock(), self.rulebook.run
         for data in found:

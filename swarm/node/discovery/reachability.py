@@ -100,33 +100,23 @@ def _other_family(reach: Reach, own: Sequence[Multiaddr]) -> str:
     )
 
 
+@dataclass(eq=False)
 class Reaching:
     """Asks other peers, and reports changes."""
 
-    def __init__(
-        self,
-        transport: Askable,
-        sink: events.Sink,
-        chosen: Sequence[Multiaddr] = (),
-        *,
-        router_port: Callable[[], int] = int,
-        is_entry: bool = False,
-        rest_s: float = 0.0,
-    ) -> None:
-        """Asks nobody yet.
+    transport: Askable
+    sink: events.Sink
+    chosen: Sequence[Multiaddr] = ()
+    """Hosts at which others can dial this peer, with or without a port (`parse_announced`)."""
+    router_port: Callable[[], int] = int
+    """Gives the port that the router has agreed to forward, or 0."""
+    is_entry: bool = False
+    """Whether peers enter the run through this one. It stays dialable: one wrong answer would stop all."""
+    rest_s: float = 0.0
+    """The time for which peers may leave the DHT unread."""
 
-        Args:
-            chosen: hosts at which others can dial this peer, with or without a port (`parse_announced`).
-            router_port: gives the port that the router has agreed to forward, or 0.
-            is_entry: whether peers enter the run through this one. It stays dialable: one wrong answer would stop all.
-            rest_s: the time for which peers may leave the DHT unread.
-        """
-        self._transport = transport
-        self._sink = sink
-        self._chosen = chosen
-        self._router_port = router_port
-        self._is_entry = is_entry
-        self._arrival_s = ARRIVAL_LIMIT_S + 2 * rest_s
+    def __post_init__(self) -> None:
+        self._arrival_s = ARRIVAL_LIMIT_S + 2 * self.rest_s
         self._said: events.Reachable | None = None
         self._verdict: Verdict | None = None
         self._near_verdict: Verdict | None = None
@@ -144,28 +134,30 @@ class Reaching:
 
     async def ask(self, peers: Sequence[PeerId]) -> Reach:
         """Asks these dialable peers and takes the answer of most of them. Without one, the last verdict stays."""
-        if self._transport.proxy:
+        if self.transport.proxy:
             return self._behind_proxy()
         found = await self._judge(peers)
         if found is not None and not found.is_dialable and self.reach.is_dialable and self._said is not None:
             await asyncio.sleep(AGAIN_SOON_S)  # a busy node or link misses a dial-back now and then
             found = await self._judge(peers)
-        if found is not None and (found.is_dialable or not self._is_entry):
+        if found is not None and (found.is_dialable or not self.is_entry):
             self._verdict = found
-        own = await self._transport.addresses()
+        own = await self.transport.addresses()
         self.reach = self._reach(own)
-        before = self._said
-        self._say(self._found(port_of(own)))
+        before, found = self._said, self._verdict
+        how = "unknown" if found is None else "direct" if found.is_dialable else "behind NAT"
+        asked, port = 0 if found is None else found.asked, port_of(own)
+        self._say(events.Reachable(how=how, host=self.reach.host, relays=self.reach.relays, asked=asked, port=port))
         if self._said != before and (text := _other_family(self.reach, own)):
-            self._sink(events.Note(text=text, is_warning=True))
+            self.sink(events.Note(text=text, is_warning=True))
         return self.reach
 
     def _behind_proxy(self) -> Reach:
-        tunnelled = sorted(self._transport.tunnelled, key=lambda peer: peer not in self.reach.relays)
+        tunnelled = sorted(self.transport.tunnelled, key=lambda peer: peer not in self.reach.relays)
         self._answered = tunnelled[: wire.MAX_RELAYS]
         self._verdict = Verdict(is_dialable=False, host="", asked=0)
         self.reach = Reach(False, (), tuple(self._answered) or self.reach.relays, is_proxied=True)
-        proxy = self._transport.proxy
+        proxy = self.transport.proxy
         self._say(events.Reachable(how="through a proxy", host="", relays=self.reach.relays, asked=0, proxy=proxy))
         return self.reach
 
@@ -181,10 +173,10 @@ class Reaching:
         """
         for number in count():
             await self._until_due(undialable)
-            before, is_far = self.reach, await self._transport.connected()
+            before, is_far = self.reach, await self.transport.connected()
             # If no peer answered the last time, the relays are not preferred.
             relays = before.relays if self._answered else ()
-            others = [peer for peer in dict.fromkeys(askable()) if peer not in (*relays, self._transport.peer_id)]
+            others = [peer for peer in dict.fromkeys(askable()) if peer not in (*relays, self.transport.peer_id)]
             far = few_of([peer for peer in others if is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
             near = few_of([peer for peer in others if not is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
             if await self.ask([*relays, *far, *near][:ASKED_AT_ONCE]) != before:
@@ -196,7 +188,7 @@ class Reaching:
         self._doubted.set()
 
     async def _until_due(self, undialable: Callable[[], Mapping[PeerId, float]]) -> None:
-        is_settled = self._answered or (self._is_entry and self._verdict is not None)
+        is_settled = self._answered or (self.is_entry and self._verdict is not None)
         for _ in range(round(AGAIN_AFTER_S / AGAIN_SOON_S) if is_settled else 1):
             await set_within(self._doubted, AGAIN_SOON_S)
             if self._doubted.is_set():
@@ -211,7 +203,7 @@ class Reaching:
         if self._has_public_answer or not self.reach.addresses or not undialable:
             self._expected_at = {}
             return {}
-        is_far = await self._transport.connected()
+        is_far = await self.transport.connected()
         self._expected_at = {
             peer: self._expected_at.get(peer, at + self._arrival_s)
             for peer, at in undialable.items()
@@ -223,7 +215,7 @@ class Reaching:
     async def _judge(self, peers: Sequence[PeerId]) -> Verdict | None:
         answers = await self._answers(peers)
         self._answered = list(answers)
-        is_far = await self._transport.connected()
+        is_far = await self.transport.connected()
         far = [answer for peer, answer in answers.items() if is_far.get(peer)]
         near = [answer for peer, answer in answers.items() if not is_far.get(peer)]
         # A success from the internet stands until a peer answers otherwise. Announcers that never dial cost nothing.
@@ -238,7 +230,7 @@ class Reaching:
 
     async def _judge_near(self, answers: Sequence[DialledBack]) -> Verdict | None:
         """Answers from this machine count if they failed, as through a tunnel, or if this peer is on loopback only."""
-        is_local = all(reach_of(address) == Reaches.MACHINE for address in await self._transport.addresses())
+        is_local = all(reach_of(address) == Reaches.MACHINE for address in await self.transport.addresses())
         found = verdict(answers)
         if found is not None and found.is_dialable and not is_local:
             if self._verdict is self._near_verdict:
@@ -248,23 +240,23 @@ class Reaching:
         return found
 
     async def _answers(self, peers: Sequence[PeerId]) -> dict[PeerId, DialledBack]:
-        ports = [port for port in (*(port_of([host]) for host in self._chosen), self._router_port()) if port]
+        ports = [port for port in (*(port_of([host]) for host in self.chosen), self.router_port()) if port]
         answers: dict[PeerId, DialledBack] = {}
 
         async def ask_one(peer: PeerId) -> None:
             with suppress(StreamLostError):  # it may be gone, or cannot say where the question came from
-                answers[peer] = await self._transport.ask_dial_back(peer, ports)
+                answers[peer] = await self.transport.ask_dial_back(peer, ports)
 
-        await asyncio.gather(*(ask_one(peer) for peer in peers if peer != self._transport.peer_id))
+        await asyncio.gather(*(ask_one(peer) for peer in peers if peer != self.transport.peer_id))
         return {peer: answers[peer] for peer in peers if peer in answers}
 
     def _reach(self, own: Sequence[Multiaddr]) -> Reach:
-        found, me = self._verdict, self._transport.peer_id
-        host, port = "" if found is None else found.host, self._router_port() or port_of(own)
-        chosen = announced(self._chosen, port, me)
+        found, me = self._verdict, self.transport.peer_id
+        host, port = "" if found is None else found.host, self.router_port() or port_of(own)
+        chosen = announced(self.chosen, port, me)
         # Behind a router that forwards the port, only other peers know the host.
         outside = chosen or announced([tcp_address(host, port)] if host else [], port, me)
-        self._transport.outside = [Multiaddr(text) for text in outside]
+        self.transport.outside = [Multiaddr(text) for text in outside]
         addresses = tuple(dict.fromkeys((*outside, *map(str, own))))
         if found is None or found.is_dialable:
             return Reach(True, addresses, (), host, chosen)
@@ -272,17 +264,7 @@ class Reaching:
         relays = tuple(self._answered[: wire.MAX_RELAYS]) or self.reach.relays
         return Reach(False, addresses if self._has_heard_nat else (), relays, host)
 
-    def _found(self, port: int) -> events.Reachable:
-        found = self._verdict
-        return events.Reachable(
-            how="unknown" if found is None else "direct" if found.is_dialable else "behind NAT",
-            host=self.reach.host,
-            relays=self.reach.relays,
-            asked=0 if found is None else found.asked,
-            port=port,
-        )
-
     def _say(self, event: events.Reachable) -> None:
         if event != self._said:
             self._said = event
-            self._sink(event)
+            self.sink(event)

@@ -5,6 +5,7 @@ Inside a container, psutil still describes the whole machine. A peer there is ki
 
 import math
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -63,17 +64,10 @@ def _left_in(folder: Path) -> int | None:
         ("memory.max", "memory.current", ("active_file", "inactive_file")),
         ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
     ):
-        limit_bytes, used_bytes = _number(folder / limit), _number(folder / used)
-        if limit_bytes is not None and used_bytes is not None:
+        with suppress(OSError, ValueError):  # "max" is no number either
+            limit_bytes, used_bytes = int((folder / limit).read_text()), int((folder / used).read_text())
             return max(0, limit_bytes - used_bytes + _cached(folder / "memory.stat", cache))
     return None
-
-
-def _number(path: Path) -> int | None:
-    try:
-        return int(path.read_text())
-    except (OSError, ValueError):  # "max" is no number either
-        return None
 
 
 def _cached(path: Path, names: tuple[str, ...]) -> int:

@@ -45,16 +45,12 @@ class Credentials:
     """One peer's charter and passport. Every refusal is an error whose message says what a person must mend."""
 
     def __init__(self, config: NodeConfig, state: Path, identity: Identity, say: Callable[[str], None]) -> None:
-        self._config = config
+        self.config = config
         self._kept = state / "charter.toml"
         self.trust = "pinned" if config.run_id is not None else "remembered" if self._kept.exists() else "first use"
         """Why the charter is trusted, in the words of `CharterReady`."""
         self._identity = identity
         self._say = say
-
-    def follow(self, config: NodeConfig) -> None:
-        """Takes other settings: the charter may have added the data that this peer trains on."""
-        self._config = config
 
     async def charter(self, door: AuditedTransport, joins: Sequence[Multiaddr]) -> tuple[bytes, Charter]:
         """Returns the founding charter's bytes and payload, verified, pinned and remembered.
@@ -66,9 +62,9 @@ class Credentials:
             StateError: the state folder belongs to another run, or its copy is damaged.
             NetworkError: no peer gave a charter.
         """
-        pinned = self._config.run_id
-        if self._config.charter is not None:
-            data, _ = files.load(Path(self._config.charter))
+        pinned = self.config.run_id
+        if self.config.charter is not None:
+            data, _ = files.load(Path(self.config.charter))
             charter = verified(data, pinned)
         elif joins:
             data, charter = await ask_charter(Caller(door), joins, pinned, self._say)
@@ -97,10 +93,10 @@ class Credentials:
         now_s = unix_s()
         if not outlasts_run:
             signing.check_not_expired(run.charter, now_s)
-        typed = self._config.jurisdiction or None
+        typed = self.config.jurisdiction or None
         typed = typed and code_of(typed, "--jurisdiction", run.charter.jurisdictions)
-        if self._config.passport is not None:
-            path = Path(self._config.passport)
+        if self.config.passport is not None:
+            path = Path(self.config.passport)
             signed = passports.decode(read_document(path, passports.MAX_PASSPORT_BYTES, PassportError))
             if signed.payload.role != "peer":
                 raise PassportError(
@@ -115,19 +111,19 @@ class Credentials:
         else:
             raise PassportError(f"{NO_PASSPORT}: ask one for a passport and give --passport FILE")
         jurisdiction = signed.payload.jurisdiction
-        protections = protections_of(run.charter).union(() if self._config.dp is None else (Privacy.DP,))
+        protections = protections_of(run.charter).union(() if self.config.dp is None else (Privacy.DP,))
         request = Request(Use.SHARED_BASE, jurisdiction, run.charter, protections)
-        denied = check_dispatch(InForce(self._config.policy, self._config.restrictions), request)
-        if denied is not None and self._config.has_trainer:  # an auxiliary peer has no data
+        denied = check_dispatch(InForce(self.config.policy, self.config.restrictions), request)
+        if denied is not None and self.config.has_trainer:  # an auxiliary peer has no data
             raise PolicyError(denied.reason, denied.code)
-        most, dp = run.charter.privacy.epsilon, self._config.dp
-        if most and self._config.has_trainer and (dp is None or dp.epsilon > most):
+        most, dp = run.charter.privacy.epsilon, self.config.dp
+        if most and self.config.has_trainer and (dp is None or dp.epsilon > most):
             raise PolicyError(
                 f'the charter demands differential privacy: give the data privacy = "dp" and an epsilon of at most '
                 f"{most:g} in its policy (docs/adapters.md), and use the built-in trainer",
                 Reason.PRIVACY_MISSING,
             )
-        held_out = self._config.held_out
+        held_out = self.config.held_out
         if held_out is not None and not held_out.may_be_used_in(jurisdiction):
             raise PolicyError(
                 f"the policy's data for evaluation stays in {', '.join(sorted(held_out.residency or ()))}, "
@@ -139,7 +135,7 @@ class Credentials:
             why = run.rules.revoked.reason_for(signed)
             if why == LEAVES:
                 raise PassportError(
-                    f"{signed.payload.member} has left the run: `tapestry export {self._config.state}` writes its model"
+                    f"{signed.payload.member} has left the run: `tapestry export {self.config.state}` writes its model"
                 )
             refusal = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
             raise PassportError(f"{refusal}; the members have banned this peer: {why}" if why else refusal)

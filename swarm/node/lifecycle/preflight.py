@@ -7,7 +7,7 @@ Everything that is sent is on record in the peer's ledger. The scout has no data
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -79,7 +79,9 @@ class Preflight:
                 return await network.daemon.during(self._enter(ledger, network))
 
     async def _enter(self, ledger: Ledger, network: Network) -> Found:
-        transport, met_before = network.transport, self._met_before()
+        if (before := run_before(self._state)) is not None:
+            self._book.open(before)  # with peers met earlier, the run can be entered without its bootstrap node
+        transport, met_before = network.transport, dict(list(self._book.ways().items())[:MAX_REMEMBERED_DIALLED])
         entries = await reach(transport, {**met_before, **by_peer(self._joins)})
         if not entries and met_before:
             return Found(peer_id=self._identity.peer_id)  # the node waits until one of them is back
@@ -90,14 +92,6 @@ class Preflight:
         if self._waits:
             return await self._wait(transport, Caller(door), [peer_of(address) for address in entries])
         return await self._look(door, network, entries)
-
-    def _met_before(self) -> Mapping[PeerId, Sequence[Multiaddr]]:
-        """Peers met at earlier starts: with them the run can be entered without its bootstrap node."""
-        run = run_before(self._state)
-        if run is None:
-            return {}
-        self._book.open(run)
-        return dict(list(self._book.ways().items())[:MAX_REMEMBERED_DIALLED])
 
     async def _look(self, door: AuditedTransport, network: Network, entries: Sequence[Multiaddr]) -> Found:
         caller, peers = Caller(door), [peer_of(address) for address in entries]

@@ -144,17 +144,11 @@ class Node:
         self._config = provided.labelled(self._config, self._run_at_start.charter)
         self._config = session.placed(self._config, charter, self._sink)
         provided.begin(self._config, charter)
-        papers.follow(self._config)
+        papers.config = self._config  # the charter may have added the data that this peer trains on
         passport = papers.passport(self._run_at_start, outlasts_run=self._hosting is not None)
         link = await self._link(run, charter_bytes) if self._config.has_trainer else None
-        self._sink(
-            events.CharterReady(
-                path=str(self._state / "charter.toml"),
-                run_id=run.id,
-                parameters=charter.model.parameters,
-                trust=papers.trust,
-            )
-        )
+        path, parameters = str(self._state / "charter.toml"), charter.model.parameters
+        self._sink(events.CharterReady(path=path, run_id=run.id, parameters=parameters, trust=papers.trust))
         store = session.open_store(self._config, None if link is None else link.shared.bases)
         engine = await self._engine(network, run, passport, charter_bytes, store)
         self._reports.engine = engine

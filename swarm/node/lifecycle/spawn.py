@@ -204,16 +204,11 @@ class NodeProcess:
 
     def ask_to_stop(self) -> None:
         """Asks the node to leave the swarm cleanly."""
-        if self._process.poll() is None:
-            self._process.send_signal(signal.SIGTERM)
+        self._process.terminate()
 
     def kill(self) -> None:
         """Ends the node at once; its saved state stays."""
         self._process.kill()
-
-    def release_control(self) -> None:
-        """Closes this process's copy of the trainer's socket, once a trainer process has its own."""
-        self.control.close()
 
     def close(self) -> None:
         """Lets the node leave cleanly, and kills it if that takes `STOP_LIMIT_S` longer than its hand-over."""

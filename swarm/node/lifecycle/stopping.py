@@ -63,7 +63,7 @@ class Stopping:
 
         `watching` watches the daemon. Raises its errors, and those of `taking_part` and `works`.
         """
-        listening = asyncio.create_task(_for_ever() if link is None else link.listen())
+        listening = asyncio.create_task(asyncio.Event().wait() if link is None else link.listen())
         rounds = asyncio.create_task(taking_part)
         told = asyncio.create_task(self._asked.wait())
         tasks = (listening, rounds, told)
@@ -92,13 +92,9 @@ class Stopping:
                 await self.unless_asked(handover.stay(engine.ctx), watching)
         finally:
             await cancel_all(*tasks)
-            self._sink(
-                events.NodeStopped(
-                    round=engine.head.round,
-                    saved=f"the Shared Base of round {engine.head.round}, {engine.head.round} commit records, votes "
-                    f"and ledger in {self._state}",
-                )
-            )
+            last = engine.head.round
+            saved = f"the Shared Base of round {last}, {last} commit records, votes and ledger in {self._state}"
+            self._sink(events.NodeStopped(round=last, saved=saved))
 
     async def _hand_over(self, engine: Engine, *needed: asyncio.Task[Any]) -> None:
         """Votes on until a record has replaced this peer, or until one of the `needed` tasks ends."""
@@ -118,7 +114,7 @@ class Stopping:
             self.is_handing_over = False
             await cancel_all(handing)
 
-    async def _end_training(self, stop: Coroutine[Any, Any, None], listening: asyncio.Task[None]) -> None:
+    async def _end_training(self, stop: Coroutine[Any, Any, None], listening: asyncio.Task[Any]) -> None:
         """Lets the trainer end its step and take the Shared Base, unless the trainer goes away first."""
         stopping = asyncio.create_task(stop)
         done, _ = await asyncio.wait((stopping, listening), timeout=_SOON_S, return_when=asyncio.FIRST_COMPLETED)
@@ -130,10 +126,6 @@ class Stopping:
             self._sink(events.Note(text=text, holds_up="peer"))
             await asyncio.wait((stopping, listening), return_when=asyncio.FIRST_COMPLETED)
         await cancel_all(stopping)
-
-
-async def _for_ever() -> None:
-    await asyncio.Event().wait()
 
 
 async def leave(engine: Engine, sink: events.Sink) -> None:

@@ -42,17 +42,14 @@ class EventLog:
         self._tell(at, event)
         with disk_errors(self._path, "write"):
             if self._file.tell() >= MOST_BYTES:
-                self._rotate()
+                with suppress(FileNotFoundError):  # a user may delete the log
+                    self._path.replace(older(self._path))
+                full, self._file = self._file, self._path.open("ab+", buffering=0)
+                full.close()
+                self._write(self._started)
             self._write(line)
         if isinstance(event, events.NodeStarted):
             self._started = line
-
-    def _rotate(self) -> None:
-        with suppress(FileNotFoundError):  # a user may delete the log
-            self._path.replace(older(self._path))
-        full, self._file = self._file, self._path.open("ab+", buffering=0)
-        full.close()
-        self._write(self._started)
 
     def _write(self, line: bytes) -> None:
         while line:

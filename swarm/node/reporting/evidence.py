@@ -91,8 +91,7 @@ class Evidence:
         receipts = self._countersign(peer)
         try:
             async with asyncio.timeout(limit_s):
-                stream = await caller.open(peer, wire.ShowHead(head, receipts), limit_s)
-                with closing(stream):
+                with closing(await caller.open(peer, wire.ShowHead(head, receipts), limit_s)) as stream:
                     asked = await stream.receive(wire.ProveHead | wire.Refusal, MAX_EVIDENCE_BYTES)
                     if isinstance(asked, wire.ProveHead):
                         self._receipts.taken(peer)

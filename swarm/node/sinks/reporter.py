@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NoReturn, Protocol, runtime_checkable
 
+from swarm.net.tasks import set_within
 from swarm.net.web import AuditedWeb, WebLostError, WebRefusedError
 from swarm.telemetry.figures import Figures
 
@@ -93,7 +94,9 @@ class Reporter:
         """Sends waiting lines, until cancelled."""
         pause_s = FIRST_PAUSE_S
         while True:
-            await self._next_lines()
+            while isinstance(self._client, Patient) and not await set_within(self._is_due, SILENCE_S):
+                await self._stay(self._client)
+            await self._is_due.wait()
             self._is_due.clear()
             while self._waiting and not self._is_refused:
                 # `end` waits for the answer: after a cancelled request it would send the same lines a second time.
@@ -104,21 +107,11 @@ class Reporter:
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
-    async def _next_lines(self) -> None:
-        """Waits for lines, and meanwhile says now and then that the run goes on."""
-        while True:
-            try:
-                async with asyncio.timeout(SILENCE_S if isinstance(self._client, Patient) else None):
-                    await self._is_due.wait()
-                return
-            except TimeoutError:
-                await self._stay()
-
-    async def _stay(self) -> None:
-        if self._is_refused or not isinstance(self._client, Patient):
-            return
+    async def _stay(self, client: Patient) -> None:
+        """Says that the run goes on."""
         try:
-            await self._client.stay(self._web)
+            if not self._is_refused:
+                await client.stay(self._web)
         except WebLostError:
             pass  # the next lines will say so, if it lasts
         except WebRefusedError as error:

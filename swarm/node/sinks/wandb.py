@@ -74,16 +74,11 @@ class Wandb:
         if not self._path:
             await self._begin(web)
         content = [_line(each, self._lines + number) for number, each in enumerate(lines)]
-        await self._stream(
-            web,
-            {
-                "files": {
-                    "wandb-history.jsonl": {"offset": self._lines, "content": content},
-                    "wandb-summary.json": {"offset": 0, "content": content[-1:]},
-                },
-                "uploaded": [],
-            },
-        )
+        files = {
+            "wandb-history.jsonl": {"offset": self._lines, "content": content},
+            "wandb-summary.json": {"offset": 0, "content": content[-1:]},
+        }
+        await self._stream(web, {"files": files, "uploaded": []})
         self._lines += len(lines)
 
     async def stay(self, web: AuditedWeb) -> None:

@@ -89,15 +89,12 @@ class ControlSocket:
         except BlockingIOError:
             pass
         except ConnectionError:
-            self._end(None)
+            self.close()
             return
         if self._unsent:
             self._loop.add_writer(self._socket.fileno(), self._give)
         else:
             self._loop.remove_writer(self._socket.fileno())
-
-    def close(self) -> None:
-        self._end(None)
 
     def _take(self) -> None:
         descriptors = array.array("i")
@@ -108,7 +105,7 @@ class ControlSocket:
         except BlockingIOError:
             return
         except ConnectionError:
-            self._end(None)
+            self.close()
             return
         for level, kind, content in ancillary:
             if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
@@ -116,16 +113,17 @@ class ControlSocket:
         for descriptor in descriptors:
             os.close(descriptor)
         if descriptors:
-            self._end(ModelError(f"the trainer sent {len(descriptors)} file descriptor(s) to its node: closed unread"))
+            self.close(ModelError(f"the trainer sent {len(descriptors)} file descriptor(s) to its node: closed unread"))
         elif not data:
-            self._end(None)
+            self.close()
         elif not self._budget.spend(len(data)):
             allowed = f"{BUDGET_BYTES} bytes at once, {BUDGET_BYTES_PER_BASE} a round and {BUDGET_BYTES_PER_S} a second"
-            self._end(ModelError(f"the trainer says more to its node than its reports need ({allowed})"))
+            self.close(ModelError(f"the trainer says more to its node than its reports need ({allowed})"))
         else:
             self._lines.feed_data(data)
 
-    def _end(self, error: ModelError | None) -> None:
+    def close(self, error: ModelError | None = None) -> None:
+        """Ends the connection. With an error, `readline` raises it."""
         if not self._open:
             return
         self._open = False

@@ -13,6 +13,7 @@ import select
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 import msgspec
 
@@ -73,10 +74,9 @@ class TrainerEnd:
     def receive(self) -> FromNode:
         """Waits for the next message. Raises NetworkError when the node process has ended."""
         while b"\n" not in self._buffer:
-            try:
+            data = b""
+            with suppress(OSError):
                 data = self._control.recv(_READ_BYTES)
-            except OSError:
-                data = b""
             if not data:
                 raise _node_gone()
             self._buffer += data
@@ -115,22 +115,17 @@ def _node_gone() -> NetworkError:
     return NetworkError("the node process has ended; its last message says why")
 
 
+@dataclass(eq=False)
 class NodeEnd:
     """The node's side: a `swarm.node.training.interface.Trainer`."""
 
-    def __init__(
-        self,
-        control: ControlSocket,
-        shared: SharedVectors,
-        schema_digest: str,
-        on_message: Callable[[FromTrainer], None],
-        private: Private | None = None,
-    ) -> None:
-        self._private = private
-        self._control = control
-        self.shared = shared
-        self._schema_digest = schema_digest
-        self._on_message = on_message
+    control: ControlSocket
+    shared: SharedVectors
+    schema_digest: str
+    on_message: Callable[[FromTrainer], None]
+    private: Private | None = None
+
+    def __post_init__(self) -> None:
         self._update: asyncio.Future[Update] | None = None
         self._round = 0
         self._asked = 0
@@ -176,16 +171,16 @@ class NodeEnd:
             ModelError: the trainer has another model, or sends something that it may not send.
         """
         is_first = True
-        while line := await self._control.readline():
+        while line := await self.control.readline():
             message = read_report(line)
             if isinstance(message, Confined) and not is_first:
                 raise ModelError("the trainer speaks of its own sandbox: only what started it can")
             is_first = False
-            if self._private is not None:
-                message = await self._withhold(message, self._private)
+            if self.private is not None:
+                message = await self._withhold(message, self.private)
             match message:
                 case TrainerHello():
-                    if message.schema_digest != self._schema_digest:
+                    if message.schema_digest != self.schema_digest:
                         raise ModelError(
                             "the trainer's parameters (names and shapes) are not those the charter was made for"
                         )
@@ -208,7 +203,7 @@ class NodeEnd:
                     pass
             if isinstance(message, Progress | UpdateMade) and message.round == self._round:
                 self._drop_older_bases()
-            self._on_message(message)
+            self.on_message(message)
 
     async def _withhold(self, message: FromTrainer, private: Private) -> FromTrainer:
         """Removes private figures from a report. An update without a good receipt is emptied, too."""
@@ -239,14 +234,14 @@ class NodeEnd:
             order = msgspec.structs.replace(order, tokens=tokens)
             if self._told_plan < order.lr_decay.tokens <= tokens:
                 self._told_plan = order.lr_decay.tokens
-                self._on_message(Warned(_PLAN_IS_DONE))
+                self.on_message(Warned(_PLAN_IS_DONE))
             await self._give(order, base_N)
 
     async def _give(self, order: Base | Stop, base_N: Readable) -> None:
         self._given.append(given := await self._share(base_N))
         self._is_base_last = True
         self._is_free.clear()
-        self._control.grant()
+        self.control.grant()
         self._write(msgspec.structs.replace(order, table=given.version.table))
 
     async def _share(self, base_N: Readable) -> StoredVector:
@@ -293,7 +288,7 @@ class NodeEnd:
         # A trainer may still read after a cancelled call has released the base. Its answer is then ignored.
         with await self._share(base_N) as given:
             score = self._score = asyncio.get_running_loop().create_future()
-            self._control.grant()
+            self.control.grant()
             self._write(Score(number, given.version.table))
             return await score
 
@@ -305,4 +300,4 @@ class NodeEnd:
                 await self._give(Stop(head.round, reason), base_N)
 
     def _write(self, message: FromNode) -> None:
-        self._control.write(msgspec.json.encode(message) + b"\n")
+        self.control.write(msgspec.json.encode(message) + b"\n")

@@ -198,12 +198,8 @@ FromNode = Begin | Base | Release | GoOn | Score | Finish | Stop
 def withheld(message: FromTrainer, step_tokens: int) -> FromTrainer:
     """Removes figures that depend on private records: no loss, no pace, and tokens as the charter plans them."""
     match message:
-        case Progress():
-            tokens = message.step * step_tokens
-            return msgspec.structs.replace(message, loss=None, tokens=tokens, tokens_per_s=0.0)
-        case UpdateMade():
-            tokens = message.steps * step_tokens
-            return msgspec.structs.replace(message, loss=None, tokens=tokens, tokens_per_s=0.0)
+        case Progress(step=steps) | UpdateMade(steps=steps):
+            return msgspec.structs.replace(message, loss=None, tokens=steps * step_tokens, tokens_per_s=0.0)
         case HeldOut():
             return msgspec.structs.replace(message, loss=None)
         case _:

@@ -68,26 +68,17 @@ class Reports:
                 self._sink(events.Note(text=message.text, holds_up="trainer"))
             case Skipped():
                 self._sink(events.StepsSkipped(round=message.round, steps=message.steps, in_a_row=message.in_a_row))
-            case Progress():
+            case Progress(round=number, step=step, tokens=tokens, tokens_per_s=pace):
                 if self.engine is not None:
-                    self.engine.progress(message.tokens, message.tokens_per_s)
+                    self.engine.progress(tokens, pace)
+                loss = _loss(message)
                 self._sink(
-                    events.TrainingProgress(
-                        round=message.round,
-                        step=message.step,
-                        loss=_loss(message),
-                        tokens=message.tokens,
-                        tokens_per_s=message.tokens_per_s,
-                    )
+                    events.TrainingProgress(round=number, step=step, loss=loss, tokens=tokens, tokens_per_s=pace)
                 )
-            case UpdateMade():
+            case UpdateMade(round=number, tokens=tokens, steps=steps):
                 if self._private is not None:
                     self._private.tell(message)
-                self._sink(
-                    events.UpdateReady(
-                        round=message.round, tokens=message.tokens, loss=_loss(message), steps=message.steps
-                    )
-                )
+                self._sink(events.UpdateReady(round=number, tokens=tokens, loss=_loss(message), steps=steps))
             case HeldOut(round_number, loss):
                 if message.is_shared and self.engine is not None and self.engine.training is not None:
                     self.engine.training.scored(round_number, math.inf if loss is None else loss)

@@ -132,7 +132,7 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
             assert said.index(b'"Base"') < said.index(b'"Finish"')
             end._is_free.set()
         theirs.close()
-        end._control.close()
+        end.control.close()
 
     time = 0
     with longest(asyncio.BaseEventLoop, times()) as found:
