@@ -21,6 +21,7 @@ from swarm.chain.run import Run
 from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
+from swarm.vector.chunk_store import Pinned
 from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_of_state, state_leaf
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.kernels import kernels
@@ -30,7 +31,7 @@ from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 
 @dataclass(frozen=True)
-class Head:
+class Head(Pinned):
     """State after `round` committed rounds; round 0 is the charter's state 0."""
 
     round: int
@@ -50,12 +51,6 @@ class Head:
     def at(cls, mark: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
         """The head at a point of the chain. It takes the vectors over; the caller has checked their digest."""
         return cls(mark.round, mark.digest, mark.electorate, vectors, mark.state_digest, mark.rules, leaves)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
 
     @property
     def base_N(self) -> StoredVector:
@@ -80,7 +75,7 @@ class Head:
 
 
 @dataclass(frozen=True)
-class Successor:
+class Successor(Pinned):
     """The state that follows the head if a round commits with given results."""
 
     state_digest: bytes
@@ -96,12 +91,6 @@ class Successor:
     vectors: tuple[StoredVector, ...] = field(default=(), repr=False)
     """Empty if the state stays as it is."""
     checksums: tuple[int | None, ...] = ()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
 
     @property
     def is_released(self) -> bool:

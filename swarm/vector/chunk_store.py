@@ -17,6 +17,7 @@ import os
 import tempfile
 import threading
 import weakref
+from abc import ABC, abstractmethod
 from array import array
 from collections import deque
 from collections.abc import Generator
@@ -273,7 +274,20 @@ class ChunkStore:
                     self._spare.append(slot)
 
 
-class Version:
+class Pinned(ABC):
+    """Holds slots until it is released, as at the end of a `with` block."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    @abstractmethod
+    def release(self) -> None: ...
+
+
+class Version(Pinned):
     """The chunks of one vector, as bytes. Release it like a file: the garbage collector does so only late."""
 
     def __init__(self, store: ChunkStore, table: "array[int]", *, is_borrowed: bool = False) -> None:
@@ -282,12 +296,6 @@ class Version:
         self._end = None if is_borrowed else weakref.finalize(self, store.forget, table)
         if self._end is not None:
             self._end.atexit = False
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
 
     @property
     def table(self) -> bytes:

@@ -7,7 +7,7 @@ from typing import Self
 import numpy as np
 
 from swarm.vector.blocks import Int8Block
-from swarm.vector.chunk_store import ChunkStore, Version
+from swarm.vector.chunk_store import ChunkStore, Pinned, Version
 from swarm.vector.grid import Buffer, Grid, Readable, Vector
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
@@ -19,7 +19,7 @@ def slot_bytes(grid: Grid) -> int:
     return 4 * grid.length(0)
 
 
-class StoredVector:
+class StoredVector(Pinned):
     """A `Readable`. A slice within one chunk is a view, which is good until `release`; any other slice is a copy."""
 
     def __init__(self, grid: Grid, version: Version) -> None:
@@ -49,12 +49,6 @@ class StoredVector:
                 await do(stored._copy, chunk, values_N)
                 await others.after(grid.length(chunk))
             return stored.pin()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
 
     @property
     def size(self) -> int:
