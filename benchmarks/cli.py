@@ -178,10 +178,7 @@ def curves(
     ] = None,
     seeds: Annotated[int, typer.Option(min=1, max=100, help="Trainings per variant.")] = 3,
     rounds: Annotated[int, typer.Option(min=1, max=100_000, help="Rounds per training.")] = 200,
-    only: Annotated[
-        list[CurvePart] | None,
-        typer.Option(help="Leave out the other comparisons; repeatable."),
-    ] = None,
+    only: Annotated[list[CurvePart] | None, typer.Option(help="Leave out the other comparisons; repeatable.")] = None,
     peers: Annotated[int, typer.Option(min=0, max=64, help="Peers that train; 0: one for each language.")] = 0,
     outer_lr: Annotated[float, typer.Option(help="Learning rate of the outer step.")] = 1.0,
     outer_momentum: Annotated[float, typer.Option(min=0, max=0.99, help="Nesterov momentum of the outer step.")] = 0.5,

@@ -31,11 +31,7 @@ QuickLoop = VirtualTimeLoop  # for scripts written against 0.9
 
 
 def play(
-    charter: Charter,
-    setup: day.Setup,
-    say: Say,
-    see: See = lambda number, event: None,
-    hosts: Sequence[day.Host] = (),
+    charter: Charter, setup: day.Setup, say: Say, see: See = lambda number, event: None, hosts: Sequence[day.Host] = ()
 ) -> Document:
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
     computer, began_s = fingerprint(), thread_cpu_s()

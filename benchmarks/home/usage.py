@@ -14,17 +14,7 @@ import numpy as np
 from benchmarks.home.day import DAY_S
 from benchmarks.home.disk import PC, Disk
 from benchmarks.home.links import HostLink
-from peers.machine.daily import (
-    DIGEST_BYTES,
-    ENTRY_BYTES,
-    HEAD_BYTES,
-    PAGE_BYTES,
-    RECEIPT_BYTES,
-    UPKEEP_BYTES_PER_S,
-    Daily,
-    PeerInRun,
-    RunPeers,
-)
+from peers.machine import daily
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s
@@ -43,14 +33,14 @@ _FILES_A_ROUND = 9
 class Pair(msgspec.Struct, frozen=True):
     """A day of one kind of PC: the statement of `tapestry join`, and the mean of PCs that lead no rounds, if any."""
 
-    simulated: Daily
-    stated: Daily
+    simulated: daily.Daily
+    stated: daily.Daily
 
 
 class Usual(msgspec.Struct, frozen=True, kw_only=True):
     """The rounds of the most frequent company, scaled to a day. None for a kind of PC that it lacks."""
 
-    company: RunPeers
+    company: daily.RunPeers
     rounds: int
     dialable: Pair | None
     behind_nat: Pair | None
@@ -77,11 +67,11 @@ class Account:
         """Bytes of growth, writes and traffic so far, [3]."""
         link, disk = self.link, self.disk
         sent, received = link.frames + self.frames, sum(link.received_frames.values()) + self.frames
-        receipts = self.kept_bytes + DIGEST_BYTES * (sent + received)
-        evidence = ENTRY_BYTES * sent + receipts
+        receipts = self.kept_bytes + daily.DIGEST_BYTES * (sent + received)
+        evidence = daily.ENTRY_BYTES * sent + receipts
         traffic = sum(link.sent_bytes.values()) + link.received_bytes + self.traffic_bytes + receipts
         return np.array(
-            (disk.record_bytes + evidence, disk.written_bytes + evidence + PAGE_BYTES * self.pages, traffic)
+            (disk.record_bytes + evidence, disk.written_bytes + evidence + daily.PAGE_BYTES * self.pages, traffic)
         )
 
 
@@ -100,15 +90,15 @@ class Usage:
 
     def __init__(self) -> None:
         self.accounts: dict[PeerId, Account] = {}
-        self._stretches = defaultdict[RunPeers, _Stretch](_Stretch)
+        self._stretches = defaultdict[daily.RunPeers, _Stretch](_Stretch)
         self._before: dict[PeerId, np.ndarray] = {}
-        self._company, self._at_s = RunPeers(trainers=0), 0.0
+        self._company, self._at_s = daily.RunPeers(trainers=0), 0.0
 
     def saw(self, roster: Roster) -> None:
         """Notes a new record's roster."""
         seats, now_s = roster.seats, monotonic_s()
         auxiliary, dialable = sum(seat.is_auxiliary for seat in seats), sum(seat.dialable for seat in seats)
-        company = RunPeers(trainers=len(seats) - auxiliary, auxiliary=auxiliary, dialable=dialable)
+        company = daily.RunPeers(trainers=len(seats) - auxiliary, auxiliary=auxiliary, dialable=dialable)
         seated = {seat.peer: self.accounts[seat.peer] for seat in seats if seat.peer in self.accounts}
         for account in seated.values():
             _add_round(account, company, now_s - self._at_s)
@@ -139,19 +129,21 @@ class Usage:
                 return None
             peers = [peer for peer in peers if peer not in stretch.leaders] or peers
             days = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
-            place = PeerInRun(
+            place = daily.PeerInRun(
                 charter=charter, company=company, is_dialable=is_dialable, choices=PC, link_bps=hosts[peers[0]].up_bps
             )
             round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
             growth, written, traffic = (round(fmean(figure)) for figure in zip(*days, strict=True))
-            return Pair(Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic), place.daily(round_s))
+            return Pair(
+                daily.Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic), place.daily(round_s)
+            )
 
         return Usual(
             company=company, rounds=stretch.rounds, dialable=pair(is_dialable=True), behind_nat=pair(is_dialable=False)
         )
 
 
-def _add_round(account: Account, company: RunPeers, seconds: float) -> None:
+def _add_round(account: Account, company: daily.RunPeers, seconds: float) -> None:
     """Adds what a real node does beside its engine: it shows heads, exchanges receipts, and compares clocks."""
     is_dialable, others = account.link.host.is_dialable, company.seats - 1
     called = min(MOST_SHOWN, company.dialable - is_dialable)
@@ -160,6 +152,6 @@ def _add_round(account: Account, company: RunPeers, seconds: float) -> None:
     if not is_dialable:
         clocks *= company.dialable / max(1, others)  # the question takes no relay
     account.frames += 1 + 3 * called + callers + 3 * clocks  # the gate's decision is an entry too
-    account.kept_bytes += HEAD_BYTES + 2 * RECEIPT_BYTES * (called + callers)
+    account.kept_bytes += daily.HEAD_BYTES + 2 * daily.RECEIPT_BYTES * (called + callers)
     account.pages += _FILES_A_ROUND + 2 * called + 3 * callers
-    account.traffic_bytes += _EVIDENCE_BYTES * (called + callers) + seconds * UPKEEP_BYTES_PER_S[is_dialable]
+    account.traffic_bytes += _EVIDENCE_BYTES * (called + callers) + seconds * daily.UPKEEP_BYTES_PER_S[is_dialable]

@@ -113,12 +113,7 @@ ALL = (
         topology=_TWO_REGIONS,
         min_contributors=3,
     ),
-    Scenario(
-        name="regions-flat",
-        about="the same links, every peer with every other",
-        topology=_TWO_REGIONS,
-        levels=1,
-    ),
+    Scenario(name="regions-flat", about="the same links, every peer with every other", topology=_TWO_REGIONS, levels=1),
     Scenario(
         name="formation-100ms",
         about="8 hosts, 100 ms round trip, a small vector: how long a round takes to form",

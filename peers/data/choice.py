@@ -12,16 +12,8 @@ from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
 from peers.terminal.figures import in_bytes
 from swarm.errors import UnlabelledDataError, UsageError
 from swarm.printable import printable
+from swarm.sovereignty.files import labelling
 from swarm.sovereignty.files.data_folder import HIDDEN, LeftOut, counted
-from swarm.sovereignty.files.labelling import (
-    ALWAYS_DATA,
-    LabelledFile,
-    files_for,
-    is_held_out,
-    is_silent,
-    names_hidden,
-    survey,
-)
 from swarm.sovereignty.policy import Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
 
@@ -33,9 +25,9 @@ class Choice:
     """A data folder as a peer uses it."""
 
     rules: Policy
-    trained: tuple[LabelledFile, ...]
+    trained: tuple[labelling.LabelledFile, ...]
     """The files that the Shared Base is trained on."""
-    held_out: tuple[LabelledFile, ...]
+    held_out: tuple[labelling.LabelledFile, ...]
     """The files that new bases are scored on, if members vote on them."""
     silent: tuple[str, ...]
     """Evaluation data sets on which no vote may rest."""
@@ -85,17 +77,17 @@ def choose(folder: Path, policy: Path | None, *, shows_all: bool = False) -> Cho
 
 def choose_by(folder: Path, rules: Policy, *, shows_all: bool = False) -> Choice:
     """`choose` under a policy that need not be in a file."""
-    found = survey(folder, rules, shows_all=shows_all)
+    found = labelling.survey(folder, rules, shows_all=shows_all)
     if shows_all:
         _require_nothing_hidden(found.left_out)
-    trained = files_for(found.labelled, Use.SHARED_BASE, all_of_them=shows_all)
-    held_out = tuple(file for file in found.labelled if is_held_out(file.dataset))
+    trained = labelling.files_for(found.labelled, Use.SHARED_BASE, all_of_them=shows_all)
+    held_out = tuple(file for file in found.labelled if labelling.is_held_out(file.dataset))
     left_out = accounting_of(folder, found, (*trained, *held_out)).left_out
     return Choice(
         rules=rules,
         trained=trained,
         held_out=held_out,
-        silent=tuple(sorted({file.dataset.name for file in found.labelled if is_silent(file.dataset)})),
+        silent=tuple(sorted({file.dataset.name for file in found.labelled if labelling.is_silent(file.dataset)})),
         left_out=tuple(each for each in left_out if not _is_of_corpus(each.path)),
         hints=(*found.hints, *_on_splits(folder, trained)),
         folder=folder,
@@ -108,14 +100,14 @@ def require_state_outside(state: Path, folder: Path, policy: Path | None, *, sho
     if not inner.is_relative_to(outer):
         return
     is_hidden = any(part.startswith(".") for part in inner.relative_to(outer).parts)
-    if not is_hidden or shows_all or names_hidden(read_policy(find_policy(folder, policy))):
+    if not is_hidden or shows_all or labelling.names_hidden(read_policy(find_policy(folder, policy))):
         raise UsageError(
             f"the state folder {state} lies inside the data folder {folder}, where its logs would count as text: give "
             "--state a place outside, and move the state folder there if it exists"
         )
 
 
-def _on_splits(folder: Path, trained: Sequence[LabelledFile]) -> list[str]:
+def _on_splits(folder: Path, trained: Sequence[labelling.LabelledFile]) -> list[str]:
     """A sentence if the test split of a data set is trained on beside its training split."""
     depth = len(folder.parts)
     splits = [set(_SPLIT.findall("/".join(file.path.parts[depth:]))) for file in trained]
@@ -139,5 +131,5 @@ def _require_nothing_hidden(left_out: Sequence[LeftOut]) -> None:
         if each.why == HIDDEN:
             below = (Path(parent, name) for parent, _, names in os.walk(each.path) for name in names)
             for path in (each.path, *below):
-                if path.suffix in ALWAYS_DATA and not path.name.startswith("._"):
+                if path.suffix in labelling.ALWAYS_DATA and not path.name.startswith("._"):
                     raise UnlabelledDataError(f"{path} is hidden and has no label, and your script sees it")

@@ -10,13 +10,7 @@ from dataclasses import dataclass
 from peers.machine import trainer_memory
 from peers.machine.accelerator import Form, Rung
 from peers.machine.step_memory import shape_of
-from peers.machine.trainer_memory import (
-    Choices,
-    Holding,
-    Taken,
-    inner_state_bytes,
-    ranks_of,
-)
+from peers.machine.trainer_memory import Choices, Holding, Taken, inner_state_bytes, ranks_of
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
 from swarm.storage import write_budget

@@ -48,13 +48,7 @@ def outer_rule(outer: Outer) -> OuterRule:
     """The outer optimiser that a charter names. Raises ValueError for rates that make no sense."""
     if isinstance(outer, Nesterov):
         return NesterovRule(lr=outer.lr, momentum=outer.momentum, full_lr_peers=outer.full_lr_peers)
-    return AdamWRule(
-        lr=outer.lr,
-        beta1=outer.beta1,
-        beta2=outer.beta2,
-        eps=outer.eps,
-        weight_decay=outer.weight_decay,
-    )
+    return AdamWRule(lr=outer.lr, beta1=outer.beta1, beta2=outer.beta2, eps=outer.eps, weight_decay=outer.weight_decay)
 
 
 @dataclass(frozen=True, eq=False)

@@ -55,13 +55,7 @@ def canonical(content: object, what: str, error_type: DocumentError = CharterErr
 
 
 def decode_as_written(
-    data: bytes,
-    kind: type[D],
-    encode: Callable[[D], bytes],
-    *,
-    max_bytes: int,
-    what: str,
-    error_type: DocumentError,
+    data: bytes, kind: type[D], encode: Callable[[D], bytes], *, max_bytes: int, what: str, error_type: DocumentError
 ) -> D:
     """The document in these bytes, if `encode` makes the same bytes of it. Nothing in it is verified yet.
 

@@ -87,13 +87,7 @@ def issue(
 
 
 def volunteer(
-    identity: Identity,
-    charter: Charter,
-    jurisdiction: str,
-    expires_s: float,
-    now_s: float,
-    *,
-    run: str | None = None,
+    identity: Identity, charter: Charter, jurisdiction: str, expires_s: float, now_s: float, *, run: str | None = None
 ) -> SignedPassport:
     """A volunteer's own passport for a run that admits volunteers; times are Unix seconds, `run` is as in `issue`.
 

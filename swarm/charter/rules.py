@@ -26,6 +26,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from swarm.charter import manifest
 from swarm.charter.checks import (
     HEX_DIGEST,
     MAX_NAME_CHARACTERS,
@@ -40,17 +41,6 @@ from swarm.charter.checks import (
     folded,
 )
 from swarm.charter.data_rules import check_corpora, check_licences
-from swarm.charter.manifest import (
-    BLOCK_ELEMENTS,
-    CROSSING_MEMBERS,
-    AdamW,
-    Charter,
-    Mean,
-    QualityVotes,
-    RateDecay,
-    Recipe,
-    SecureSum,
-)
 from swarm.charter.model import check_vector
 from swarm.charter.needs import check_needs
 from swarm.errors import CharterError
@@ -110,7 +100,7 @@ MAX_GENESIS_PEERS = 4_096
 _JURISDICTION = re.compile(r"[A-Z]{2}")
 
 
-def check_charter(charter: Charter) -> None:
+def check_charter(charter: manifest.Charter) -> None:
     """Judges the payload alone.
 
     Raises:
@@ -142,7 +132,7 @@ def is_jurisdiction(text: str) -> bool:
     return _JURISDICTION.fullmatch(text) is not None
 
 
-def _check_run_and_model(charter: Charter) -> None:
+def _check_run_and_model(charter: manifest.Charter) -> None:
     check_name("run.name", charter.run.name)
     check_number("run.created", charter.run.created, 0, MAX_UNIX_S)
     check_number("run.expires", charter.run.expires, 0, MAX_UNIX_S)
@@ -172,7 +162,7 @@ def _check_run_and_model(charter: Charter) -> None:
     check_vector(charter.model)
 
 
-def _check_training(charter: Charter) -> None:
+def _check_training(charter: manifest.Charter) -> None:
     training, outer = charter.training, charter.outer
     check_number("training.inner_steps", training.inner_steps, 1, MAX_INNER_STEPS)
     check_number("training.target_tokens", training.target_tokens, 0, MAX_TARGET_TOKENS)
@@ -183,7 +173,7 @@ def _check_training(charter: Charter) -> None:
     _check_recipe(charter)
     _check_fragments(charter)
     check_positive("outer.lr", outer.lr, MAX_RATE)
-    if isinstance(outer, AdamW):
+    if isinstance(outer, manifest.AdamW):
         check_fraction("outer.beta1", outer.beta1)
         check_fraction("outer.beta2", outer.beta2)
         check_positive("outer.eps", outer.eps, 1.0)
@@ -193,12 +183,12 @@ def _check_training(charter: Charter) -> None:
         check_number("outer.full_lr_peers", outer.full_lr_peers, 0, MAX_FULL_LR_PEERS)
 
 
-def _check_fragments(charter: Charter) -> None:
+def _check_fragments(charter: manifest.Charter) -> None:
     training = charter.training
     check_number("training.fragments", training.fragments, 1, training.inner_steps)
     if training.fragments == 1 and training.waits:
         return
-    if training.mode == "gradient" or not isinstance(charter.aggregation, Mean):
+    if training.mode == "gradient" or not isinstance(charter.aggregation, manifest.Mean):
         raise CharterError(
             "training.fragments, and training.waits = false, are for plain means of mode diloco: leave them out"
         )
@@ -210,7 +200,7 @@ def _check_fragments(charter: Charter) -> None:
         )
 
 
-def _check_recipe(charter: Charter) -> None:
+def _check_recipe(charter: manifest.Charter) -> None:
     recipe, decay = charter.training.recipe, charter.lr_decay
     check_fraction("training.recipe.beta1", recipe.beta1)
     check_fraction("training.recipe.beta2", recipe.beta2)
@@ -220,11 +210,11 @@ def _check_recipe(charter: Charter) -> None:
     check_number("lr_decay.from_round", decay.from_round, 0, MAX_DECAY_ROUND)
     check_number("lr_decay.rounds", decay.rounds, 1, MAX_DECAY_ROUND)
     check_number("lr_decay.tokens", decay.tokens, 0, MAX_RUN_TOKENS)
-    if charter.training.mode == "gradient" and (recipe, decay) != (Recipe(), RateDecay()):
+    if charter.training.mode == "gradient" and (recipe, decay) != (manifest.Recipe(), manifest.RateDecay()):
         raise CharterError('training.mode "gradient" has no inner optimizer: leave out training.recipe and lr_decay')
 
 
-def _check_round(charter: Charter) -> None:
+def _check_round(charter: manifest.Charter) -> None:
     reduce, deadlines = charter.reduce, charter.deadlines
     check_number("reduce.block_elements", reduce.block_elements, 1, MAX_BLOCK_ELEMENTS)
     check_number("reduce.chunk_elements", reduce.chunk_elements, 1, MAX_CHUNK_ELEMENTS)
@@ -235,7 +225,7 @@ def _check_round(charter: Charter) -> None:
         )
     if reduce.codec in ("int2", "int3") and reduce.block_elements not in FEW_BITS_BLOCKS:
         raise CharterError(f"reduce.block_elements ({reduce.block_elements}) of {reduce.codec} must be 64, 128 or 256")
-    if reduce.chunk_elements % BLOCK_ELEMENTS.get(reduce.result_codec, 1):
+    if reduce.chunk_elements % manifest.BLOCK_ELEMENTS.get(reduce.result_codec, 1):
         raise CharterError(f"reduce.chunk_elements ({reduce.chunk_elements}) is no multiple of result_codec's blocks")
     check_positive("reduce.max_rms", reduce.max_rms, MAX_RMS)
     check_number("reduce.min_contributors", reduce.min_contributors, 1, MAX_CONTRIBUTORS)
@@ -247,7 +237,7 @@ def _check_round(charter: Charter) -> None:
     if deadlines.slowest_bps:
         check_number("deadlines.slowest_bps", deadlines.slowest_bps, MIN_LINK_BPS, MAX_LINK_BPS)
     check_number("weights.cap_percent", charter.weights.cap_percent, 1, 100)
-    if isinstance(charter.quality, QualityVotes):
+    if isinstance(charter.quality, manifest.QualityVotes):
         check_number("quality.tolerance_percent", charter.quality.tolerance_percent, 0.0, MAX_TOLERANCE_PERCENT)
     check_count("members", len(charter.members), 0, MAX_MEMBERS)
     members = len(charter.members) + charter.admits_volunteers
@@ -258,7 +248,7 @@ def _check_round(charter: Charter) -> None:
         )
 
 
-def _check_people(charter: Charter) -> None:
+def _check_people(charter: manifest.Charter) -> None:
     for member in charter.members:
         check_name("members.name", member.name)
         if folded(member.name) == OPEN_MEMBER:
@@ -299,7 +289,9 @@ def check_electors_names(what: str, peers: Sequence[PeerId], members: Sequence[s
         check_name(f"{what}: a member's name", name)
 
 
-def check_electors_members(what: str, peers: Sequence[PeerId], members: Sequence[str], charter: Charter) -> None:
+def check_electors_members(
+    what: str, peers: Sequence[PeerId], members: Sequence[str], charter: manifest.Charter
+) -> None:
     """Raises CharterError if members of electors are named that no passport under this charter could have."""
     check_electors_names(what, peers, members)
     known = {"", *(member.name for member in charter.members)}
@@ -310,7 +302,7 @@ def check_electors_members(what: str, peers: Sequence[PeerId], members: Sequence
             raise CharterError(f"{what} counts a peer as {name[:MAX_NAME_CHARACTERS]!r}'s, which is no member")
 
 
-def _check_quorum(charter: Charter) -> None:
+def _check_quorum(charter: manifest.Charter) -> None:
     if charter.quorum.kind == "committee" and (len(charter.members) > 1 or charter.genesis.witnesses):
         raise CharterError('quorum.kind "committee" is for one member, without witnesses: take "majority"')
     if charter.quorum.kind != "available":
@@ -321,9 +313,9 @@ def _check_quorum(charter: Charter) -> None:
         raise CharterError('quorum.kind "available" has no witnesses: whoever is there goes on without votes of others')
 
 
-def _check_aggregation(charter: Charter) -> None:
+def _check_aggregation(charter: manifest.Charter) -> None:
     rule = charter.aggregation
-    if not isinstance(rule, SecureSum):
+    if not isinstance(rule, manifest.SecureSum):
         return
     check_number("aggregation.bits", rule.bits, 2, MAX_SECURE_BITS)
     check_number("aggregation.block_elements", rule.block_elements, 1, MAX_BLOCK_ELEMENTS)
@@ -347,7 +339,7 @@ def _check_aggregation(charter: Charter) -> None:
         raise CharterError("one level over several regions masks across them: set aggregation.across_regions")
 
 
-def _check_regions(charter: Charter) -> None:
+def _check_regions(charter: manifest.Charter) -> None:
     check_count("regions", len(charter.regions), 1, MAX_REGIONS)
     for region in charter.regions:
         check_name("regions.name", region.name)
@@ -361,16 +353,16 @@ def _check_regions(charter: Charter) -> None:
     check_once("jurisdiction", (code for region in charter.regions for code in region.jurisdictions))
 
 
-def _check_borders(charter: Charter) -> None:
+def _check_borders(charter: manifest.Charter) -> None:
     reduce, rule = charter.reduce, charter.aggregation
-    is_masked = isinstance(rule, SecureSum) and rule.across_regions
+    is_masked = isinstance(rule, manifest.SecureSum) and rule.across_regions
     if len(charter.regions) == 1 or is_masked or reduce.single_update_may_cross:
         return
-    if reduce.min_contributors < CROSSING_MEMBERS:
+    if reduce.min_contributors < manifest.CROSSING_MEMBERS:
         raise CharterError(
             f"reduce.min_contributors is {reduce.min_contributors}, and over several regions a sum of fewer than "
-            f"{CROSSING_MEMBERS} members tells single updates: set single_update_may_cross as well, or "
-            f"min_contributors to {CROSSING_MEMBERS} or more, or aggregation.across_regions"
+            f"{manifest.CROSSING_MEMBERS} members tells single updates: set single_update_may_cross as well, or "
+            f"min_contributors to {manifest.CROSSING_MEMBERS} or more, or aggregation.across_regions"
         )
     if reduce.levels == 1:
         raise CharterError(

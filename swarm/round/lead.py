@@ -12,18 +12,9 @@ from contextlib import suppress
 import msgspec
 
 from swarm import events
+from swarm.chain import records
 from swarm.chain.committee import Service, service_after
 from swarm.chain.electorate import Electorate, roster_for
-from swarm.chain.records import (
-    VALUE_LEFT_OUT,
-    Record,
-    Value,
-    check_contributors,
-    packed,
-    rules_after,
-    value_digest,
-    without_roster,
-)
 from swarm.chain.roster import Roster, read_join, read_roster
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -144,7 +135,7 @@ class Leader:
             roster_for(ctx.run, ctx.electorate, ctx.round, self._ballot, joins, ctx.means.suspects.statements)
         )
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
-        empty = Value(
+        empty = records.Value(
             run_id=ctx.run.id,
             epoch=ctx.run.rules.epoch,
             round=ctx.round,
@@ -169,8 +160,8 @@ class Leader:
                 guest.tell(wire.Refusal(NOT_NEEDED, _NO_UPDATE))
             raise ProtocolError(_NO_UPDATE)
         self._tell_roster(roster, sealed)
-        data = packed(empty)
-        return Candidate(data, value_digest(data), empty, (), unchanged(ctx.head))
+        data = records.packed(empty)
+        return Candidate(data, records.value_digest(data), empty, (), unchanged(ctx.head))
 
     def _tell_roster(self, roster: Roster, sealed: wire.Sealed) -> None:
         self._ctx.open.seated(roster)
@@ -178,7 +169,7 @@ class Leader:
         self._ctx.broadcast.tell_all(seated, wire.RosterClosed(sealed))
         self._told.update(seated)
 
-    async def _reduce(self, roster: Roster, empty: Value) -> Candidate:
+    async def _reduce(self, roster: Roster, empty: records.Value) -> Candidate:
         """Reduces under the roster, and puts the outcome into its value."""
         ctx = self._ctx
         reduction = await begin_reduction(ctx, roster, self._offer, form_s=monotonic_s() - self._forming.began_s)
@@ -189,7 +180,7 @@ class Leader:
         contributors = tuple(result.contributors for result in results)
         if not any(any(bitmap) for bitmap in contributors):
             raise ProtocolError(_NO_UPDATE)
-        check_contributors(ctx.run, roster, contributors)
+        records.check_contributors(ctx.run, roster, contributors)
         ctx.aggregator.check_counted(ctx.run, roster, contributors)
         service = service_after(ctx.electorate.origin.service, roster, contributors)
         if not self._could_go_on(roster, service):
@@ -212,9 +203,9 @@ class Leader:
             ranges=empty.ranges if verdict.is_rejected else verdict.successor.ranges,
         )
         value = msgspec.structs.replace(value, lengths=await ctx.means.summary(value, roster, encoded))
-        data = packed(value)
+        data = records.packed(value)
         results = () if verdict.is_rejected else encoded
-        return Candidate(data, value_digest(data), value, results, verdict.successor)
+        return Candidate(data, records.value_digest(data), value, results, verdict.successor)
 
     def _could_go_on(self, roster: Roster, service: Service) -> bool:
         """Whether enough of the roster is still here to be the next round's quorum. If not, a new roster is formed.
@@ -248,7 +239,7 @@ class Leader:
         guests = guests or self._propose(proposal, held)
         members = frozenset(roster.peers)
         # If the value withdraws a voter's passport, that voter counts only if its roster seats it on another one.
-        silent = electorate.withdrawn(rules_after(ctx.head.rules, held.value)) - members
+        silent = electorate.withdrawn(records.rules_after(ctx.head.rules, held.value)) - members
         votes = {ctx.me: own_vote}
         asked_witnesses = False
         while True:
@@ -280,10 +271,10 @@ class Leader:
         """Stores the record, and sends it to all guests, voters and announced peers."""
         ctx, electorate, held = self._ctx, self._ctx.electorate, self._held
         certificate, roster, guests = self._decided
-        record = wire.encode(Record(held.encoded, certificate, electorate.restarts))
+        record = wire.encode(records.Record(held.encoded, certificate, electorate.restarts))
         outcome = await commit(ctx, record, held, [])
         # A committee decides before most guests have answered. They read the proposal first.
-        brief = wire.encode(Record(VALUE_LEFT_OUT, certificate, electorate.restarts))
+        brief = wire.encode(records.Record(records.VALUE_LEFT_OUT, certificate, electorate.restarts))
         ctx.broadcast.tell_all(guests, wire.Committed(brief))
         told = set(guests)
         without = [guest for guest in self._forming.guests if guest not in told]
@@ -299,7 +290,7 @@ class Leader:
         late = [guest for guest in guests if guest not in self._told]
         if seated and spreading.are_many(len(late)):
             late = sorted(late, key=lambda guest: guest.peer not in ctx.electorate.voters)[: spreading.FEW]
-        ctx.broadcast.tell_all(seated, wire.Propose(proposal, without_roster(held.encoded)))
+        ctx.broadcast.tell_all(seated, wire.Propose(proposal, records.without_roster(held.encoded)))
         ctx.broadcast.tell_all(late, wire.Propose(proposal, held.encoded))
         return sorted((*seated, *late), key=lambda guest: guest.peer)
 

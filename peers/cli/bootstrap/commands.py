@@ -13,14 +13,7 @@ import typer
 from peers.cli.invite import invite_to
 from peers.cli.long_work import FinalModel, ended_by_signals
 from peers.cli.output import JsonFlag, show
-from peers.running.options import (
-    ANNOUNCE_HELP,
-    CHECKPOINT_DISK_HELP,
-    FORWARD_HELP,
-    MEMORY_HELP,
-    checkpoint_bytes,
-    memory_limit_bytes,
-)
+from peers.running import options
 from peers.running.state_folders import bootstrap_folder
 from swarm import events
 from swarm.charter import files
@@ -29,13 +22,7 @@ from swarm.charter.signing import verify_charter
 from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
-from swarm.node.lifecycle.paths import (
-    BOOTSTRAP_ADDRESS,
-    BOOTSTRAP_KEY_NAME,
-    BOOTSTRAP_PASSPORT_NAME,
-    IDENTITY_NAME,
-    INVITE_NAME,
-)
+from swarm.node.lifecycle import paths
 from swarm.node.lifecycle.signals import outlasting_output
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.disk import replace_file
@@ -47,9 +34,11 @@ if TYPE_CHECKING:
 def bootstrap(
     final_model: FinalModel,
     charter: Annotated[Path, typer.Option(help="The charter or its draft; its state 0 file is looked for beside it.")],
-    listen: Annotated[str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")] = BOOTSTRAP_ADDRESS,
-    announce: Annotated[list[str] | None, typer.Option(metavar="HOST[:PORT]", help=ANNOUNCE_HELP)] = None,
-    forward_port: Annotated[bool, typer.Option("--forward-port", help=FORWARD_HELP)] = False,
+    listen: Annotated[
+        str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")
+    ] = paths.BOOTSTRAP_ADDRESS,
+    announce: Annotated[list[str] | None, typer.Option(metavar="HOST[:PORT]", help=options.ANNOUNCE_HELP)] = None,
+    forward_port: Annotated[bool, typer.Option("--forward-port", help=options.FORWARD_HELP)] = False,
     identity: Annotated[
         Path | None,
         typer.Option(
@@ -81,8 +70,8 @@ def bootstrap(
         list[str] | None,
         typer.Option(metavar="INVITE", help="Invite or multiaddr of a peer with the model, if the state was lost."),
     ] = None,
-    checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=CHECKPOINT_DISK_HELP)] = None,
-    memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=MEMORY_HELP)] = None,
+    checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
+    memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
     plain: Annotated[bool, typer.Option("--plain", help="Only let peers in: keep no model, and do not vote.")] = False,
     anyway: Annotated[
         bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
@@ -126,8 +115,8 @@ def bootstrap(
     leave_imports_out_of_collections()
     address = parse_listen_address(listen)
     chosen = parse_announced(announce or ())
-    budget_bytes, granted_bytes = checkpoint_bytes(checkpoint_disk), memory_limit_bytes(memory_gb)
-    founded, was_draft = charter.with_name(BOOTSTRAP_KEY_NAME), is_draft(charter)
+    budget_bytes, granted_bytes = options.checkpoint_bytes(checkpoint_disk), options.memory_limit_bytes(memory_gb)
+    founded, was_draft = charter.with_name(paths.BOOTSTRAP_KEY_NAME), is_draft(charter)
     if was_draft:
         try:
             with StateLock(charter.parent), outlasting_output(), ended_by_signals():
@@ -142,7 +131,7 @@ def bootstrap(
     signed = files.read(charter)
     folder = state or bootstrap_folder(signed.charter)
     folder.mkdir(parents=True, exist_ok=True)
-    key = identity or (founded if founded.exists() else folder / IDENTITY_NAME)
+    key = identity or (founded if founded.exists() else folder / paths.IDENTITY_NAME)
     me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
     run, ended = Run(verify_charter(signed)), list[events.RunEnded]()
 
@@ -176,7 +165,7 @@ def bootstrap(
         offered = entrance.offered
         join, invite = offered.addresses[0], invite_to(entrance.run_id, offered)
         with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
-            replace_file(folder / INVITE_NAME, [invite.encode()])
+            replace_file(folder / paths.INVITE_NAME, [invite.encode()])
         document = {"join": join, "run_id": entrance.run_id, "invite": invite, "corpora": list(map(str, served))}
         roles = {"serves_state_0": entrance.serves_state_0, "auxiliary": is_peer, "witness": entrance.is_witness}
         state0 = " and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it"
@@ -216,7 +205,7 @@ def bootstrap(
             announce=tuple(announce or ()),
             forward_port=forward_port,
             identity=str(key),
-            passport=str(charter.with_name(BOOTSTRAP_PASSPORT_NAME)),
+            passport=str(charter.with_name(paths.BOOTSTRAP_PASSPORT_NAME)),
             charter=str(charter),
             run_id=run.id,
             has_trainer=False,

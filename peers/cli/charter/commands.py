@@ -27,9 +27,7 @@ File = Annotated[Path, typer.Argument(help="A charter file.")]
 
 @app.command("sign")
 def sign(
-    file: File,
-    identity: Annotated[Path, typer.Option(help="Key file of a founder.")],
-    json: JsonFlag = False,
+    file: File, identity: Annotated[Path, typer.Option(help="Key file of a founder.")], json: JsonFlag = False
 ) -> None:
     """Add a founder's signature to a charter file."""
     signed = sign_charter(files.read(file), Identity.load(identity))

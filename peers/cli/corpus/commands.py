@@ -41,8 +41,7 @@ def pack_corpus(
         ),
     ] = None,
     vocabulary: Annotated[
-        int | None,
-        typer.Option(metavar="N", help="Tokens of a new tokenizer, 257 to 32,768; the most if left out."),
+        int | None, typer.Option(metavar="N", help="Tokens of a new tokenizer, 257 to 32,768; the most if left out.")
     ] = None,
     tokens: Annotated[
         str | None, typer.Option(metavar="N", help="Stop after so many tokens, such as 2B; all text if left out.")

@@ -162,12 +162,7 @@ def choose(
 
 
 def run_stages(
-    build: Path,
-    asked: Sequence[Asked],
-    *,
-    as_json: bool,
-    in_order: bool,
-    chosen: tuple[SandboxChoice, Device],
+    build: Path, asked: Sequence[Asked], *, as_json: bool, in_order: bool, chosen: tuple[SandboxChoice, Device]
 ) -> tuple[dict[str, Any], str]:
     """Runs the stages. Returns the build's record, as a document and as text."""
     console = Console(stderr=True)

@@ -11,19 +11,8 @@ from pathlib import Path
 import msgspec
 
 from peers.data.digests import require_digest
+from peers.provenance import statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
-from peers.provenance.statement import (
-    STATE_DIGEST,
-    WEIGHTS_DIGEST,
-    Lineage,
-    Measure,
-    Parent,
-    Relation,
-    Stage,
-    check_rules,
-    code,
-    source_of,
-)
 from peers.tools.build.folder import alone
 from peers.tools.build.record import Base as BaseRecord
 from peers.tools.build.record import BuildRecord, read_record, trained
@@ -79,7 +68,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     if is_other or (base.state, base.record) != (record.base.state, record.base.record):
         raise LineageError(f"the base of {build} is not the state of round {base.round} in the chain of {folder}")
     artefacts = _artefacts(build, record)
-    lineage = Lineage(
+    lineage = statement.Lineage(
         kind="build",
         made_at=at,
         tier=tier,
@@ -87,12 +76,12 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
         base=base,
         frozen_relation=frozen_relation(build / BASE_FOLDER, run),
         rounds=spans_of(run, steps),
-        data=tuple(source_of(artefact, tier) for _, artefact in sorted(artefacts.items())),
+        data=tuple(statement.source_of(artefact, tier) for _, artefact in sorted(artefacts.items())),
         evaluation=_measures(record.accepted[-1]),
         stages=tuple(_stage(stage, artefacts) for stage in record.accepted),
-        code=code(),
+        code=statement.code(),
     )
-    check_rules(lineage)
+    statement.check_rules(lineage)
     check_parents(run, steps, lineage.parents)
     return write_statement(build / MODEL_FOLDER, lineage, identity)
 
@@ -121,13 +110,13 @@ def _require_allowed(build: Path, record: BuildRecord) -> None:
         require_allowed(build, ground, (), record, "sign")
 
 
-def _parents(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step]) -> list[Parent]:
+def _parents(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step]) -> list[statement.Parent]:
     """The Shared Base first, then the bases that stages were trained on before the build was rebased."""
 
-    def shared(relation: Relation, base: BaseRecord, more: str = "") -> Parent:
+    def shared(relation: statement.Relation, base: BaseRecord, more: str = "") -> statement.Parent:
         name = f"Shared Base of round {base.round}{more}"
-        digest = {STATE_DIGEST: base.state, WEIGHTS_DIGEST: base.weights}
-        return Parent(relation=relation, domain="shared", name=name, digest=digest)
+        digest = {statement.STATE_DIGEST: base.state, statement.WEIGHTS_DIGEST: base.weights}
+        return statement.Parent(relation=relation, domain="shared", name=name, digest=digest)
 
     is_adapter = all(stage.method == "lora" for stage in record.accepted)
     found = [shared("adapter" if is_adapter else "fine-tune", record.base)]
@@ -136,11 +125,17 @@ def _parents(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step])
         is_gone = ", whose round was taken back since and is in the chain no more" if relation == "withdrawn" else ""
         found.append(shared(relation, place.base, f", on which {trained(stages)}{is_gone}"))
         name = f"the build on round {place.base.round} that was rebased"
-        found.append(Parent(relation="rebase", domain="sovereign", name=name, digest={WEIGHTS_DIGEST: place.build}))
+        found.append(
+            statement.Parent(
+                relation="rebase", domain="sovereign", name=name, digest={statement.WEIGHTS_DIGEST: place.build}
+            )
+        )
     return found
 
 
-def _relation(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step], place: BaseRecord) -> Relation:
+def _relation(
+    build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step], place: BaseRecord
+) -> statement.Relation:
     """The relation of a stage's earlier base to the chain now. Raises LineageError if the records do not tell."""
     if place.run_id != run.id:
         raise LineageError(
@@ -161,9 +156,9 @@ def _relation(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step]
     return "withdrawn" if found is None else "rebase"
 
 
-def _stage(stage: StageRecord, artefacts: dict[str, Artefact]) -> Stage:
+def _stage(stage: StageRecord, artefacts: dict[str, Artefact]) -> statement.Stage:
     used = {(data.name, data.digest) for data in stage.data}
-    return Stage(
+    return statement.Stage(
         name=stage.name,
         method=stage.method,
         parent=stage.parent,
@@ -176,13 +171,13 @@ def _stage(stage: StageRecord, artefacts: dict[str, Artefact]) -> Stage:
     )
 
 
-def _measures(stage: StageRecord) -> tuple[Measure, ...]:
+def _measures(stage: StageRecord) -> tuple[statement.Measure, ...]:
     scores = [
-        Measure(name=f"held-out {each.language}", value=each.after, unit="bits per byte")
+        statement.Measure(name=f"held-out {each.language}", value=each.after, unit="bits per byte")
         for each in stage.evaluation.languages
     ]
     if exposure := [each.exposure_bits for each in stage.evaluation.canaries]:
-        scores.append(Measure(name="highest canary exposure", value=max(exposure), unit="bits"))
+        scores.append(statement.Measure(name="highest canary exposure", value=max(exposure), unit="bits"))
     return tuple(scores)
 
 

@@ -19,6 +19,7 @@ from peers.machine.accelerator import Device, cpu, devices_for
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.privacy.extraction import Canary, new_canaries, write_canaries
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
+from peers.tools.build import sources
 from peers.tools.build.folder import (
     BuildError,
     alone,
@@ -43,14 +44,6 @@ from peers.tools.build.record import (
     write_record,
 )
 from peers.tools.build.sandboxed import run_sandboxed
-from peers.tools.build.sources import (
-    CANARIES_NAME,
-    read_ground,
-    readable,
-    require_allowed,
-    scoring_of,
-    training_files,
-)
 from peers.tools.lineage.base import longest_of
 from swarm.clock import unix_s
 from swarm.errors import DataError
@@ -139,9 +132,9 @@ def run_stage(
     """
     with alone(build):
         record = mended_record(build)
-        ground = read_ground(Path(record.data_folder), Path(record.policy))
-        decision = require_allowed(build, ground, asked.data, record, asked.name)
-        files = training_files(ground, asked.name, asked.data)
+        ground = sources.read_ground(Path(record.data_folder), Path(record.policy))
+        decision = sources.require_allowed(build, ground, asked.data, record, asked.name)
+        files = sources.training_files(ground, asked.name, asked.data)
         used = data_used(ground.folder, files, build / WORK_FOLDER)
         is_repeated = bool(record.accepted) and _is_stage(record.accepted[-1], asked, used)
         at = len(record.accepted) - is_repeated if position is None else position
@@ -160,7 +153,7 @@ def run_stage(
                 f"sequence_length is {asked.settings.sequence_length}, and the model takes {longest} tokens"
             )
         parent = _parent(build, record)
-        scoring = scoring_of(build, record, ground, asked.limits.tasks, asked.data)
+        scoring = sources.scoring_of(build, record, ground, asked.limits.tasks, asked.data)
         n = len(record.accepted) + 1
         folder = f"{n}-{asked.name}"
         work = build / WORK_FOLDER / folder
@@ -184,7 +177,7 @@ def run_stage(
             device=device.kind,
             precision=device.precision if is_known else "fp32",
         )
-        read = [build / BASE_FOLDER, parent, *(file.path for file in files), *readable(scoring)]
+        read = [build / BASE_FOLDER, parent, *(file.path for file in files), *sources.readable(scoring)]
         ranks = devices_for(asked.settings.batch_size, sandbox.ranks if is_known else 1)
         ended = run_sandboxed(
             job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
@@ -225,7 +218,7 @@ def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Pla
         return StageEnd(stage, record, was_done=False)
     digest = place_stage(out, stage.method, build / stage.folder)
     stage = msgspec.structs.replace(stage, result=digest)
-    path = build / stage.folder / CANARIES_NAME
+    path = build / stage.folder / sources.CANARIES_NAME
     with disk_errors(path):
         write_canaries(path, plan.planted)
         path.chmod(_OWNER_ONLY)

@@ -127,11 +127,7 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         from peers.tools.build.record import Canaries, Limits, Settings, read_record
 
         settings = Settings(
-            steps=steps,
-            batch_size=batch_size,
-            learning_rate=learning_rate,
-            sequence_length=sequence_length,
-            seed=seed,
+            steps=steps, batch_size=batch_size, learning_rate=learning_rate, sequence_length=sequence_length, seed=seed
         )
         limits = Limits(retention_factor=retention_factor, max_exposure_bits=max_exposure_bits)
         asked = Asked(name, tuple(data), method, settings, Canaries(), limits)

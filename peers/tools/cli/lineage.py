@@ -14,8 +14,7 @@ app = typer.Typer(help="Where a model comes from: sign it, check it down to the 
 
 Model = Annotated[Path, typer.Argument(help="A model folder, a build, a state folder, or a statement.dsse.json.")]
 State = Annotated[
-    Path | None,
-    typer.Option(help="State folder whose records, means and checkpoints it is checked against."),
+    Path | None, typer.Option(help="State folder whose records, means and checkpoints it is checked against.")
 ]
 
 

@@ -18,18 +18,9 @@ from peers.provenance.dsse import read_statement, seal
 from peers.provenance.statement import DISTRIBUTION, Base, code
 from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.terminal.figures import in_bytes
+from peers.tools.exit import contents, tarball
 from peers.tools.exit import manifest as manifests
-from peers.tools.exit import tarball
 from peers.tools.exit.check import Findings, check_bundle, keys_of
-from peers.tools.exit.contents import (
-    Piece,
-    build_pieces,
-    folder_pieces,
-    model_pieces,
-    settled,
-    state_pieces,
-    tokenizer_pieces,
-)
 from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.describing import NOT_KNOWN
 from peers.tools.lineage.history import base_at, read_run
@@ -214,18 +205,20 @@ def _written(
     bundle, into = scratch / "bundle", scratch / "check"
     model = read_run(state, None).charter.model
     say("copying the state folder")
-    of_model = [*model_pieces(state, model), *tokenizer_pieces(state, model.tokenizer_digest)]
-    pieces = settled([*state_pieces(state), *of_model], scratch)
+    of_model = [*contents.model_pieces(state, model), *contents.tokenizer_pieces(state, model.tokenizer_digest)]
+    pieces = contents.settled([*contents.state_pieces(state), *of_model], scratch)
     taken = scratch / manifests.STATE_FOLDER
     run = read_run(taken, None)
     steps = walk(run, taken, say=say)
     head = base_at(run, end_of(run, steps))
     say(f"signing the Shared Base of round {head.round}")
-    pieces += folder_pieces(_shared_base(state, run, head, scratch, identity, at), f"{manifests.STATE_FOLDER}/{EXPORT}")
+    pieces += contents.folder_pieces(
+        _shared_base(state, run, head, scratch, identity, at), f"{manifests.STATE_FOLDER}/{EXPORT}"
+    )
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
     say(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
     keys = growing.to_json(keys_of(run, steps, identity.peer_id))
-    pieces.append(Piece.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
+    pieces.append(contents.Piece.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
     leaving = Leaving(
         made_at=at,
         peer=identity.peer_id,
@@ -234,7 +227,7 @@ def _written(
         has_private_key=extras.private_key is not None,
         code=code(),
     )
-    pieces.append(Piece.of(manifests.GUIDE_NAME, guide(leaving, run.charter.model)))
+    pieces.append(contents.Piece.of(manifests.GUIDE_NAME, guide(leaving, run.charter.model)))
     pieces.sort(key=lambda piece: piece.name)
     leaving = msgspec.structs.replace(leaving, sizes_bytes=tuple(piece.size_bytes for piece in pieces))
     subjects = tuple(Subject(piece.name, piece.digest()) for piece in pieces)
@@ -266,15 +259,15 @@ def _shared_base(state: Path, run: Run, head: Base, scratch: Path, identity: Ide
     return scratch / EXPORT
 
 
-def _extra_pieces(extras: Extras, taken: Collection[str]) -> list[Piece]:
-    found = [piece for build in extras.builds for piece in build_pieces(build)]
+def _extra_pieces(extras: Extras, taken: Collection[str]) -> list[contents.Piece]:
+    found = [piece for build in extras.builds for piece in contents.build_pieces(build)]
     policies = {
         policy_path(Path(manifests.STATE_FOLDER), read_policy(path).digest).as_posix(): path for path in extras.policies
     }
-    found += [Piece.of(name, path.read_bytes()) for name, path in policies.items() if name not in taken]
+    found += [contents.Piece.of(name, path.read_bytes()) for name, path in policies.items() if name not in taken]
     if extras.passport is not None:
         data = read_document(extras.passport, MAX_PASSPORT_BYTES, PassportError)
-        found.append(Piece.of(manifests.PASSPORT_NAME, data))
+        found.append(contents.Piece.of(manifests.PASSPORT_NAME, data))
     if extras.private_key is not None:
-        found.append(Piece.of(manifests.IDENTITY_NAME, extras.private_key.read_bytes()))
+        found.append(contents.Piece.of(manifests.IDENTITY_NAME, extras.private_key.read_bytes()))
     return found

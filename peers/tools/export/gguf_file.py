@@ -14,18 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
+import gguf
 import numpy as np
 import torch
-from gguf import (
-    GGML_QUANT_VERSION,
-    MODEL_ARCH,
-    MODEL_ARCH_NAMES,
-    GGMLQuantizationType,
-    GGUFType,
-    GGUFWriter,
-    LlamaFileType,
-    get_tensor_name_map,
-)
 from safetensors import SafetensorError, safe_open
 
 from peers.models.files import CARD_NAME, front_matter
@@ -34,7 +25,11 @@ from peers.tools.export.gguf_model import ARCHITECTURES, add_hyperparameters, he
 from peers.tools.export.gguf_vocabulary import add_vocabulary
 from swarm.errors import ModelError
 
-_FILE_TYPES = {"F32": LlamaFileType.ALL_F32, "F16": LlamaFileType.MOSTLY_F16, "BF16": LlamaFileType.MOSTLY_BF16}
+_FILE_TYPES = {
+    "F32": gguf.LlamaFileType.ALL_F32,
+    "F16": gguf.LlamaFileType.MOSTLY_F16,
+    "BF16": gguf.LlamaFileType.MOSTLY_BF16,
+}
 EMBEDDING, _OUTPUT = "token_embd.weight", "output.weight"
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 """By the name that safetensors and GGUF both give them."""
@@ -55,11 +50,11 @@ def write_gguf(folder: Path, out: Path, *, name: str) -> None:
     """
     config = read_config((folder / "config.json").read_bytes())
     tensors, generation = tensors_of(folder, config), _generation_settings(folder)
-    writer = GGUFWriter(out, MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
-    writer.add_type(GGUFType.MODEL)
+    writer = gguf.GGUFWriter(out, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
+    writer.add_type(gguf.GGUFType.MODEL)
     writer.add_name(re.sub(r"(?i)(phi)-?3", r"\1 3", name))  # llama.cpp would take "delphi-3" for a Phi-3, and fail
     writer.add_file_type(_FILE_TYPES[tensors[EMBEDDING].kind.name])
-    writer.add_quantization_version(GGML_QUANT_VERSION)
+    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     _add_card(writer, front_matter(card.read_bytes()) if (card := folder / CARD_NAME).exists() else {})
     _add_sampling(writer, generation)
     add_hyperparameters(writer, config)
@@ -71,7 +66,7 @@ def write_gguf(folder: Path, out: Path, *, name: str) -> None:
         raise
 
 
-def _write(writer: GGUFWriter, tensors: Collection["Tensor"]) -> None:
+def _write(writer: gguf.GGUFWriter, tensors: Collection["Tensor"]) -> None:
     for tensor in tensors:
         writer.add_tensor_info(tensor.name, tensor.shape, np.dtype(np.void), tensor.size_bytes, raw_dtype=tensor.kind)
     with closing(writer):
@@ -96,7 +91,7 @@ def _generation_settings(folder: Path) -> dict[str, Any]:
         raise ModelError(f"the model's {path.name} is no JSON object: export with --format hf, and mend it") from None
 
 
-def _add_sampling(writer: GGUFWriter, generation: Mapping[str, Any]) -> None:
+def _add_sampling(writer: gguf.GGUFWriter, generation: Mapping[str, Any]) -> None:
     adders = {
         "temperature": writer.add_sampling_temp,
         "top_k": writer.add_sampling_top_k,
@@ -109,7 +104,7 @@ def _add_sampling(writer: GGUFWriter, generation: Mapping[str, Any]) -> None:
             add(generation[key])
 
 
-def _add_card(writer: GGUFWriter, card: Mapping[str, Any]) -> None:
+def _add_card(writer: gguf.GGUFWriter, card: Mapping[str, Any]) -> None:
     def text(key: str) -> str:
         return ", ".join(map(str, _listed(card.get(key))))
 
@@ -137,7 +132,7 @@ class Tensor:
 
     name: str
     shape: tuple[int, ...]
-    kind: GGMLQuantizationType
+    kind: gguf.GGMLQuantizationType
     read: Callable[[], torch.Tensor]
 
     @property
@@ -160,12 +155,12 @@ def tensors_of(folder: Path, config: Any) -> dict[str, Tensor]:
         found.setdefault(_OUTPUT, replace(found[EMBEDDING], name=_OUTPUT))
     if config.rope_parameters["rope_type"] == "llama3":
         name, divisors = "rope_freqs.weight", _llama3_divisors(config)
-        found[name] = Tensor(name, tuple(divisors.shape), GGMLQuantizationType.F32, lambda: divisors)
+        found[name] = Tensor(name, tuple(divisors.shape), gguf.GGMLQuantizationType.F32, lambda: divisors)
     return found
 
 
 def _stored(path: Path, config: Any) -> Iterator[Tensor]:
-    names = get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
+    names = gguf.get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
     with safe_open(path, "pt", backend="pread") as file:
         for key in file.offset_keys():
             if key.endswith(_COMPUTED):
@@ -174,7 +169,7 @@ def _stored(path: Path, config: Any) -> Iterator[Tensor]:
             shape, dtype = tuple(stored.get_shape()), stored.get_dtype()
             if name is None or dtype not in _DTYPES:
                 raise not_written(f"models with the tensor {key} in {dtype}")
-            kind = GGMLQuantizationType[dtype if len(shape) > 1 else "F32"]  # llama.cpp wants norms and biases so
+            kind = gguf.GGMLQuantizationType[dtype if len(shape) > 1 else "F32"]  # llama.cpp wants norms and biases so
             yield Tensor(name, shape, kind, partial(_read, path, key, config))
 
 
@@ -182,7 +177,7 @@ def _read(path: Path, key: str, config: Any) -> torch.Tensor:
     with safe_open(path, "pt", backend="pread") as file:  # Linux refuses to map a file larger than its memory
         tensor: torch.Tensor = file.get_tensor(key)
     layer, size = key.split(".")[-2], head_size(config)
-    if layer in ("q_proj", "k_proj") and ARCHITECTURES[config.model_type] is MODEL_ARCH.LLAMA:
+    if layer in ("q_proj", "k_proj") and ARCHITECTURES[config.model_type] is gguf.MODEL_ARCH.LLAMA:
         # RoPE pairs the two halves of a head in transformers, and neighbours in llama.cpp.
         return tensor.unflatten(0, (-1, 2, size // 2)).transpose(1, 2).flatten(0, 2)
     if layer == "query_key_value":

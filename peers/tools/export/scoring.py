@@ -194,11 +194,7 @@ def window_of(opened: LoadedModel, typed: int | None, most: int) -> int:
 
 
 def scorer(
-    opened: LoadedModel,
-    held: HeldOut | None,
-    loaded: "Sequence[Loaded]",
-    asking: "Asking | None",
-    fetcher: BaseFetcher,
+    opened: LoadedModel, held: HeldOut | None, loaded: "Sequence[Loaded]", asking: "Asking | None", fetcher: BaseFetcher
 ) -> Callable[[str], Scores]:
     """A function that scores the weights in the model, under a name for its progress."""
     tokenizer, remarked = tokenizer_of(opened) if loaded else None, set[str]()

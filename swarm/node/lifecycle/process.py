@@ -273,12 +273,7 @@ class Node:
         relayed.announced = engine.announced
         engine.stand(reach)
         contacts = Contacts(
-            transport=transport,
-            dht=dht,
-            engine=engine,
-            book=self._book,
-            joins=self._joins,
-            sink=self._sink,
+            transport=transport, dht=dht, engine=engine, book=self._book, joins=self._joins, sink=self._sink
         )
         relayed.dial = contacts.dial
         engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._say)

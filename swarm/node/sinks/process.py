@@ -20,19 +20,8 @@ from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.net.tasks import cancel_all
 from swarm.net.web import AuditedWeb, HttpWeb, WebLostError, parse_address
 from swarm.node.lifecycle.config import Service
+from swarm.node.sinks import messages
 from swarm.node.sinks.keys import is_space, key_of
-from swarm.node.sinks.messages import (
-    MAX_LINE_BYTES,
-    MAX_NOTE_CHARACTERS,
-    Answer,
-    Ask,
-    End,
-    FromNode,
-    FromSinks,
-    Say,
-    Settings,
-    Tell,
-)
 from swarm.node.sinks.reporter import Author, Client, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
@@ -47,13 +36,13 @@ class NodeLink:
         self._asked: deque[asyncio.Future[bool]] = deque()
 
     def say(self, text: str) -> None:
-        self._send(Say(text[:MAX_NOTE_CHARACTERS]))
+        self._send(messages.Say(text[: messages.MAX_NOTE_CHARACTERS]))
 
     async def record(self, address: str, content: bytes) -> None:
         """Waits until the node has a request on record. Raises WebLostError if it has not: the request must not go."""
         answer = asyncio.get_running_loop().create_future()
         self._asked.append(answer)
-        self._send(Ask(address, len(content), blake3.blake3(content).hexdigest()))
+        self._send(messages.Ask(address, len(content), blake3.blake3(content).hexdigest()))
         if not await answer:
             raise WebLostError("the ledger does not take the request")
 
@@ -63,31 +52,31 @@ class NodeLink:
         if not asked.cancelled():
             asked.set_result(may_go)
 
-    def _send(self, message: FromSinks) -> None:
+    def _send(self, message: messages.FromSinks) -> None:
         self._writer.write(msgspec.json.encode(message) + b"\n")
 
 
-async def speak(settings: Settings, control: socket.socket) -> None:
+async def speak(settings: messages.Settings, control: socket.socket) -> None:
     """Sends the node's figures to the services until the node says that this is the end, or is gone."""
-    reader, writer = await asyncio.open_unix_connection(sock=control, limit=MAX_LINE_BYTES)
+    reader, writer = await asyncio.open_unix_connection(sock=control, limit=messages.MAX_LINE_BYTES)
     node = NodeLink(writer)
     reporters: list[Reporter] = []
     for each in settings.services:
         address = parse_address(each.address)
         web = AuditedWeb(HttpWeb(address), node.record)
         reporters.append(Reporter(f"{each.kind} at {address.origin}", client_of(each, settings.author), web, node.say))
-    orders = msgspec.json.Decoder(FromNode)
+    orders = msgspec.json.Decoder(messages.FromNode)
     async with asyncio.TaskGroup() as group:
         running = [group.create_task(reporter.run()) for reporter in reporters]
         while line := await reader.readline():
-            message: FromNode = orders.decode(line)
+            message: messages.FromNode = orders.decode(line)
             match message:
-                case Tell(figures):
+                case messages.Tell(figures):
                     for reporter in reporters:
                         reporter.tell(figures)
-                case Answer(may_go):
+                case messages.Answer(may_go):
                     node.answer(may_go)
-                case End():
+                case messages.End():
                     group.create_task(_end(reporters, running, writer))
         for task in running:
             task.cancel()
@@ -120,7 +109,7 @@ def shut_in(readable: Sequence[str]) -> None:
 
 
 def main() -> None:
-    settings = msgspec.json.decode(sys.argv[1], type=Settings)
+    settings = msgspec.json.decode(sys.argv[1], type=messages.Settings)
     die_with_parent(settings.parent_pid)
     ignore_stop_signals()
     import_module("httpcore2")  # httpx2 would import it in the sandbox, which lacks the temporary folder for that

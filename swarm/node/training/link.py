@@ -19,30 +19,9 @@ import msgspec
 
 from swarm.clock import process_s
 from swarm.errors import ModelError, NetworkError
+from swarm.node.training import messages
 from swarm.node.training.control import ControlSocket
 from swarm.node.training.interface import Update
-from swarm.node.training.messages import (
-    MAX_REPORT_BYTES,
-    Base,
-    Begin,
-    Confined,
-    Finish,
-    FromNode,
-    FromTrainer,
-    GoOn,
-    Progress,
-    Release,
-    Released,
-    Score,
-    Scored,
-    Stop,
-    TrainerHello,
-    UpdateMade,
-    Warned,
-    read_order,
-    read_report,
-    withheld,
-)
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import Private
 from swarm.round.scorer import Losses
@@ -65,13 +44,13 @@ class TrainerEnd:
         self._control = control
         self._buffer = b""
 
-    def send(self, message: FromTrainer) -> None:
+    def send(self, message: messages.FromTrainer) -> None:
         try:
             self._control.sendall(msgspec.json.encode(message) + b"\n")
         except OSError:
             raise _node_gone() from None
 
-    def receive(self) -> FromNode:
+    def receive(self) -> messages.FromNode:
         """Waits for the next message. Raises NetworkError when the node process has ended."""
         while b"\n" not in self._buffer:
             data = b""
@@ -81,15 +60,15 @@ class TrainerEnd:
                 raise _node_gone()
             self._buffer += data
         line, self._buffer = self._buffer.split(b"\n", 1)
-        return read_order(line)
+        return messages.read_order(line)
 
     def await_charter(self) -> str:
         """Waits for the node to have verified the run's charter (TOML). Raises NetworkError when it ends first."""
         message = self.receive()
-        assert isinstance(message, Begin), "a node begins with Begin"
+        assert isinstance(message, messages.Begin), "a node begins with Begin"
         return message.charter
 
-    def wait(self, limit_s: float | None) -> FromNode | None:
+    def wait(self, limit_s: float | None) -> messages.FromNode | None:
         """The next message; None if none comes within a limit. Raises NetworkError when the node process has ended."""
         if b"\n" not in self._buffer and not select.select([self._control], [], [], limit_s)[0]:
             return None
@@ -106,7 +85,7 @@ class TrainerEnd:
                 return True
         raise _node_gone()
 
-    def poll(self) -> FromNode | None:
+    def poll(self) -> messages.FromNode | None:
         """The next message if there is one."""
         return self.wait(0.0)
 
@@ -122,7 +101,7 @@ class NodeEnd:
     control: ControlSocket
     shared: SharedVectors
     schema_digest: str
-    on_message: Callable[[FromTrainer], None]
+    on_message: Callable[[messages.FromTrainer], None]
     private: Private | None = None
 
     def __post_init__(self) -> None:
@@ -146,7 +125,7 @@ class NodeEnd:
         """The planned tokens whose end was reported."""
         self.tokens_at: Callable[[int, bytes], int] = lambda round_number, digest: 0
         """Counts the tokens on record; set when the node has its records."""
-        self.hello: asyncio.Future[TrainerHello] = asyncio.get_running_loop().create_future()
+        self.hello: asyncio.Future[messages.TrainerHello] = asyncio.get_running_loop().create_future()
 
     @classmethod
     async def open(
@@ -155,13 +134,13 @@ class NodeEnd:
         shared: SharedVectors,
         charter: str,
         schema_digest: str,
-        on_message: Callable[[FromTrainer], None],
+        on_message: Callable[[messages.FromTrainer], None],
         private: Private | None = None,
     ) -> "NodeEnd":
         """Takes the socket over and sends the trainer the charter. `private` is set for differential privacy."""
-        control = ControlSocket(socket.socket(fileno=control_fd), MAX_REPORT_BYTES)
+        control = ControlSocket(socket.socket(fileno=control_fd), messages.MAX_REPORT_BYTES)
         end = cls(control, shared, schema_digest, on_message, private)
-        end._write(Begin(charter))
+        end._write(messages.Begin(charter))
         return end
 
     async def listen(self) -> None:
@@ -172,48 +151,48 @@ class NodeEnd:
         """
         is_first = True
         while line := await self.control.readline():
-            message = read_report(line)
-            if isinstance(message, Confined) and not is_first:
+            message = messages.read_report(line)
+            if isinstance(message, messages.Confined) and not is_first:
                 raise ModelError("the trainer speaks of its own sandbox: only what started it can")
             is_first = False
             if self.private is not None:
                 message = await self._withhold(message, self.private)
             match message:
-                case TrainerHello():
+                case messages.TrainerHello():
                     if message.schema_digest != self.schema_digest:
                         raise ModelError(
                             "the trainer's parameters (names and shapes) are not those the charter was made for"
                         )
                     self.hello.set_result(message)
-                case UpdateMade(tokens=tokens, tokens_per_s=pace, step_s=step_s, receipt=receipt):
+                case messages.UpdateMade(tokens=tokens, tokens_per_s=pace, step_s=step_s, receipt=receipt):
                     if not self._releases:
                         self._is_free.set()
                     if self._update is not None and not self._update.done():
                         self._update.set_result(Update(self.shared.update_F, tokens, pace, step_s, receipt))
-                case Released():
+                case messages.Released():
                     self._releases = max(0, self._releases - 1)
                     if not self._releases:
                         self._is_free.set()
                         if not self._is_base_last:
                             self._drop_older_bases()  # a trainer that waits for memory reports nothing else
-                case Scored(number, loss, has_diverged, pieces) if number == self._asked:
+                case messages.Scored(number, loss, has_diverged, pieces) if number == self._asked:
                     if self._score is not None and not self._score.done():
                         self._score.set_result(math.inf if has_diverged else pieces or loss)
                 case _:
                     pass
-            if isinstance(message, Progress | UpdateMade) and message.round == self._round:
+            if isinstance(message, messages.Progress | messages.UpdateMade) and message.round == self._round:
                 self._drop_older_bases()
             self.on_message(message)
 
-    async def _withhold(self, message: FromTrainer, private: Private) -> FromTrainer:
+    async def _withhold(self, message: messages.FromTrainer, private: Private) -> messages.FromTrainer:
         """Removes private figures from a report. An update without a good receipt is emptied, too."""
-        if isinstance(message, UpdateMade):
+        if isinstance(message, messages.UpdateMade):
             receipt = await private.spending.confirm(message.receipt)
             private.spending.begin()
             if receipt is None:
                 await turns.clear(self.shared.update_F)  # else the residual would carry it into the next update
             message = msgspec.structs.replace(message, receipt=receipt)
-        return withheld(message, private.step_tokens)
+        return messages.withheld(message, private.step_tokens)
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
@@ -223,21 +202,23 @@ class NodeEnd:
         charter = head.rules.charter
         since_s = None if seconds is None or charter.training.waits else process_s()
         rate = charter.training.inner_lr if head.rules.epoch else None
-        order = Base(self._round, seconds, head.rules.lr_decay, keeps, is_fresh, since_s=since_s, inner_lr=rate)
+        order = messages.Base(
+            self._round, seconds, head.rules.lr_decay, keeps, is_fresh, since_s=since_s, inner_lr=rate
+        )
         self._giving = asyncio.create_task(self._give_base(order, head.record_digest, head.base_N.pin()))
         return self._update
 
-    async def _give_base(self, order: Base, record_digest: bytes, base_N: StoredVector) -> None:
+    async def _give_base(self, order: messages.Base, record_digest: bytes, base_N: StoredVector) -> None:
         with base_N:
             # In a thread, since a newcomer's first count reads all records.
             tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record_digest)
             order = msgspec.structs.replace(order, tokens=tokens)
             if self._told_plan < order.lr_decay.tokens <= tokens:
                 self._told_plan = order.lr_decay.tokens
-                self.on_message(Warned(_PLAN_IS_DONE))
+                self.on_message(messages.Warned(_PLAN_IS_DONE))
             await self._give(order, base_N)
 
-    async def _give(self, order: Base | Stop, base_N: Readable) -> None:
+    async def _give(self, order: messages.Base | messages.Stop, base_N: Readable) -> None:
         self._given.append(given := await self._share(base_N))
         self._is_base_last = True
         self._is_free.clear()
@@ -266,13 +247,13 @@ class NodeEnd:
         self._is_free.clear()
         self._is_base_last = False
         self._releases += 1
-        self._write(Release())
+        self._write(messages.Release())
 
     def go_on(self) -> None:
-        self._write(GoOn())
+        self._write(messages.GoOn())
 
     def finish(self) -> None:
-        order = Finish(self._round)
+        order = messages.Finish(self._round)
         if self._giving is not None and not self._giving.done():
             self._giving.add_done_callback(lambda _: self._write(order))  # behind the base
         elif self._update is not None and not self._update.done():
@@ -289,7 +270,7 @@ class NodeEnd:
         with await self._share(base_N) as given:
             score = self._score = asyncio.get_running_loop().create_future()
             self.control.grant()
-            self._write(Score(number, given.version.table))
+            self._write(messages.Score(number, given.version.table))
             return await score
 
     async def stop(self, head: Head, reason: str, limit_s: float) -> None:
@@ -297,7 +278,7 @@ class NodeEnd:
         with head.base_N.pin() as base_N, suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self.release()
-                await self._give(Stop(head.round, reason), base_N)
+                await self._give(messages.Stop(head.round, reason), base_N)
 
-    def _write(self, message: FromNode) -> None:
+    def _write(self, message: messages.FromNode) -> None:
         self.control.write(msgspec.json.encode(message) + b"\n")

@@ -5,19 +5,7 @@ from typing import TYPE_CHECKING
 
 from swarm import events
 from swarm.node.lifecycle.startup import Startup
-from swarm.node.training.messages import (
-    Busy,
-    Confined,
-    FromTrainer,
-    HeldOut,
-    Imported,
-    Progress,
-    SetUp,
-    Skipped,
-    TrainerHello,
-    UpdateMade,
-    Warned,
-)
+from swarm.node.training import messages
 from swarm.node.training.spending import PrivateTraining
 from swarm.sandbox.levels import UNCONFINED, typed
 from swarm.sovereignty.gate import Gate
@@ -47,39 +35,39 @@ class Reports:
         self._gate = gate
         gate.isolated(self._isolation[0])
 
-    def __call__(self, message: FromTrainer) -> None:
+    def __call__(self, message: messages.FromTrainer) -> None:
         match message:
-            case Confined():
+            case messages.Confined():
                 self._isolation = (message.isolation, message.detail)
                 if self._gate is not None:
                     self._gate.isolated(message.isolation)
-            case Imported():
+            case messages.Imported():
                 self._startup.trainer_imports_s = message.seconds
-            case TrainerHello():
+            case messages.TrainerHello():
                 level, detail = self._isolation
                 self._ledger.note(detail.encode(), f"{SANDBOX_ENTRY}{typed(level)}")
                 self._sink(events.TrainerReady(isolation=level, detail=detail))
-            case SetUp():
+            case messages.SetUp():
                 self._sink(message.event)
-            case Warned():
+            case messages.Warned():
                 holds_up = "trainer" if message.holds_up else ""
                 self._sink(events.Note(text=message.text, is_warning=True, holds_up=holds_up))
-            case Busy():
+            case messages.Busy():
                 self._sink(events.Note(text=message.text, holds_up="trainer"))
-            case Skipped():
+            case messages.Skipped():
                 self._sink(events.StepsSkipped(round=message.round, steps=message.steps, in_a_row=message.in_a_row))
-            case Progress(round=number, step=step, tokens=tokens, tokens_per_s=pace):
+            case messages.Progress(round=number, step=step, tokens=tokens, tokens_per_s=pace):
                 if self.engine is not None:
                     self.engine.progress(tokens, pace)
                 loss = _loss(message)
                 self._sink(
                     events.TrainingProgress(round=number, step=step, loss=loss, tokens=tokens, tokens_per_s=pace)
                 )
-            case UpdateMade(round=number, tokens=tokens, steps=steps):
+            case messages.UpdateMade(round=number, tokens=tokens, steps=steps):
                 if self._private is not None:
                     self._private.tell(message)
                 self._sink(events.UpdateReady(round=number, tokens=tokens, loss=_loss(message), steps=steps))
-            case HeldOut(round_number, loss):
+            case messages.HeldOut(round_number, loss):
                 if message.is_shared and self.engine is not None and self.engine.training is not None:
                     self.engine.training.scored(round_number, math.inf if loss is None else loss)
                 if loss is not None:
@@ -88,5 +76,5 @@ class Reports:
                 pass
 
 
-def _loss(message: Progress | UpdateMade) -> float:
+def _loss(message: messages.Progress | messages.UpdateMade) -> float:
     return events.UNKNOWN_LOSS if message.loss is None else message.loss
