@@ -22,9 +22,7 @@ from swarm.node.provided import Hosting
 from swarm.storage.store import snapshot_rounds
 
 
-def serve(
-    config: NodeConfig, corpora: Sequence[CorpusFolder], announce: Announce, sink: Callable[[events.AnyEvent], None]
-) -> None:
+def serve(config: NodeConfig, corpora: Sequence[CorpusFolder], announce: Announce, sink: events.Sink) -> None:
     """Serves until it is told to stop. A second signal cuts the hand-over off. Raises as `Node.run`."""
     is_announced = False
 
@@ -60,7 +58,7 @@ def serve(
     outlast_full_disk(config, run, sink)
 
 
-def _remove_opening_key(key: Path, sink: Callable[[events.AnyEvent], None]) -> None:
+def _remove_opening_key(key: Path, sink: events.Sink) -> None:
     """The run has its first voter now, and an intruder could restart it with this key."""
     try:
         if key.exists():  # a read-only file system refuses to remove even a missing file

@@ -105,7 +105,7 @@ class BootstrapNode:
         listen: Multiaddr,
         chosen: Sequence[Multiaddr] = (),
         forward_port: bool = False,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
     ) -> None:
         """Reads and verifies the documents. `chosen` are addresses that others dial, instead of the machine's own.
 

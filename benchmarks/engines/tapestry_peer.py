@@ -84,9 +84,7 @@ class Footing:
     base: Callable[[int], Vector]
     ledger: Ledger = field(default_factory=lambda: Ledger(None, unix_s))
 
-    async def start_engine(
-        self, store: Store, sink: Callable[[events.AnyEvent], None], transport: Transport | None = None
-    ) -> Engine:
+    async def start_engine(self, store: Store, sink: events.Sink, transport: Transport | None = None) -> Engine:
         """A real peer's engine that stands on state 0. `transport` is one around this footing's own."""
         await store.save_snapshot(0, _state_0(self.run, self.base))
         engine = Engine(

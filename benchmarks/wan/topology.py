@@ -119,11 +119,6 @@ def host_network(host: int) -> IPv4Network:
     return IPv4Network((HOST_NETWORK[host * 256], 24))
 
 
-def host_gateway(host: int) -> IPv4Address:
-    """The router's address on the host's link."""
-    return host_network(host)[1]
-
-
 def host_outer(host: int) -> IPv4Address:
     """The address that others see: the host's own, or that of its masquerading router."""
     return host_network(host)[2]

@@ -14,7 +14,7 @@ import blake3
 import msgspec
 
 from peers.data.text import read_errors
-from swarm.errors import StateError
+from swarm.errors import disk_errors
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset
@@ -57,10 +57,8 @@ def data_used(
         by_set.setdefault(file.dataset.name, []).append((name, fresh[path]))
         datasets[file.dataset.name] = file.dataset
     if fresh != known:
-        try:
+        with disk_errors(state, "use the state folder"):
             state.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise StateError(f"cannot use the state folder {state}: {error.strerror}") from None
         replace_file(state / CACHE_NAME, [msgspec.json.encode(fresh)], mode=_OWNER_ONLY)
     used: list[DataUsed] = []
     for name, files in sorted(by_set.items()):

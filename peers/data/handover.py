@@ -13,7 +13,7 @@ import msgspec
 
 from peers.data.gather import DataFile
 from swarm.clock import process_s
-from swarm.errors import DataError, StateError
+from swarm.errors import DataError, disk_errors
 from swarm.printable import printable
 from swarm.sovereignty.policy import OPEN_ONLY, Policy
 
@@ -40,13 +40,11 @@ class Given(msgspec.Struct, frozen=True, kw_only=True):
 def hand_over(given: Given, scratch: Path) -> Path:
     """Writes the list, and returns its path for `take_over`. Raises StateError."""
     path = scratch / _NAME
-    try:
+    with disk_errors(path, "write"):
         path.unlink(missing_ok=True)
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY)
         with os.fdopen(descriptor, "wb") as file:
             file.write(msgspec.json.encode(given))
-    except OSError as error:
-        raise StateError(f"cannot write {path}: {error.strerror}") from None
     return path
 
 

@@ -84,13 +84,6 @@ def new_state0(path: Path) -> Generator[NewState0]:
         yield NewState0(path, hidden, file.fileno())
 
 
-def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None:
-    """Writes a base that is in memory as a state 0 file. Raises StateError; nothing half-written is left."""
-    with new_state0(path) as file:
-        file.room(base_N.size)[:] = base_N
-        file.finish(files or {})
-
-
 def state0_from_weights(weights: Path | None, state: Path, say: Callable[[str], None]) -> None:
     """Leaves state 0 in a state folder that has no state yet, if `weights` is a whole model folder.
 

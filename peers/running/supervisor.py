@@ -178,7 +178,7 @@ class Peer:
             if trainer is None and self.settings.has_trainer:
                 trainer = self._start_trainer(node)
             # The trainer holds its end now. Ours must close, so that the node sees the trainer's death.
-            node.control.close()  # the trainer process has its own copy
+            node.control.close()
             try:
                 self._follow(node, trainer)
                 code, cause = node.outcome()

@@ -131,7 +131,7 @@ class Attempt:
     results: ChunkResults
     limit_s: float
     """Deadline of the lowest owners."""
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
     changed: Signal
     inspector: Inspector | None = None
     """Signs and checks means, unless sums are masked."""

@@ -90,7 +90,7 @@ class Reduction:
         sums: Sums,
         store: ChunkStore,
         limit_s: float,
-        sink: Callable[[events.AnyEvent], None],
+        sink: events.Sink,
         inspector: Inspector | None = None,
     ) -> None:
         self.roster = roster

@@ -21,7 +21,7 @@ A leader also votes only after another peer got the same digest (`lead.py`).
 """
 
 import asyncio
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Sequence, Set
 from dataclasses import replace
 
 import numpy as np
@@ -58,7 +58,7 @@ _AT_LIMIT = 0.75
 class Suspects:
     """One peer's refused owners, until a record bars them."""
 
-    def __init__(self, run_id: str, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, run_id: str, sink: events.Sink) -> None:
         self._run_id = run_id
         self._sink = sink
         self._kept: dict[PeerId, tuple[wire.Sealed, wire.MeanMade]] = {}

@@ -78,7 +78,7 @@ class LocalPeer:
     caller: Caller
     link: AuditedTransport
     gate: Gate
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
     wall_clock: WallClock
     announced: Callable[[], Mapping[PeerId, wire.Announcement]]
     """The freshest verified announcement of each peer, including this one."""

@@ -26,7 +26,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.tasks import ended, first_of, to_the_end
+from swarm.net.tasks import cancel_all, ended, first_of, to_the_end
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import crossed
 from swarm.round.asking import ask_around
@@ -157,8 +157,7 @@ async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offe
         return task.result()
     finally:
         ctx.open.is_attempting = ctx.open.is_forming = False
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await cancel_all(task)
 
 
 async def _from_news(ctx: Context) -> Committed | None:

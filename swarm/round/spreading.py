@@ -12,7 +12,7 @@ import asyncio
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 import blake3
@@ -65,7 +65,7 @@ class Held:
 class Passing:
     """Holds the last long frames by their digests, gives them to peers that ask, and fetches them from others."""
 
-    def __init__(self, caller: Caller, sink: Callable[[events.AnyEvent], None]) -> None:
+    def __init__(self, caller: Caller, sink: events.Sink) -> None:
         self._caller = caller
         self._sink = sink
         self._held: dict[bytes, Held] = {}

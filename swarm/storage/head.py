@@ -22,7 +22,7 @@ from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.chunk_store import Pinned
-from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_of_state, state_leaf
+from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, merkle_root, state_leaf
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.kernels import kernels
 from swarm.vector.secure_codes import pack_ranges
@@ -198,7 +198,7 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
         await asyncio.sleep(0)
     packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
     return Successor(
-        root_of_state(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums)
+        merkle_root(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums)
     )
 
 

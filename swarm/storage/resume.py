@@ -21,7 +21,7 @@ from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import FileVector, open_vectors
-from swarm.vector.digest import leaves_by_turns, root_of_state, state_leaves
+from swarm.vector.digest import leaves_by_turns, merkle_root, state_leaves
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector
 
@@ -63,7 +63,7 @@ def leaves_of_zero(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
     if not _fits(run, base_N):
         return None
     leaves = state_leaves(run.fragments.whole, base_N, outer_zeros(run))
-    return leaves if root_of_state(leaves).hex() == run.charter.model.state_digest else None
+    return leaves if merkle_root(leaves).hex() == run.charter.model.state_digest else None
 
 
 def outer_zeros(run: Run, chunks: ChunkStores | None = None) -> tuple[StoredVector, ...]:
@@ -77,7 +77,7 @@ async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | N
     """The state digest of a snapshot's vectors; None if they are not those of this run, or cannot be read."""
     with suppress(StateError):
         if _is_whole(run, vectors):
-            return root_of_state(await leaves_by_turns(run.fragments.whole, vectors))
+            return merkle_root(await leaves_by_turns(run.fragments.whole, vectors))
     return None
 
 
@@ -104,7 +104,7 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
         raise  # the chunk store has refused, and the snapshot is not to blame
     with Head.at(mark, vectors if round_number else (*vectors, *outer_zeros(run, store.chunks))) as head:
         leaves = await leaves_by_turns(grid, head.vectors)
-        return Head.at(mark, head.pin().vectors, leaves) if root_of_state(leaves) == mark.state_digest else None
+        return Head.at(mark, head.pin().vectors, leaves) if merkle_root(leaves) == mark.state_digest else None
 
 
 async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None], until: int) -> Head | None:

@@ -78,14 +78,9 @@ async def leaves_by_turns(grid: Grid, vectors: Sequence[Readable]) -> tuple[byte
     return tuple(leaves)
 
 
-def root_of_state(leaves: Sequence[bytes]) -> bytes:
-    """The state digest that follows from these leaves; compare it with the one in a commit record."""
-    return merkle_root(leaves)
-
-
 def state_digest(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> bytes:
     """The 32-byte digest of base and outer-optimiser state, each of shape (grid.elements,)."""
-    return root_of_state(state_leaves(grid, base_N, state_VN))
+    return merkle_root(state_leaves(grid, base_N, state_VN))
 
 
 def chunk_bytes(values_N: Vector) -> memoryview:

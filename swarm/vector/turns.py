@@ -10,6 +10,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import reduce
 from typing import TypeVar, TypeVarTuple
 
 import numpy as np
@@ -88,10 +89,7 @@ async def clear(vector_N: Writable) -> None:
 
 def largest_rms(update_N: Readable, grid: Grid) -> float:
     """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
-    largest = 0.0
-    for chunk in range(grid.chunks):
-        largest = _larger(largest, update_N[grid.bounds(chunk)])
-    return math.sqrt(largest) if largest >= 0 else math.nan
+    return math.sqrt(reduce(_larger, (update_N[grid.bounds(chunk)] for chunk in range(grid.chunks)), 0.0))
 
 
 async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
@@ -100,7 +98,7 @@ async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
     for chunk in range(grid.chunks):
         largest = _larger(largest, update_N[grid.bounds(chunk)])
         await others.after(grid.length(chunk))
-    return math.sqrt(largest) if largest >= 0 else math.nan
+    return math.sqrt(largest)
 
 
 def _larger(mean_square: float, x_n: np.ndarray) -> float:

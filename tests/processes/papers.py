@@ -76,7 +76,7 @@ class Papers:
         admission: Literal["member", "mixed"] = "member",
     ) -> None:
         from peers.models.model import initial_state
-        from peers.models.state0_file import write_state0
+        from tests.state0 import write_state0
 
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder

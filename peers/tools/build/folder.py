@@ -87,11 +87,9 @@ def work_folder(folder: Path) -> Path:
 
 def remove(folder: Path) -> None:
     """Removes a folder with its content, if it exists. Raises StateError."""
-    try:
+    with disk_errors(folder, "remove"):
         if folder.exists():
             shutil.rmtree(folder)
-    except OSError as error:
-        raise StateError(f"cannot remove {folder}: {error.strerror}") from None
 
 
 def place_stage(made: Path, method: Method, folder: Path) -> str:

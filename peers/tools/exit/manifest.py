@@ -10,7 +10,6 @@ from typing import Literal
 import msgspec
 
 from peers.provenance.statement import Base, Code, InToto
-from swarm import growing
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 from swarm.printable import is_printable
@@ -51,10 +50,6 @@ class Key(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
     id: PeerId
     roles: tuple[str, ...]
-
-
-def encode(manifest: Manifest) -> bytes:
-    return growing.to_json(manifest)
 
 
 def decode(payload: bytes, what: str) -> Manifest:

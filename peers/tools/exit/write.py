@@ -231,7 +231,7 @@ def _written(
     pieces.sort(key=lambda piece: piece.name)
     leaving = msgspec.structs.replace(leaving, sizes_bytes=tuple(piece.size_bytes for piece in pieces))
     subjects = tuple(Subject(piece.name, piece.digest()) for piece in pieces)
-    envelope = seal(manifests.encode(Manifest(subject=subjects, predicate=leaving)), identity)
+    envelope = seal(growing.to_json(Manifest(subject=subjects, predicate=leaving)), identity)
     with bundle.open("wb") as file:
         bundle.chmod(0o600)
         tarball.write_member(file, manifests.MANIFEST_NAME, len(envelope), [envelope])

@@ -26,7 +26,7 @@ from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
 from swarm.sync.folder import Step, end_of
-from swarm.vector.digest import root_of_state, state_leaves
+from swarm.vector.digest import merkle_root, state_leaves
 from swarm.vector.grid import Readable
 
 _IN_MEMORY_BYTES = 2**29
@@ -133,6 +133,6 @@ def _checkpoint(run: Run, store: DiskStore, mark: ChainPosition) -> _Checkpoint 
     if vectors is None or not is_whole or any(each.size != run.grid.elements for each in vectors):
         raise LineageError(f"the checkpoint of round {mark.round} in {store.folder} cannot be read")
     leaves = state_leaves(run.grid, vectors[0], vectors[1:])
-    if root_of_state(leaves) != mark.state_digest:
+    if merkle_root(leaves) != mark.state_digest:
         raise LineageError(f"the checkpoint of round {mark.round} in {store.folder} is not the state its quorum signed")
     return _Checkpoint(vectors, leaves)

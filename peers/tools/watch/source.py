@@ -17,7 +17,7 @@ import msgspec
 from swarm import events
 from swarm.charter import files, signing
 from swarm.clock import WallClock, unix_s
-from swarm.errors import CharterError, LineageError, StateError, UsageError
+from swarm.errors import CharterError, LineageError, UsageError, disk_errors
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_join_address
@@ -75,10 +75,8 @@ class Logs:
             self._remark("logs", "")
         has_more = await self._read_records()
         for path, (tail, peer) in self._logs.items():
-            try:
+            with disk_errors(path, "read"):
                 lines = tail.lines()
-            except OSError as error:
-                raise StateError(f"cannot read {path}: {error.strerror}") from None
             for line in lines:
                 try:
                     peer.see(events.decode_line(line))

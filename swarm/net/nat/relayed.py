@@ -86,6 +86,7 @@ class Relayed:
         self.host = ""
         self._no_punch_until_s: dict[PeerId, float] = {}
         self._below = below
+        self.peer_id, self.reads, self.measure = below.peer_id, below.reads, below.measure
         self._caller = caller
         self._identity = identity
         self._run_id = run_id
@@ -94,18 +95,8 @@ class Relayed:
         self._serving: set[asyncio.Task[None]] = set()
 
     @property
-    def peer_id(self) -> PeerId:
-        return self._below.peer_id
-
-    def reads(self, peer: PeerId) -> str:
-        return self._below.reads(peer)
-
-    @property
     def rates_bps(self) -> tuple[int, int]:
         return self._below.rates_bps
-
-    async def measure(self) -> None:
-        await self._below.measure()
 
     async def serve(self, handler: StreamHandler) -> None:
         self._handler = handler

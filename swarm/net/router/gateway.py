@@ -4,7 +4,7 @@ import asyncio
 import socket
 import struct
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -67,15 +67,13 @@ async def exchange(gateway: Gateway, request: bytes, targets: Sequence[tuple[str
                 answer.set_result(data[:_MAX_DATAGRAM_BYTES])
 
     transport, _ = await loop.create_datagram_endpoint(Listener, local_addr=(own_host(gateway), 0))
-    try:
+    with closing(transport):
         for wait_s in _WAITS_S:
             for target in targets:
                 transport.sendto(request, target)
             await asyncio.wait([answer], timeout=wait_s)
             if answer.done():
                 return answer.result()
-    finally:
-        transport.close()
     raise RouterError("no answer")
 
 

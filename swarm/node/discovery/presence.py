@@ -175,23 +175,14 @@ class LookupTransport:
 
     def __init__(self, below: Transport, presence: Presence) -> None:
         self._below = below
+        self.peer_id, self.reads, self.measure = below.peer_id, below.reads, below.measure
         self._presence = presence
         self._next: tuple[set[PeerId], asyncio.Task[None]] | None = None
         self._asking: set[asyncio.Task[None]] = set()
 
     @property
-    def peer_id(self) -> PeerId:
-        return self._below.peer_id
-
-    def reads(self, peer: PeerId) -> str:
-        return self._below.reads(peer)
-
-    @property
     def rates_bps(self) -> tuple[int, int]:
         return self._below.rates_bps
-
-    async def measure(self) -> None:
-        await self._below.measure()
 
     async def serve(self, handler: StreamHandler) -> None:
         await self._below.serve(handler)

@@ -65,7 +65,7 @@ class Stage:
     seal: Callable[[wire.Frame], wire.Sealed]
     spend: Callable[[], Awaitable[None]]
     """Saves durably that this peer's update is spent."""
-    sink: Callable[[events.AnyEvent], None]
+    sink: events.Sink
 
     def __post_init__(self) -> None:
         self.circle = self.circles.summed_by(self.plan.neighbours(self.seat))

@@ -67,7 +67,7 @@ def encode(
     np.copyto(tops_K, top_bits_K | sign_bits_K, casting="unsafe")
     np.copyto(scales_K, np.minimum(_fitted(sizes, magnitudes_KB, others_K), top_bits_K), casting="unsafe")
 
-    scales_K1 = _floats(scales_K)[:, None]
+    scales_K1 = from_bfloat16(scales_K)[:, None]
     codes_KB = is_negative_KB.astype(np.uint8)
     for edge in sizes.edges:
         codes_KB += (magnitudes_KB > edge * scales_K1).astype(np.uint8) * np.uint8(2)
@@ -79,7 +79,9 @@ def encode(
         packed_KQ[:, block // 4 :] = ((codes_KB >> 2).reshape(blocks, 8, -1) << _SINGLES).sum(1, np.uint8)
     if lost_N is not None:
         np.subtract(
-            values_N, _values(sizes, codes_KB, scales_K1, _floats(tops_K), places_K).reshape(-1)[:elements], lost_N
+            values_N,
+            _values(sizes, codes_KB, scales_K1, from_bfloat16(tops_K), places_K).reshape(-1)[:elements],
+            lost_N,
         )
     return float(largest_K.max())
 
@@ -101,7 +103,7 @@ def decode(
     factor = np.float32(weight)
     codes_KB = unpacked(bits, packed, block)
     values_KB = _values(
-        SIZES[bits], codes_KB, (_floats(scales_K) * factor)[:, None], _floats(tops_K) * factor, places_K
+        SIZES[bits], codes_KB, (from_bfloat16(scales_K) * factor)[:, None], from_bfloat16(tops_K) * factor, places_K
     )
     values_N = values_KB.reshape(-1)[: out_N.size]
     if is_adding:
@@ -159,5 +161,5 @@ def _to_scales(values_K: Vector) -> npt.NDArray[np.uint32]:
     return bits_K
 
 
-def _floats(bits_K: ScaleBits) -> Vector:
+def from_bfloat16(bits_K: ScaleBits) -> Vector:
     return (bits_K.astype(np.uint32) << 16).view(np.float32)

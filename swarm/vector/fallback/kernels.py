@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from swarm.vector.fallback.few_bits import from_bfloat16
 from swarm.vector.grid import MIN_SCALE_BITS, Codes, ScaleBits, Vector
 
 _TILE_ELEMENTS = 262_144
@@ -52,7 +53,7 @@ def _find_scales(values_N: Vector, block: int, bits_K: ScaleBits, limit: int) ->
 def _quantise(values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> None:
     values = _readable(values_N)
     codes = torch.from_numpy(codes_N)
-    scales_K = _scales(bits_K)
+    scales_K = from_bfloat16(bits_K)
     divisors_K = scales_K if bits_K.all() else np.where(bits_K == 0, np.float32(np.inf), scales_K)
     inverse_K1 = torch.from_numpy(np.float32(1) / divisors_K).unsqueeze(1)
     scales_K1 = torch.from_numpy(scales_K).unsqueeze(1)
@@ -90,7 +91,7 @@ def check(
 
 def dequantise(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, out_N: Vector) -> None:
     """Writes code * (scale * weight)."""
-    scales_K1 = torch.from_numpy(_scales(bits_K) * np.float32(weight)).unsqueeze(1)
+    scales_K1 = torch.from_numpy(from_bfloat16(bits_K) * np.float32(weight)).unsqueeze(1)
     for tile, blocks in _tiles(out_N.size, block):
         np.copyto(out_N[tile], codes_N[tile])
         _rows(out_N[tile], block).mul_(scales_K1[blocks])
@@ -98,7 +99,7 @@ def dequantise(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, out
 
 def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum_N: Vector) -> None:
     """Adds code * (scale * weight)."""
-    scales_K1 = torch.from_numpy(_scales(bits_K) * np.float32(weight)).unsqueeze(1)
+    scales_K1 = torch.from_numpy(from_bfloat16(bits_K) * np.float32(weight)).unsqueeze(1)
     for tile, blocks in _tiles(sum_N.size, block):
         decoded_n = codes_N[tile].astype(np.float32)
         _rows(decoded_n, block).mul_(scales_K1[blocks])
@@ -108,7 +109,7 @@ def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum
 def squares(codes_N: Codes, block: int, bits_K: ScaleBits) -> float:
     """The sum of all (code * scale)**2, in float64. The modules may differ in its last bits."""
     sums_K = np.add.reduceat(np.square(codes_N, dtype=np.int16), np.arange(0, codes_N.size, block), dtype=np.float64)
-    return float(np.dot(sums_K, np.square(_scales(bits_K), dtype=np.float64)))
+    return float(np.dot(sums_K, np.square(from_bfloat16(bits_K), dtype=np.float64)))
 
 
 def squared_norm(values_N: Vector) -> float:
@@ -120,11 +121,6 @@ def squared_norm(values_N: Vector) -> float:
 def checksum(values_N: Vector) -> int:
     """The sum of the values' bits as unsigned integers, modulo 2**32."""
     return int(np.add.reduce(values_N.view(np.uint32), dtype=np.uint32))
-
-
-def _scales(bits_K: ScaleBits) -> Vector:
-    """The float32 values of bfloat16 bits."""
-    return (bits_K.astype(np.uint32) << 16).view(np.float32)
 
 
 def _have_codes(is_chosen_K: npt.NDArray[np.bool_], codes_N: Codes, block: int) -> bool:

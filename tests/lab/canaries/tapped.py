@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.wan import inside, lab
 from benchmarks.wan.lab import Lab
-from benchmarks.wan.topology import Host, Topology, host_gateway, host_outer
+from benchmarks.wan.topology import Host, Topology, host_network, host_outer
 from peers.privacy.extraction import Canary, new_canaries
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
@@ -65,7 +65,7 @@ class Tapped:
         host = 1 + NAMES.index(name)
         variables = [f"PYTHONPATH={self._site}"]
         if leak:
-            variables += [f"TAPESTRY_TEST_LEAK={leak}", f"TAPESTRY_TEST_LEAK_TO={host_gateway(host)}"]
+            variables += [f"TAPESTRY_TEST_LEAK={leak}", f"TAPESTRY_TEST_LEAK_TO={host_network(host)[1]}"]
         command = self._command(host, "env", *variables, sys.executable, "-m", "peers")
         words = [*self._papers.of(name).words(), "--join", self._join, "--listen", _LISTEN]
         self.peers[name] = Peer(self.folder / name, *words, command=command)

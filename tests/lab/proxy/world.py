@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.wan import inside, lab
-from benchmarks.wan.topology import Host, Topology, host_gateway, host_network, host_outer
+from benchmarks.wan.topology import Host, Topology, host_network, host_outer
 from swarm import events
 from tests.lab.proxy.squid import LOGIN, PORT, Squid
 from tests.processes.papers import MODEL, write_data
@@ -52,7 +52,7 @@ class Network:
         """All packets but those for the proxy vanish, as at a firewall. Questions to the DNS do too."""
         nobody = host_network(host)[99]
         lines = (
-            f"route add {host_outer(PROXY)} via {host_gateway(host)}",
+            f"route add {host_outer(PROXY)} via {host_network(host)[1]}",
             f"neighbour add {nobody} lladdr 02:00:00:00:00:99 dev eth0",
             f"route replace default via {nobody}",
         )

@@ -14,13 +14,13 @@ from benchmarks.home.charters import of_found
 from benchmarks.wan.topology import Host, Topology
 from peers.founding.recipe import step_seconds
 from peers.models.model import initial_state
-from peers.models.state0_file import write_state0
 from swarm.charter import files, passport, signing
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import CHUNKS_A_FRAGMENT
 from swarm.identity.key import Identity
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import write_texts
+from tests.state0 import write_state0
 
 PEERS = 4
 LINKS_MBIT = (20, 100)

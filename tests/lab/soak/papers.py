@@ -8,7 +8,6 @@ from peers.data.choice import choose
 from peers.data.gather import DataFile
 from peers.data.handover import Given
 from peers.models.model import initial_state
-from peers.models.state0_file import write_state0
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
@@ -19,6 +18,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from tests.processes.papers import DAY_S, MODEL, write_data
 from tests.processes.processes import tapestry
+from tests.state0 import write_state0
 
 REGIONS = {"eu": "DE", "asia": "JP"}
 MEMBERS = ("ada", "bo", "cy", "dee")

@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
-from peers.models.state0_file import write_state0
 from swarm.chain.run import Run
 from swarm.corpora import model_files
 from swarm.errors import ModelError
 from swarm.sovereignty.permit import Kind
+from tests.state0 import write_state0
 from tests.unit.corpora.town import Town, make_folder
 
 FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b"", "more/tools.jinja": b"{{ x }}"}

@@ -21,7 +21,7 @@ from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, Donor
 from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload, free_upload
-from swarm.vector.digest import root_of_state, state_leaf
+from swarm.vector.digest import merkle_root, state_leaf
 from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity
 from tests.unit.state.samples import keep, make_chain, make_round, small_charter
@@ -82,7 +82,7 @@ async def answer(stream: Stream) -> Answer:
 async def leaves_of(stream: Stream) -> bytes:
     told = await answer(stream)
     assert isinstance(told, wire.StateIs), told
-    return root_of_state(told.leaves)
+    return merkle_root(told.leaves)
 
 
 async def pieces_of(stream: Stream, count: int) -> list[int]:
@@ -265,7 +265,7 @@ def test_a_state_is_hashed_chunk_by_chunk_with_turns_for_others_between() -> Non
             while True:
                 hashing.send(None)
                 turns += 1
-        return turns, root_of_state(ended.value.value.leaves)
+        return turns, merkle_root(ended.value.value.leaves)
 
     assert run_virtual(main()) == (PIECES, HEADS[1].state_digest)
 

@@ -11,7 +11,6 @@ from swarm.vector.digest import (
     chunk_bytes,
     chunk_digest,
     merkle_root,
-    root_of_state,
     state_digest,
     state_leaf,
     state_leaves,
@@ -53,7 +52,7 @@ def test_leaves_check_single_chunks() -> None:
     base, momentum = np.arange(10, dtype=np.float32), np.ones(10, np.float32)
     leaves = state_leaves(grid, base, (momentum,))
     assert len(leaves) == 2 * grid.chunks and {len(leaf) for leaf in leaves} == {LEAF_BYTES}
-    assert root_of_state(leaves) == state_digest(grid, base, (momentum,))
+    assert merkle_root(leaves) == state_digest(grid, base, (momentum,))
     downloaded = base[8:10].astype("<f4").tobytes()
     assert state_leaf(0, 2, downloaded) == leaves[2]
     assert state_leaf(1, 2, downloaded) != leaves[5]

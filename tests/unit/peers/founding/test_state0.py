@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from peers.models.model import initial_state
-from peers.models.state0_file import write_state0
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import AdamW, Nesterov, Outer, Reduce
 from swarm.errors import StateError
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
+from tests.state0 import write_state0
 
 CONFIG = json.dumps(
     {

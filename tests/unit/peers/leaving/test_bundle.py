@@ -29,6 +29,7 @@ from peers.tools.exit.check import check_bundle
 from peers.tools.exit.contents import state_pieces
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.sign import sign_state
+from swarm import growing
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
@@ -183,7 +184,7 @@ def test_a_signed_manifest_can_name_no_place_outside(name: str, left: Path, tmp_
     whole = manifests.decode(unseal(envelope, "here")[1], "here")
     (first, *others) = whole.subject
     lying = replace(whole, subject=(replace(first, name=name), *others))
-    sealed = seal(manifests.encode(lying), ME)
+    sealed = seal(growing.to_json(lying), ME)
     bundle = tmp_path / "bundle.tar"
     with bundle.open("wb") as file:
         tarball.write_member(file, manifests.MANIFEST_NAME, len(sealed), [sealed])
