@@ -27,7 +27,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import write_at
 from swarm.storage.store import DiskStore, Store, open_snapshot, snapshot_header
-from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, merkle_root
+from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, root_of_state
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.stored import StoredVector, pin_all, release_all
 
@@ -92,6 +92,9 @@ class DownloadFile:
         vector, chunk = divmod(index, self._grid.chunks)
         offset = self._begin + 4 * (vector * self._grid.elements + self._grid.bounds(chunk).start)
         write_at(self.path(target), data, offset, mode=_OWNER_ONLY)
+
+    def rename(self, before: Target, after: Target) -> None:
+        self.path(before).rename(self.path(after))
 
     def remove_all_but(self, kept: Target | None) -> None:
         for target in self.targets():
@@ -248,21 +251,24 @@ class Partials:
         # Half of state 0 is zeros, which take no room.
         if vector_N.version.is_written(chunk) or piece_n.view(np.uint32).any():
             vector_N.write(chunk, piece_n)
-            if self._file is not None:
-                with self._or_without_file():
-                    await asyncio.to_thread(self._file.write, partial.target, index, chunk_bytes(piece_n))
+            await self._write(partial, index, chunk_bytes(piece_n))
+
+    async def _write(self, partial: Partial, index: int, data: Buffer) -> None:
+        if self._file is not None:
+            with self._or_without_file():
+                await asyncio.to_thread(self._file.write, partial.target, index, data)
 
     def _rename(self, partial: Partial, target: Target) -> None:
         before, partial.target = partial.target, target
         if self._file is not None:
             with self._or_without_file():
-                self._file.path(before).rename(self._file.path(target))
+                self._file.rename(before, target)
 
     async def _as_snapshot(self, target: Target) -> Path | None:
         """The file, if it is a snapshot of the state. A write that was cancelled may be missing in it."""
         if self._file is not None and (vectors := open_snapshot(path := self._file.path(target))) is not None:
             with suppress(StateError):
-                if merkle_root(await leaves_by_turns(self._run.grid, vectors)) == target.state_digest:
+                if root_of_state(await leaves_by_turns(self._run.grid, vectors)) == target.state_digest:
                     return path
         return None
 
