@@ -27,7 +27,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import write_at
 from swarm.storage.store import DiskStore, Store, open_snapshot, snapshot_header
-from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, root_of_state
+from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, merkle_root
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.stored import StoredVector, pin_all, release_all
 
@@ -268,7 +268,7 @@ class Partials:
         """The file, if it is a snapshot of the state. A write that was cancelled may be missing in it."""
         if self._file is not None and (vectors := open_snapshot(path := self._file.path(target))) is not None:
             with suppress(StateError):
-                if root_of_state(await leaves_by_turns(self._run.grid, vectors)) == target.state_digest:
+                if merkle_root(await leaves_by_turns(self._run.grid, vectors)) == target.state_digest:
                     return path
         return None
 

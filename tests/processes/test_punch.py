@@ -10,6 +10,7 @@ import pytest
 from benchmarks.wan import lab, namespace
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.topology import Host, Topology, host_outer
+from swarm import growing
 from swarm.identity.peer_id import PeerId
 from swarm.net.nat import punch
 from swarm.net.nat.punch import Punch, give_lane, open_lane
@@ -129,7 +130,8 @@ def test_an_end_that_does_not_dial_is_given_up(monkeypatch: pytest.MonkeyPatch) 
 
     async def answerer(lanes: Lanes, arranging: Stream) -> None:
         await punch._hear(arranging)
-        await punch._say(arranging, Punch(str(host_outer(ANSWERER)), 40_000, lanes.ticket_for(NAMES[OPENER], ())))
+        here = Punch(str(host_outer(ANSWERER)), 40_000, lanes.ticket_for(NAMES[OPENER], ()))
+        await arranging.send(growing.to_msgpack(here))
 
     with (
         refusal_expected_where_impossible(nat=True),
