@@ -133,7 +133,7 @@ simulate: setup #: 200 peers in four regions under churn, with a majority and ro
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
 	$(BIN)/python -m tests.lab.unequal
 
-floor: setup #: a round's native loops alone, beside the whole round, release 0.9 and hivemind (four minutes)
+floor: setup #: a round's native loops alone, beside the whole round, release 0.9 and hivemind (four minutes, 18 GB)
 	$(BIN)/python -m tests.lab.round_floor --out benchmarks/results/floor.json
 
 wan: setup #: the engine on slow, unequal and bordered links, in network namespaces

@@ -87,6 +87,15 @@ def _times_hivemind(name: str) -> float:
     return hivemind["round_s"] / (ours["round_s"] + ours["commit_s"])
 
 
+def floor() -> Rows:
+    names = "floor.json", "floor-again.json"
+    runs = [_read(name) for name in names]
+    yield "engine", *(f"{name}: {what}" for name in names for what in ("s", "times hivemind"))
+    for engine in runs[0]["median_s"]:
+        yield engine, *(f"{run[key][engine]:.2f}" for run in runs for key in ("median_s", "times_hivemind"))
+    yield from (f"- {_origin(name)}" for name in names)
+
+
 def allreduce() -> Rows:
     times = "all-reduce, s", "vote and outer step, s", "whole round, s"
     yield "peers x MB", "engine", *times, "error", "outer step, CPU s", "peak bytes a parameter"
