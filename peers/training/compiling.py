@@ -88,7 +88,8 @@ class Compiling:
                 return None
             plain.append(plain_s)
             quick.append(compiled_s)
-        return median(quick) / max(median(plain), 1e-9)
+        plain_s = median(plain)
+        return median(quick) / max(plain_s, 1e-9)
 
     def _gradient_s(self, tokens_BL: torch.Tensor, compiled: Loss | None) -> float | Failed:
         # On a shared CPU, wall time often makes the slower way look faster.

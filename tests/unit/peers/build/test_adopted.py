@@ -130,7 +130,7 @@ def put_in(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[Piece]], None]
     """Puts these pieces into bundles in place of the tokenizer, and no model."""
 
     def put(pieces: Sequence[Piece]) -> None:
-        monkeypatch.setattr("peers.tools.exit.write.tokenizer_pieces", lambda state, digest: list(pieces))
+        monkeypatch.setattr("peers.tools.exit.contents.tokenizer_pieces", lambda state, digest: list(pieces))
         monkeypatch.setattr("peers.tools.exit.write.sign_state", lambda *_, folder, **__: folder.mkdir())
 
     return put
