@@ -116,9 +116,7 @@ class BlockCodec(Codec):
 
     def _parts(self, data: Buffer, elements: int) -> tuple[ScaleBits, Codes]:
         """The bits of the scales (K,) and the codes (N,) inside encoded bytes."""
-        bits_K = np.frombuffer(data, _SCALE, self._blocks(elements))
-        if not (bits_K.flags.aligned and _SCALE.isnative and elements):  # frames begin anywhere
-            bits_K = bits_K.astype(np.uint16)
+        bits_K = np.frombuffer(data, _SCALE, self._blocks(elements)).astype(np.uint16)  # a copy: frames begin anywhere
         return bits_K, self._unpack(np.frombuffer(data, np.int8, -1, bits_K.nbytes), elements)
 
     def _blocks(self, elements: int) -> int:
