@@ -13,7 +13,7 @@ import inspect
 import multiprocessing
 import os
 from collections.abc import Iterable
-from concurrent.futures import Executor, ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
 from functools import cache
@@ -69,7 +69,8 @@ class Pool:
     def __init__(self, say: Say, cache_folder: Path | None = None, processes: int | None = None) -> None:
         """By default no result is kept on disk, and each processor gets a process."""
         self._say, self._folder = say, cache_folder
-        self._executor = _executor(processes or len(os.sched_getaffinity(0)))
+        processes = processes or len(os.sched_getaffinity(0))
+        self._executor = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare)
         self._asked: dict[Job, asyncio.Future[Trained]] = {}
         self.trained: list[Trained] = []
         self.cached: list[Trained] = []
@@ -121,10 +122,6 @@ class Pool:
         done = len(self.trained) + len(self.cached)
         self._say(f"{done} of {len(self._asked)} so far: {job.label}: {trained.scores[-1]:.4f} {how}")
         return trained
-
-
-def _executor(processes: int) -> Executor:
-    return ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare)
 
 
 def _prepare() -> None:

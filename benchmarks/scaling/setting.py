@@ -99,7 +99,7 @@ class Setting:
 
     def swarm(self, peers: int) -> Swarm:
         """So many equal peers."""
-        return Swarm.of(peers, rounds=self.rounds, delay_steps=self.delay_steps)
+        return Swarm(speeds=(1.0,) * peers, rounds=self.rounds, delay_steps=self.delay_steps)
 
     def job(self, charter: Charter, swarm: Swarm, seed: int) -> SwarmJob:
         return SwarmJob(task=replace(self.task, seed=seed), charter=charter, swarm=replace(swarm, seed=seed))

@@ -1,7 +1,7 @@
 """Trains any `transformers` model in one process: as a swarm under a charter, or data-parallel.
 
     model = build(config_json, seed)                        or a pretrained one, on any device
-    train_swarm(model, charter, Swarm.of(8, rounds=120, delay_steps=6), batches)
+    train_swarm(model, charter, Swarm(speeds=(1.0,) * 8, rounds=120, delay_steps=6), batches)
     bits_per_byte(model, held_out, ...)                     the model now holds the last Shared Base
 
 Both ways take the product's warm-up and decay, planned for exactly the tokens that they train on.
@@ -12,7 +12,7 @@ Shapes: M peers, P of them in a pass; N elements of the model; B sequences of L 
 import math
 from collections.abc import Callable, Iterator, Sequence
 from fractions import Fraction
-from typing import Any, Self
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -57,11 +57,6 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True):
     """Share of the peers that are away. They are drawn anew for each `STRETCH_ROUNDS`."""
     seed: int = 0
     """Of those draws."""
-
-    @classmethod
-    def of(cls, peers: int, *, rounds: int, delay_steps: int) -> Self:
-        """Equal peers that are always there."""
-        return cls(speeds=(1.0,) * peers, rounds=rounds, delay_steps=delay_steps)
 
     def present(self, round_number: int) -> list[int]:
         """The peers of a round. The number of those that are away is rounded so that its mean is exact."""

@@ -102,7 +102,7 @@ def test_a_lone_peer_with_plain_rounds_trains_like_one_replica() -> None:
     plain = {"outer": Nesterov(lr=1.0, momentum=0.0), "reduce": Reduce(codec="float32")}
     charter = replace(draft(TOY.parameters), training=training, **plain)
     peer, replica = build(TOY.config_json), build(TOY.config_json)
-    train_swarm(peer, charter, Swarm.of(1, rounds=6, delay_steps=1), _batches)
+    train_swarm(peer, charter, Swarm(speeds=(1.0,), rounds=6, delay_steps=1), _batches)
     train_data_parallel(replica, training, 1, 12, _batches)
     torch.testing.assert_close(_flat(peer), _flat(replica))
     assert not torch.equal(_flat(peer), _flat(build(TOY.config_json)))
@@ -146,7 +146,7 @@ def test_a_peer_that_is_away_comes_back_on_the_current_base() -> None:
 
 
 def test_a_third_is_missing_on_average_and_changes_every_four_rounds() -> None:
-    swarm = replace(Swarm.of(8, rounds=120, delay_steps=6), missing_share=1 / 3)
+    swarm = replace(Swarm(speeds=(1.0,) * 8, rounds=120, delay_steps=6), missing_share=1 / 3)
     assert swarm.total_speed == pytest.approx(16 / 3)
     assert swarm.present(1) == swarm.present(4) != swarm.present(5)
 
@@ -222,7 +222,7 @@ def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     corpus = Corpus(source="made up", train=texts, held_out=texts, notes=(), licences={})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(setting, "prepare", lambda *_: corpus)
-    monkeypatch.setattr(pool, "_executor", lambda _: ThreadPoolExecutor(1))
+    monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
     monkeypatch.setitem(SIZES, "small", TOY)
 
 

@@ -77,7 +77,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
     monkeypatch.setattr(setting, "prepare", lambda *_: corpus)
     monkeypatch.setattr(continued_task, "fetch_fortunes", lambda *_: {"english": ["Fortune favours."] * 700})
     monkeypatch.setattr(continued_task, "topics", {"if": "The if statement is used for conditional execution."})
-    monkeypatch.setattr(pool, "_executor", lambda _: ThreadPoolExecutor(1))
+    monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
     work = Work(vocabulary=64, batch_size=4, sequence_length=16, steps=8, held_out_windows=8)
     monkeypatch.setitem(continued.WORKS, "small", work)
     words = ["scaling", "--adopt", str(make_checkpoint(tmp_path / "model"))]

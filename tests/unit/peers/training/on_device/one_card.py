@@ -298,7 +298,9 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
         model = build(json.dumps(MODEL)).to(kind)
         first = flat(model.parameters())
         charter = msgspec.structs.replace(draft(len(first)), training=training)
-        train_swarm(model, charter, Swarm.of(2, rounds=1, delay_steps=1), lambda _: repeat(TOKENS_BL.numpy()))
+        train_swarm(
+            model, charter, Swarm(speeds=(1.0,) * 2, rounds=1, delay_steps=1), lambda _: repeat(TOKENS_BL.numpy())
+        )
         train_data_parallel(model, training, 2, 1, lambda _: repeat(TOKENS_BL.numpy()))
         found.append(flat(model.parameters()) - first)
     assert distance(*found) < 0.05
