@@ -33,7 +33,7 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError, Transport
 from swarm.node.discovery.network import open_network
 from swarm.node.engine import Engine
-from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
+from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections, schedule_as_batch
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
@@ -124,7 +124,8 @@ async def meet(
     """
     torch.set_num_threads(1)
     keep_freed_chunks()
-    leave_imports_out_of_collections()  # both as in a node process
+    schedule_as_batch()
+    leave_imports_out_of_collections()  # all as in a node process
     identity, member = Identity.generate(), Identity.generate()
     key = seat.rendezvous.folder / f"key-{seat.rank}"
     identity.save(key)

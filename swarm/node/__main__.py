@@ -8,7 +8,7 @@ import uvloop
 from swarm.errors import TapestryError, UsageError
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.heap import importing, keep_freed_chunks
+from swarm.node.lifecycle.heap import importing, keep_freed_chunks, schedule_as_batch
 from swarm.node.lifecycle.spawn import Become, Look, write_cause
 
 
@@ -21,6 +21,7 @@ def main() -> None:
         from swarm.node.lifecycle.process import run_node  # after the lifeline: importing takes a while
 
     keep_freed_chunks()
+    schedule_as_batch()
     try:
         for line in sys.stdin.buffer:
             order = msgspec.json.decode(line, type=Look | Become)

@@ -1,4 +1,4 @@
-"""Sets how this process manages memory: freed chunks stay mapped, and garbage is collected often.
+"""Sets how this process treats memory: freed chunks stay mapped, caches stay warm, and garbage is collected often.
 
 By default glibc maps every block above 128 KiB anew and returns it when freed. An encoded chunk is twice that size:
 mapping and clearing its pages costs more than the work on them.
@@ -10,6 +10,8 @@ connections, which are reference cycles, would keep their buffers.
 
 import ctypes
 import gc
+import os
+import struct
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
@@ -17,6 +19,7 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 _MMAP_FROM_BYTES = 8 * 1024 * 1024
 _KEPT_BYTES = 32 * 1024 * 1024
 _LARGE_BYTES = 1024 * 1024
+_SCHED_SETATTR, _SLICE_NS = {"x86_64": 314, "aarch64": 274}, 20_000_000  # glibc wraps this call only since 2.41
 
 
 def keep_freed_chunks(kept_bytes: int = _KEPT_BYTES) -> None:
@@ -25,6 +28,14 @@ def keep_freed_chunks(kept_bytes: int = _KEPT_BYTES) -> None:
         libc = ctypes.CDLL(None)
         libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_FROM_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, kept_bytes)
+
+
+def schedule_as_batch() -> None:
+    """Asks Linux for long time slices, and not to preempt others for each frame: a switch evicts chunks from caches."""
+    with suppress(OSError, AttributeError, KeyError):
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:  # another policy is the user's choice
+            sched_attr = struct.pack("IIQiIQQQ", 48, os.SCHED_BATCH, 0, os.nice(0), 0, _SLICE_NS, 0, 0)
+            ctypes.CDLL(None).syscall(_SCHED_SETATTR[os.uname().machine], 0, sched_attr, 0)
 
 
 def return_freed(size_bytes: int) -> None:
