@@ -219,7 +219,8 @@ def scaling(
         list[str] | None, typer.Option(help="Of the text: de, fr, id, ja, ko or vi; repeatable. Default: fr and id.")
     ] = None,
     size: Annotated[
-        Literal["small", "large"] | None, typer.Option(help="68,000 parameters, or ten times as many. Default: small.")
+        Literal["long", "long-large", "short", "small", "large"] | None,
+        typer.Option(help="480 outer steps (long) or 30 (short, or small); large has ten times the parameters."),
     ] = None,
     full: Annotated[bool, typer.Option("--full", help="Train 26 million parameters on a GPU, for hours.")] = False,
     adopt: Annotated[
@@ -235,11 +236,11 @@ def scaling(
     ] = None,
     json: Json = False,
 ) -> None:
-    """Measure what a swarm is worth: the data-parallel replicas that reach its held-out loss in as many steps.
+    """Measure what a swarm is worth: its speed-up over one GPU with tuned hyperparameters, at equal held-out loss.
 
-    Simulates the defaults of `tapestry found` for home links, and those of release 0.8, on real text. Baselines are
-    AdamW and Muon, each at its best rate. 1, 2 and 8 peers are also joined by slow peers. 8 peers are also measured
-    with unequal speeds, and with a third missing.
+    Simulates the defaults of `tapestry found` for home links, and those of release 0.9, on real text. The default
+    size is long: all swarms have the same tokens, and the baselines are tuned in batch, rate and weight decay. 8 peers
+    are also measured with unequal speeds, with a third missing, and with longer and shorter rounds.
 
     One seed with 8 peers takes about ten minutes of processor time. Finished trainings are cached.
 
@@ -249,20 +250,22 @@ def scaling(
     if full and size is not None:
         raise UsageError("--full has a size of its own: leave out --size")
     save(out)
-    name = "full" if full else size or "small"
+    name = "full" if full else "short" if size == "small" else size or ("long" if adopt is None else "short")
     if adopt is not None:
+        if name.startswith("long"):
+            raise UsageError("--adopt has no long setting: take --size short or --size large")
         from benchmarks.scaling import continued, continued_report
 
         adopted = continued.run(adopt, peers or (), seed or (), language or (), size=name, on=on, say=say)
         show(adopted, continued_report.lines(adopted), as_json=json)
         save(out, "scaling", adopted)
         return
-    from benchmarks.scaling import measure, report
+    from benchmarks.scaling import measure, plots, report
 
     document = measure.run(peers or (), seed or (), language or (), size=name, on=on, say=say)
     show(document, report.lines(document), as_json=json)
     if out is not None:
-        save(out, "scaling", document, report.plot(document))
+        save(out, "scaling", document, plots.plot(document))
     say("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'scaling.png'}")
 
 

@@ -23,7 +23,7 @@ from benchmarks.scaling.setting import (
     DEFAULTS,
     LINK_MBIT,
     OPTIMIZERS,
-    RELEASE,
+    RELEASE_0_8,
     Setting,
     cache_folder,
     device_for,
@@ -44,7 +44,7 @@ from swarm.errors import DataError, UsageError
 PEERS, SEEDS, LANGUAGE = (1, 8), (1,), "id"
 """By default. The recipe was chosen on German fortunes with seed 0, so it is judged on others."""
 WORKS = {
-    "small": Work(vocabulary=1024, batch_size=2, sequence_length=64, steps=256, held_out_windows=96),
+    "short": Work(vocabulary=1024, batch_size=2, sequence_length=64, steps=256, held_out_windows=96),
     "large": Work(vocabulary=4096, batch_size=4, sequence_length=128, steps=640, held_out_windows=128),
     "full": Work(vocabulary=None, batch_size=4, sequence_length=512, steps=640, held_out_windows=64),
 }
@@ -91,7 +91,13 @@ def run(
     with pool_on(device, say) as pool:
         measurement = Measurement(setting, pool, seeds, original)
         results = asyncio.run(measurement.results(peers))
-    chosen = options(size, on, language=([language], (LANGUAGE,)), peers=(peers, PEERS), seed=(seeds, SEEDS))
+    chosen = options(
+        None if size == "short" else size,
+        on,
+        language=([language], (LANGUAGE,)),
+        peers=(peers, PEERS),
+        seed=(seeds, SEEDS),
+    )
     return report.Document(
         **setting.described(device, pool, seeds, [f"--adopt {shlex.quote(model)}", *chosen]),
         machine=machine,
@@ -141,7 +147,7 @@ class Measurement:
         self._baselines: dict[tuple[str, float, float], list[Losses]] = {}
 
     async def results(self, peers: Sequence[int]) -> tuple[report.Result, ...]:
-        named = ((DEFAULTS, self._setting.defaults), (RELEASE, self._setting.release_0_8))
+        named = ((DEFAULTS, self._setting.defaults), (RELEASE_0_8, self._setting.release_0_8))
         return tuple(await asyncio.gather(*(self._of_swarm(*row, count) for row in named for count in peers)))
 
     async def _of_swarm(self, name: str, charter: Charter, peers: int) -> report.Result:

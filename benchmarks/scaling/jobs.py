@@ -8,6 +8,7 @@ from statistics import mean
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 from torch import Tensor
 
 from benchmarks.scaling.pool import STEP_SOURCES, SWARM_SOURCES
@@ -17,6 +18,7 @@ from peers.demo.settings import PILOT_MODEL
 from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.models.scoring import bits_per_byte
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Training
 
 _WINDOWS_AT_ONCE = 128
@@ -34,6 +36,9 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
     batch_size: int = 4
     sequence_length: int = 32
     steps: int = 960
+    """Of one peer; in a long setting, of all peers together."""
+    outer_steps: int = 0
+    """Of each fragment in a long setting. With 0, rounds have as many steps as those of the public run."""
     held_out_bytes: int = 65_536
     """Of all languages together."""
 
@@ -56,8 +61,23 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
         return json.dumps(config)
 
 
+_LONG = Size(
+    hidden_size=32,
+    intermediate_size=80,
+    layers=2,
+    heads=2,
+    initializer_range=0.12,
+    batch_size=8,
+    steps=32 * 4 * 480,  # 32 peers make one step in each round of the four fragments
+    outer_steps=480,
+    held_out_bytes=262_144,
+)
 SIZES = {
-    "small": Size(hidden_size=48, intermediate_size=128, layers=2, heads=2, initializer_range=0.1),
+    "long": _LONG,
+    "long-large": replace(
+        _LONG, hidden_size=96, intermediate_size=336, heads=3, initializer_range=0.08, steps=_LONG.steps // 2
+    ),
+    "short": Size(hidden_size=48, intermediate_size=128, layers=2, heads=2, initializer_range=0.1),
     "large": Size(hidden_size=128, intermediate_size=384, layers=3, heads=4, initializer_range=0.07, steps=640),
     "full": Size(
         hidden_size=512, intermediate_size=1408, layers=8, heads=8, initializer_range=0.02, sequence_length=128
@@ -114,21 +134,26 @@ class SwarmJob(msgspec.Struct, frozen=True, kw_only=True):
     task: Task
     charter: Charter
     swarm: Swarm
+    scored_rounds: tuple[int, ...] = ()
+    """The scores after these rounds come before the final ones."""
 
     @property
     def label(self) -> str:
         peers, speed = len(self.swarm.speeds), self.swarm.total_speed
         who = f"swarm of {peers}" + (f" at a total speed of {speed:.3g}" if set(self.swarm.speeds) != {1} else "")
-        return _label(self.task, who + ", some missing" * bool(self.swarm.missing_share), self.charter.training)
+        who += ", some missing" * bool(self.swarm.missing_share or self.swarm.has_nights)
+        who += f", {self.swarm.rounds} rounds" + " with momentum" * bool(Run(self.charter).rule.vectors)
+        return _label(self.task, who, self.charter.training)
 
     @property
     def sources(self) -> tuple[str, ...]:
         return (*SWARM_SOURCES, type(self.task).__module__)
 
     def run(self) -> tuple[float, ...]:
-        model = self.task.model()
-        train_swarm(model, self.charter, self.swarm, self.task.batches, self.label, self.task.loss)
-        return self.task.score(model)
+        task, model, scores = self.task, self.task.model(), list[float]()
+        after = dict.fromkeys(self.scored_rounds, lambda: scores.extend(task.score(model)))
+        train_swarm(model, self.charter, self.swarm, task.batches, self.label, task.loss, after)
+        return (*scores, *task.score(model))
 
 
 class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,7 +164,7 @@ class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def label(self) -> str:
-        return _label(self.task, f"data-parallel x {self.replicas:g}", self.training)
+        return _label(self.task, f"data-parallel x {self.replicas:g}, {self.steps} steps", self.training)
 
     @property
     def sources(self) -> tuple[str, ...]:
@@ -154,4 +179,5 @@ class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _label(task: Task, who: str, training: Training) -> str:
-    return f"seed {task.seed}, {who}, {training.recipe.optimizer} at {training.inner_lr:g}"
+    inner = f"{training.recipe.optimizer} at {training.inner_lr:g}, weight decay {training.inner_weight_decay:g}"
+    return f"seed {task.seed}, {who}, {inner}"

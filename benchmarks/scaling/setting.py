@@ -2,16 +2,19 @@
 
 The charter is that of the public run, scaled down: a billion parameters on links of 20 Mbit/s give the steps of a
 round, the delay, codecs, fragments, guards, weights and outer step. Inner optimizer and rate go with the trained size.
+A long setting shortens the rounds, so that every swarm has the same tokens and the same outer steps.
 
-    setting = Setting.of(SIZES["small"], ("de",), say)
+    setting = Setting.of(SIZES["short"], ("de",), say)
     job = setting.job(replace(setting.defaults, outer=Nesterov(lr=1.0, momentum=0.5)), setting.swarm(8), seed=0)
     job.run()                                   or, cached and side by side:  Pool(say, cache_folder()).results([job])
 """
 
+import dataclasses
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, count
 from pathlib import Path
 from typing import Any, Self
 
@@ -25,15 +28,16 @@ from benchmarks.scaling.training import Swarm
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.store import Corpus
 from peers.founding.presets import transfer_seconds
-from peers.founding.recipe import step_seconds
+from peers.founding.recipe import rounded, step_seconds
 from peers.machine.device import Choice, Device, probe
-from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Recipe, Training
-from swarm.errors import UsageError
+from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
+from swarm.errors import DataError, UsageError
 
-DEFAULTS, RELEASE, RELEASE_AT_BEST = "defaults", "0.8", "0.8, best rate"
+DEFAULTS, RELEASE_0_9, RELEASE_0_8, CEILING = "defaults", "0.9", "0.8", "averaged in every step"
+PUBLIC, MISSING, UNEQUAL, NIGHTS = "public run's rounds", "a third missing", "speeds 1 to 10", "1 by day, 50 by night"
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 """Of the baselines, with their titles."""
-USUAL_PEERS = 8
+USUAL_PEERS, MANY_PEERS, _NIGHT_PEERS = 8, 32, 50
 SLOW_PEERS = {1: 8, 2: 20, USUAL_PEERS: 8}
 """By the number of usual peers, the slow ones that join them."""
 _SLOW = 0.1
@@ -47,6 +51,8 @@ _LONG_WARM_UP = 2**30
 """These runs are so short that the product ends the warm-up by its share of the tokens."""
 _RECIPE_0_8, _RATE_0_8 = Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=1.0), 2e-3
 """Release 0.8's `found` wrote these for every size."""
+_OUTER_0_9 = Nesterov(lr=1.8, momentum=0.0, full_lr_peers=8)
+_PIECE_BYTES, _HELD_OUT_EVERY = 2048, 20
 
 Shape = tuple[int, int, int]
 """The parameters of a trained model, and the sequences and the length of one peer's batch."""
@@ -70,6 +76,8 @@ class Setting:
         """For a new model. Raises like `corpus_with`."""
         corpus = corpus_with(languages, say)
         train, held_out = ([paths[language] for language in languages] for paths in (corpus.train, corpus.held_out))
+        if size.outer_steps:
+            train, held_out = map(list, zip(*map(_split, train), strict=True))
         task = ByteTask(
             size=size,
             train=tuple(map(str, train)),
@@ -96,6 +104,13 @@ class Setting:
             rounds=max(1, steps // round_steps),
             delay_steps=math.ceil(away * round_steps),
         )
+
+    def with_rounds(self, rounds: int, round_steps: int) -> Self:
+        """The same with other rounds, whose results are late by the same share of a round."""
+        usual = self.defaults.training
+        defaults = replace(self.defaults, training=replace(usual, inner_steps=round_steps * usual.fragments))
+        delay_steps = math.ceil(self.delay_steps * round_steps / usual.round_steps)
+        return dataclasses.replace(self, defaults=defaults, rounds=max(1, rounds), delay_steps=delay_steps)
 
     def swarm(self, peers: int) -> Swarm:
         """So many equal peers."""
@@ -143,20 +158,84 @@ def with_slow(peers: int) -> str:
     return f"{peers} plus {SLOW_PEERS[peers]} at a tenth of the speed"
 
 
-def rows_of(setting: Setting, peers: int) -> Iterator[Row]:
-    """The rows that belong to a number of usual peers."""
+def with_0_9(name: str) -> str:
+    """The name of the row that differs only in having the recipe of release 0.9."""
+    return RELEASE_0_9 if name == DEFAULTS else f"{name}, {RELEASE_0_9}"
+
+
+def short_rows(setting: Setting, peers: int) -> Iterator[Row]:
+    """The rows that belong to a number of usual peers. All have the same rounds."""
     defaults, equal = setting.defaults, setting.swarm(peers)
-    yield Row(DEFAULTS, defaults, equal)
-    yield Row(RELEASE, setting.release_0_8, equal)
+    yield from _with_both_recipes(DEFAULTS, defaults, equal)
+    yield Row(RELEASE_0_8, setting.release_0_8, equal)
     if peers == USUAL_PEERS:
-        yield Row(RELEASE_AT_BEST, setting.release_0_8, equal, searches_rate=True)
-        yield Row("a third missing", defaults, replace(equal, missing_share=1 / 3))
-        spread = [_FASTEST ** (peer / (peers - 1)) for peer in range(peers)]
-        speeds = tuple(round(peers * speed / sum(spread), 3) for speed in spread)
-        yield Row(f"speeds 1 to {_FASTEST:g}", defaults, replace(equal, speeds=speeds))
+        yield Row(f"{RELEASE_0_8}, best rate", setting.release_0_8, equal, searches_rate=True)
+        yield Row(MISSING, defaults, replace(equal, missing_share=1 / 3))
+        yield Row(UNEQUAL, defaults, _unequal(equal))
     if peers in SLOW_PEERS:
         # The usual peers come first, so they have the same batches as without the slow ones.
         yield Row(with_slow(peers), defaults, replace(equal, speeds=equal.speeds + (_SLOW,) * SLOW_PEERS[peers]))
+
+
+def long_rows(public: Setting, size: Size, peers: int) -> Iterator[Row]:
+    """The same for a long setting. All rows have the same tokens."""
+    steps, usual = max(1, size.steps // peers), public.defaults.training
+    round_steps = max(1, steps // (size.outer_steps * usual.fragments))
+    setting = public.with_rounds(steps // round_steps, round_steps)
+    defaults, equal = setting.defaults, setting.swarm(peers)
+    yield from _with_both_recipes(DEFAULTS, defaults, equal)
+    if peers == USUAL_PEERS:
+        yield Row(CEILING, _in_every_step(defaults, peers), replace(equal, rounds=steps, delay_steps=0))
+        rounds = max(1, steps // usual.round_steps)
+        yield from _with_both_recipes(PUBLIC, public.defaults, replace(public.swarm(peers), rounds=rounds))
+        missing = replace(equal, missing_share=1 / 3, rounds=equal.rounds * 3 // 2)
+        yield from _with_both_recipes(MISSING, defaults, missing)
+        yield from _with_both_recipes(UNEQUAL, defaults, _unequal(equal))
+    if peers == MANY_PEERS:
+        nights = replace(setting.swarm(_NIGHT_PEERS), has_nights=True)
+        made = accumulate(round_steps * len(nights.present(number)) for number in count(1))
+        rounds = next(number for number, so_far in enumerate(made, 1) if so_far >= size.steps)
+        yield from _with_both_recipes(NIGHTS, defaults, replace(nights, rounds=rounds))
+
+
+def _with_both_recipes(name: str, charter: Charter, swarm: Swarm) -> tuple[Row, Row]:
+    return Row(name, charter, swarm), Row(with_0_9(name), replace(charter, outer=_OUTER_0_9), swarm)
+
+
+def _unequal(equal: Swarm) -> Swarm:
+    peers = len(equal.speeds)
+    spread = [_FASTEST ** (peer / (peers - 1)) for peer in range(peers)]
+    return replace(equal, speeds=tuple(round(peers * speed / sum(spread), 3) for speed in spread))
+
+
+def _in_every_step(charter: Charter, peers: int) -> Charter:
+    """The exact mean of all weights after each step. Peers cannot drift apart, so the inner rate replaces momentum."""
+    usual = charter.training
+    rate, decay = rounded(usual.inner_lr * peers / 2), usual.inner_weight_decay * 2 / peers
+    return replace(
+        charter,
+        training=replace(usual, inner_steps=1, fragments=1, inner_lr=rate, inner_weight_decay=decay),
+        outer=Nesterov(lr=1.0, momentum=0.0),
+        reduce=Reduce(codec="float32"),
+        aggregation=Mean(),
+    )
+
+
+def _split(path: Path) -> tuple[Path, Path]:
+    """Files with a text's training part and its held-out part. The demo's held-out text is of another kind."""
+    text = path.read_bytes()
+    pieces = [text[start : start + _PIECE_BYTES] for start in range(0, len(text), _PIECE_BYTES)]
+    held_out = b"".join(pieces[::_HELD_OUT_EVERY])
+    del pieces[::_HELD_OUT_EVERY]
+    files = tuple(cache_folder() / f"{hashlib.sha256(text).hexdigest()}.{part}" for part in ("train", "held_out"))
+    try:
+        cache_folder().mkdir(parents=True, exist_ok=True)
+        for file, content in zip(files, (b"".join(pieces), held_out), strict=True):
+            if not file.exists() or file.read_bytes() != content:  # another measurement may be reading it
+                file.write_bytes(content)
+    except OSError as error:
+        raise DataError(f"the cache {cache_folder()} cannot be used: {error.strerror or error}") from None
+    return files[0], files[1]
 
 
 def cache_folder() -> Path:
@@ -185,9 +264,13 @@ def pool_on(device: Device, say: Say) -> Pool:
     return Pool(say, cache_folder(), None if device.kind == "cpu" else 1)
 
 
-def options(size: str, on: Choice | None, **repeated: tuple[Sequence[object], Sequence[object]]) -> list[str]:
+def options(size: str | None, on: Choice | None, **repeated: tuple[Sequence[object], Sequence[object]]) -> list[str]:
     """The options that repeat a measurement. Those in `repeated` come with their values and their defaults."""
-    words = ["--size large"] * (size == "large") + ["--full"] * (size == "full") + [f"--device {on}"] * bool(on)
+    words = (
+        [f"--size {size}"] * (size not in (None, "full"))
+        + ["--full"] * (size == "full")
+        + [f"--device {on}"] * bool(on)
+    )
     return words + [
         f"--{name} {one}" for name, (given, usual) in repeated.items() if tuple(given) != usual for one in given
     ]

@@ -10,13 +10,14 @@ Shapes: M peers, P of them in a pass; N elements of the model; B sequences of L 
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
 import msgspec
 import numpy as np
 import torch
+from msgspec.structs import replace
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
@@ -39,6 +40,8 @@ Batches = Callable[[int], Iterator[Batch]]
 
 STRETCH_ROUNDS = 4
 """Rounds for which the same peers are away."""
+_DAY_ROUNDS, _NIGHT_ROUNDS = 288, 96
+"""24 hours and 8 hours, in the public run's rounds of five minutes."""
 _PASS_ELEMENTS = 10_000_000
 """Weights and activations of one pass. Larger passes are no quicker."""
 _SPEED_UNITS = 1000
@@ -57,9 +60,13 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True):
     """Share of the peers that are away. They are drawn anew for each `STRETCH_ROUNDS`."""
     seed: int = 0
     """Of those draws."""
+    has_nights: bool = False
+    """Whether the first peer is alone by day."""
 
     def present(self, round_number: int) -> list[int]:
         """The peers of a round. The number of those that are away is rounded so that its mean is exact."""
+        if self.has_nights and (round_number - 1) % _DAY_ROUNDS < _DAY_ROUNDS - _NIGHT_ROUNDS:
+            return [0]
         stretch, away = (round_number - 1) // STRETCH_ROUNDS, self.missing_share * len(self.speeds)
         count = round((stretch + 1) * away) - round(stretch * away)
         return sorted(np.random.default_rng((self.seed, stretch)).permutation(len(self.speeds))[count:].tolist())
@@ -104,7 +111,9 @@ class Trainers:
             model.set_attn_implementation("eager")  # vmap cannot batch the fused attention
         model.train()
 
-    def step(self, peers: Sequence[int], batches: Sequence[Batch], lr: float) -> None:
+    def step(
+        self, peers: Sequence[int], batches: Sequence[Batch], lr: float, weight_decay: float | None = None
+    ) -> None:
         """One inner step of each of these peers, on its batch. A gradient that is not finite is dropped."""
         stepping: set[int] = set()
         for peer, gradient_N in zip(peers, self.gradients(peers, batches), strict=True):
@@ -122,6 +131,8 @@ class Trainers:
                     parameter.grad = None if had_gradient else self._gradient_views[peer][name]
         for group in self._inner.param_groups:
             group["lr"] = lr
+            if weight_decay is not None and group["weight_decay"]:
+                group["weight_decay"] = weight_decay
         self._inner.step()
 
     def gradients(self, peers: Sequence[int], batches: Sequence[Batch]) -> Iterator[Tensor]:
@@ -150,30 +161,39 @@ class Trainers:
 
 
 def train_swarm(
-    model: Any, charter: Charter, swarm: Swarm, batches: Batches, label: str = "", loss: Loss = causal_loss
+    model: Any,
+    charter: Charter,
+    swarm: Swarm,
+    batches: Batches,
+    label: str = "",
+    loss: Loss = causal_loss,
+    after: Mapping[int, Callable[[], None]] | None = None,
 ) -> None:
     """Trains from the model's weights, and leaves the last Shared Base in it.
 
     Args:
         charter: its `model.parameters` must be the model's.
         label: names the training in a line of progress, once a minute.
+        after: what to call after some rounds, while the model holds their Shared Base.
     """
     training = charter.training
     trainers = Trainers(model, training, len(swarm.speeds), loss)
     streams = [batches(peer) for peer in range(len(swarm.speeds))]
     schedule = _Schedule(training, swarm.total_speed * swarm.rounds * training.round_steps, label)
     replicas = replicas_of(trainers, swarm.speeds)
+    planned = Run(replace(charter, lr_decay=schedule.decay))
 
     def inner_step(_round: int, ending: Sequence[Replica]) -> None:
         peers = [replicas.index(replica) for replica in ending]
-        trainers.step(peers, [next(streams[peer]) for peer in peers], schedule.next_rate(len(peers)))
+        trainers.step(peers, [next(streams[peer]) for peer in peers], schedule.next_rate(len(peers)), run.weight_decay)
 
     base_N = replicas[0].weights()
-    run = DiLoCo(
-        run=Run(charter), base_N=base_N, replicas=replicas, inner_step=inner_step, delay_steps=swarm.delay_steps
-    )
+    run = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step, delay_steps=swarm.delay_steps)
     for number in range(1, swarm.rounds + 1):
         run.round(number, [replicas[peer] for peer in swarm.present(number)])
+        if after and number in after:
+            load_vector(model, base_N)
+            after[number]()
     run.outer_step()
     load_vector(model, base_N)
 
@@ -212,15 +232,15 @@ class _Schedule:
     def __init__(self, training: Training, batches: float, label: str) -> None:
         self._training, self._label = training, label
         self._batch_tokens = training.batch_size * training.sequence_length
-        self._decay = RateDecay(tokens=round(batches * self._batch_tokens))
+        self.decay = RateDecay(tokens=round(batches * self._batch_tokens))
         self._tokens = 0
         self._told_s = process_s()
 
     def next_rate(self, batches: float) -> float:
         """The rate for the next so many batches."""
-        share = share_by_tokens(self._training, self._decay, 1, self._tokens)
+        share = share_by_tokens(self._training, self.decay, 1, self._tokens)
         self._tokens += round(batches * self._batch_tokens)
         if process_s() - self._told_s >= _TELL_EVERY_S:
             self._told_s = process_s()
-            say(f"{self._label}: {self._tokens / self._decay.tokens:.0%} trained")
+            say(f"{self._label}: {self._tokens / self.decay.tokens:.0%} trained")
         return self._training.inner_lr * share

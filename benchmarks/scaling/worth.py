@@ -1,4 +1,4 @@
-"""Finds a best learning rate, and the number of data-parallel replicas that reach a loss. Trains nothing itself."""
+"""Finds the best hyperparameters, and the amount of data-parallel training that reaches a loss. Trains nothing itself."""
 
 import asyncio
 import math
@@ -7,9 +7,10 @@ from statistics import mean
 from typing import Literal, Self
 
 import msgspec
+from msgspec.structs import astuple, replace
 
 MOST_RATES = 10
-"""A search that has tried so many rates ends, even if its best one is the first or the last of them."""
+"""A search ends after so many trials for each of its hyperparameters, even if it has not found their best values."""
 
 Bound = Literal["", "at most", "at least", "roughly"]
 """Empty for a measured figure. A mean of upper and lower bounds is rough."""
@@ -31,28 +32,36 @@ class Worth(msgspec.Struct, frozen=True):
         return cls(mean(one.replicas for one in several), bound)
 
 
-class Tried(msgspec.Struct, frozen=True):
+class Tuning(msgspec.Struct, frozen=True, order=True):
+    """The hyperparameters that a search may change."""
+
     rate: float
+    weight_decay: float
+    replicas: float
+    """The batch, in batches of one peer."""
+
+
+class Tried(Tuning, frozen=True):
     bits_per_byte: float
 
 
-def best(tried: Sequence[Tried]) -> Tried:
-    return min(tried, key=lambda one: one.bits_per_byte)
+class Search(msgspec.Struct, frozen=True):
+    best: Tuning
+    is_bracketed: bool
+    """Whether half and double of each searched value were tried, and were no better."""
+    tried: tuple[Tried, ...]
 
 
-def is_bracketed(tried: Sequence[Tried]) -> bool:
-    """Whether a lower and a higher rate were tried, and were no better. `tried` is sorted by rate."""
-    return best(tried) not in (tried[0], tried[-1])
-
-
-async def search_rate(loss_at: Callable[[float], Awaitable[float]], first: float) -> tuple[Tried, ...]:
-    """Halves or doubles the rate until both neighbours of the best one are worse. Returns all trials, by rate."""
-    rates = (first / 2, first, first * 2)
-    tried = list(map(Tried, rates, await asyncio.gather(*map(loss_at, rates))))
-    while not is_bracketed(tried) and len(tried) < MOST_RATES:
-        rate = tried[0].rate / 2 if best(tried) == tried[0] else tried[-1].rate * 2
-        tried = sorted([*tried, Tried(rate, await loss_at(rate))], key=lambda one: one.rate)
-    return tuple(tried)
+async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, names: Sequence[str]) -> Search:
+    """Coordinate descent: halves or doubles the named values in turn, until no such change lowers the loss."""
+    best, losses = first, dict[Tuning, float]()
+    while True:
+        lines = ([replace(best, **{name: getattr(best, name) * factor}) for factor in (1, 0.5, 2)] for name in names)
+        untried = next(filter(None, ([one for one in line if one not in losses] for line in lines)), None)
+        if untried is None or len(losses) >= MOST_RATES * len(names):
+            return Search(best, untried is None, tuple(Tried(*astuple(one), losses[one]) for one in sorted(losses)))
+        losses.update(zip(untried, await asyncio.gather(*map(loss_at, untried)), strict=True))
+        best = min(losses, key=losses.__getitem__)
 
 
 async def search_worth(
