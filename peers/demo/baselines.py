@@ -75,7 +75,7 @@ class Replay:
         """Each round's peers train from the same base, and the charter's outer step takes their mean."""
         trainers = {peer: (self._new_step(), batches()) for peer, batches in self.batches.items()}
         base_N, rule = flat(self.untrained), outer_rule(self.charter.outer)
-        state_VN = tuple(np.zeros_like(base_N) for _ in range(rule.vectors))
+        state_VN = rule.zero_state(base_N.size)
         for number, peers in rounds.items():
             for step, batches in (trainers[peer] for peer in peers):
                 load_vector(step.model, base_N)

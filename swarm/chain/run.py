@@ -47,7 +47,9 @@ def quantised(codec: Codec, norm: float) -> float:
 def outer_rule(outer: Outer) -> OuterRule:
     """The outer optimiser that a charter names. Raises ValueError for rates that make no sense."""
     if isinstance(outer, Nesterov):
-        return NesterovRule(lr=outer.lr, momentum=outer.momentum, full_lr_peers=outer.full_lr_peers)
+        return NesterovRule(
+            lr=outer.lr, momentum=outer.momentum, full_lr_peers=outer.full_lr_peers, state_dtype=outer.state_dtype
+        )
     return AdamWRule(lr=outer.lr, beta1=outer.beta1, beta2=outer.beta2, eps=outer.eps, weight_decay=outer.weight_decay)
 
 
@@ -119,6 +121,11 @@ class Run:
     @cached_property
     def grid(self) -> Grid:
         return self.fragments.grid(self.fragments.of_round(self.round)) if self.round else self.fragments.whole
+
+    @property
+    def state_bytes(self) -> int:
+        """Of the base and the outer optimiser's vectors on `grid`."""
+        return self.grid.elements * sum(dtype.itemsize for dtype in self.rule.dtypes)
 
     @cached_property
     def coarseness(self) -> int:
@@ -245,7 +252,7 @@ class Run:
     @cached_property
     def pass_s(self) -> float:
         """Seconds that the slowest machine takes to hash, compute or store the whole state; 0 like `vector_s`."""
-        return self._slowest_s(4 * self.grid.elements * (1 + self.rule.vectors)) / _PASS_RATE
+        return self._slowest_s(self.state_bytes) / _PASS_RATE
 
     def _slowest_s(self, size_bytes: int) -> float:
         slowest_bps = self.charter.deadlines.slowest_bps

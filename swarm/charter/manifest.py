@@ -113,6 +113,8 @@ class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind
     full_lr_peers: int = 0
     """A mean of so many equal peers takes the rate `lr`. A lone peer's takes 1, and the rate rises in a straight line
     between them. 0: the rate is always `lr`."""
+    state_dtype: Literal["float32", "bfloat16"] = "float32"
+    """How the momentum is held, stored and sent. The step computes in float32 either way."""
 
 
 class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):

@@ -76,7 +76,7 @@ class DiLoCo:
     """Inner steps that are made while a mean travels, at most `round_steps`; 0 if trainers wait."""
 
     def __post_init__(self) -> None:
-        self._momentum_VN = tuple(np.zeros_like(self.base_N) for _ in range(self.run.rule.vectors))
+        self._momentum_VN = self.run.rule.zero_state(self.base_N.size)
         self._on_its_way: tuple[int, Reduced] | None = None
 
     def round(self, number: int, present: Sequence[Replica]) -> None:

@@ -25,19 +25,33 @@ typedef struct {
     const uint16_t *bits_K; /* the scales of codes */
     const float *before[ADAMW];
     float *after[ADAMW];
+    const uint16_t *halves_before; /* a momentum in bfloat16, in place of vector 1 */
+    uint16_t *halves_after;
     union {
         float constants[8];
-        struct { float lr, momentum; };
+        struct { float lr, momentum, lookahead; };
         struct { float beta1, fresh1, beta2, fresh2, root_correction2, eps, step_size, keep; };
     };
 } Step;
 
-INLINED void step_block(const Step *s, enum rule rule, int is_quantised, size k, size start, size count)
+/* As `halved` in halved.py. In integers, because the instructions of some CPUs flush subnormal numbers to zero. */
+INLINED uint16_t halved(float value)
+{
+    const uint32_t bits = (uint32_t)as_bits(value);
+    const int is_nan = (int32_t)(bits & 0x7FFFFFFFu) > 0x7F800000;
+    return (uint16_t)((is_nan ? 0x7FC00000u : bits + 0x7FFFu + (bits >> 16 & 1u)) >> 16);
+}
+
+INLINED void step_block(const Step *s, enum rule rule, int is_halved, int is_quantised, size k, size start, size count)
 {
     const float scale = is_quantised ? scale_of(s->bits_K[k]) : 0.0f;
-    for (int vector = 0; vector < (int)rule; vector++) {
+    for (int vector = 0; vector < (int)rule - is_halved; vector++) {
         prefetch(s->before[vector] + start, count * (size)sizeof(float));
         prefetch(s->after[vector] + start, count * (size)sizeof(float));
+    }
+    if (is_halved) {
+        prefetch(s->halves_before + start, count * (size)sizeof(uint16_t));
+        prefetch(s->halves_after + start, count * (size)sizeof(uint16_t));
     }
     ELEMENTWISE
     for (size j = 0; j < count; j++) {
@@ -47,9 +61,12 @@ INLINED void step_block(const Step *s, enum rule rule, int is_quantised, size k,
         if (rule == DESCEND) {
             s->after[0][i] = base - g * s->lr;
         } else if (rule == NESTEROV) {
-            const float m = s->before[1][i] * s->momentum + g;
-            s->after[1][i] = m;
-            s->after[0][i] = base - (m * s->momentum + g) * s->lr;
+            const float m = (is_halved ? scale_of(s->halves_before[i]) : s->before[1][i]) * s->momentum + g;
+            if (is_halved)
+                s->halves_after[i] = halved(m);
+            else
+                s->after[1][i] = m;
+            s->after[0][i] = base - (m * s->lookahead + g) * s->lr;
         } else {
             const float m = s->before[1][i] * s->beta1 + g * s->fresh1;
             const float v = s->before[2][i] * s->beta2 + (g * s->fresh2) * g;
@@ -60,12 +77,12 @@ INLINED void step_block(const Step *s, enum rule rule, int is_quantised, size k,
     }
 }
 
-INLINED void step_blocks(const Step *s, enum rule rule, int is_quantised, size elements, size block)
+INLINED void step_blocks(const Step *s, enum rule rule, int is_halved, int is_quantised, size elements, size block)
 {
     if (is_quantised)
-        FOR_BLOCKS(step_block(s, rule, 1, k, start, count));
+        FOR_BLOCKS(step_block(s, rule, is_halved, 1, k, start, count));
     else
-        FOR_BLOCKS(step_block(s, rule, 0, k, start, count));
+        FOR_BLOCKS(step_block(s, rule, is_halved, 0, k, start, count));
 }
 
 /* The branches are out here, so that each loop is compiled without any. */
@@ -73,21 +90,21 @@ VECTORISED static void step(const Step *given, enum rule rule, int is_quantised,
 {
     const Step s = *given; /* no store can change a copy, so it stays in registers */
     if (rule == DESCEND)
-        step_blocks(&s, DESCEND, is_quantised, elements, block);
+        step_blocks(&s, DESCEND, 0, is_quantised, elements, block);
+    else if (s.halves_before)
+        step_blocks(&s, NESTEROV, 1, is_quantised, elements, block);
     else if (rule == NESTEROV)
-        step_blocks(&s, NESTEROV, is_quantised, elements, block);
+        step_blocks(&s, NESTEROV, 0, is_quantised, elements, block);
     else
-        step_blocks(&s, ADAMW, is_quantised, elements, block);
+        step_blocks(&s, ADAMW, 0, is_quantised, elements, block);
 }
 
 /* --- arguments --------------------------------------------------------------------------------------------------- */
 
-/* Adds an object's buffer to the arguments. Returns 0 with an exception set unless it holds so many floats. */
-static int take_floats(Arguments *a, PyObject *object, int flags, size elements)
+/* Adds an object's buffer to the arguments. Returns 0 with an exception set if it has no contiguous one. */
+static int take(Arguments *a, PyObject *object, int flags)
 {
-    if (PyObject_GetBuffer(object, &a->views[a->count], flags) != 0)
-        return 0;
-    return holds(a, a->count++, elements, sizeof(float));
+    return PyObject_GetBuffer(object, &a->views[a->count], flags | PyBUF_ND) == 0 && ++a->count;
 }
 
 /* Makes the mean the first of the arguments. Returns its length, or -1 with an exception set. */
@@ -117,15 +134,19 @@ static PyObject *call_step(PyObject *args, enum rule rule, size constant_count)
     const size elements = take_mean(&a, mean);
     const int is_quantised = PyTuple_Check(mean);
     Step s = {.mean = a.views[0].buf, .bits_K = a.views[1].buf};
-    int fits = elements >= 0 && take_floats(&a, constants, PyBUF_SIMPLE, constant_count);
+    int fits = elements >= 0 && take(&a, constants, 0) && holds(&a, a.count - 1, constant_count, sizeof(float));
     if (fits)
         memcpy(s.constants, a.views[a.count - 1].buf, (size_t)constant_count * sizeof(float));
     for (int vector = 0; fits && vector < (int)rule; vector++) {
         const Py_buffer *views = &a.views[a.count];
-        fits = take_floats(&a, PyTuple_GetItem(before, vector), PyBUF_SIMPLE, elements)
-               && take_floats(&a, PyTuple_GetItem(after, vector), PyBUF_WRITABLE, elements);
-        s.before[vector] = views[0].buf;
-        s.after[vector] = views[1].buf;
+        fits = take(&a, PyTuple_GetItem(before, vector), 0) && take(&a, PyTuple_GetItem(after, vector), PyBUF_WRITABLE);
+        const int is_halved = rule == NESTEROV && vector == 1 && views[0].itemsize == sizeof(uint16_t);
+        const size width = is_halved ? sizeof(uint16_t) : sizeof(float);
+        fits = fits && holds(&a, a.count - 2, elements, width) && holds(&a, a.count - 1, elements, width);
+        if (is_halved)
+            s.halves_before = views[0].buf, s.halves_after = views[1].buf;
+        else
+            s.before[vector] = views[0].buf, s.after[vector] = views[1].buf;
     }
     if (fits) {
         Py_BEGIN_ALLOW_THREADS
@@ -138,7 +159,7 @@ static PyObject *call_step(PyObject *args, enum rule rule, size constant_count)
 
 static PyObject *call_descend(PyObject *Py_UNUSED(module), PyObject *args) { return call_step(args, DESCEND, 1); }
 
-static PyObject *call_nesterov(PyObject *Py_UNUSED(module), PyObject *args) { return call_step(args, NESTEROV, 2); }
+static PyObject *call_nesterov(PyObject *Py_UNUSED(module), PyObject *args) { return call_step(args, NESTEROV, 3); }
 
 static PyObject *call_adamw(PyObject *Py_UNUSED(module), PyObject *args) { return call_step(args, ADAMW, 8); }
 

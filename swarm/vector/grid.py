@@ -6,7 +6,7 @@ of a block.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +15,12 @@ from swarm.errors import ProtocolError
 
 Vector = npt.NDArray[np.float32]
 """A flat, C-contiguous float32 array."""
+StateVector = npt.NDArray[Any]
+"""A vector of a state as it is held, hashed and sent: a `Vector`, or for a momentum in bfloat16 its bits."""
+DType = np.dtype[Any]
+FLOAT32: DType = np.dtype("<f4")
+BFLOAT16: DType = np.dtype("<u2")
+"""numpy has no bfloat16, so arrays hold the bits. `halved.py` converts them."""
 _TILE_ELEMENTS = 32_768
 MAX_MAGNITUDE = 2.0**100
 """Largest absolute value that may be encoded: 255 peers at weight 2**20 still sum to a finite float32."""

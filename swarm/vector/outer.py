@@ -14,14 +14,14 @@ import math
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
 from swarm.errors import TapestryError
 from swarm.vector.fallback import outer as loops
 from swarm.vector.fallback.outer import Mean, Vectors
-from swarm.vector.grid import Vector
+from swarm.vector.grid import BFLOAT16, FLOAT32, DType, Vector
 
 _SUBNORMAL = 1e-310
 
@@ -35,15 +35,25 @@ class OuterRule(ABC):
     """An outer optimiser."""
 
     vectors: int
-    """State vectors besides the base; all start as zeros."""
+    """State vectors besides the base."""
+    state_dtype: DType = FLOAT32
+
+    @property
+    def dtypes(self) -> tuple[DType, ...]:
+        """Of (base, *state)."""
+        return (FLOAT32, *[self.state_dtype] * self.vectors)
+
+    def zero_state(self, elements: int) -> Vectors:
+        """The state before the first step."""
+        return tuple(np.zeros(elements, self.state_dtype) for _ in range(self.vectors))
 
     def step(
         self,
         base_N: Vector,
-        state_VN: tuple[Vector, ...],
+        state_VN: Vectors,
         mean_N: Mean,
         round_number: int,
-        into: tuple[Vector, ...] | None = None,
+        into: Vectors | None = None,
         peers: float = math.inf,
     ) -> None:
         """Applies one step to `base_N` and `state_VN`, slices of the same chunk, in place.
@@ -58,8 +68,8 @@ class OuterRule(ABC):
         before = (base_N, *state_VN)
         after = into or before
         assert round_number >= 1, round_number
-        for vector_N in (*before, *after):
-            assert (vector_N.dtype, vector_N.shape) == (np.float32, before[0].shape), (vector_N.dtype, vector_N.shape)
+        for vector_N, dtype in zip((*before, *after), 2 * self.dtypes, strict=True):
+            assert (vector_N.dtype, vector_N.shape) == (dtype, before[0].shape), (vector_N.dtype, vector_N.shape)
         if not _SUBNORMAL * 0.5 > 0:  # a CPU has one switch for float32 and for Python's floats
             raise TapestryError(
                 "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
@@ -77,16 +87,24 @@ class NesterovRule(OuterRule):
     m = momentum * m + g
     base -= lr * (g + momentum * m)
 
-    Without momentum there is no state.
+    Without momentum there is no state. In bfloat16, m is rounded only when it is stored, after the base has used it.
 
     A mean of more updates has less noise, and allows a longer step. With `full_lr_peers`, the rate is 1 for a lone
     peer, and goes to `lr` in a straight line.
     """
 
-    def __init__(self, *, lr: float, momentum: float, full_lr_peers: int = 0) -> None:
+    def __init__(
+        self,
+        *,
+        lr: float,
+        momentum: float,
+        full_lr_peers: int = 0,
+        state_dtype: Literal["float32", "bfloat16"] = "float32",
+    ) -> None:
         _check_rate(lr)
         _check_decay("momentum", momentum)
         self.vectors = 1 if momentum else 0
+        self.state_dtype = BFLOAT16 if state_dtype == "bfloat16" else FLOAT32
         self._lr, self._full_lr_peers = lr, full_lr_peers
         self._momentum = momentum
 
@@ -98,7 +116,7 @@ class NesterovRule(OuterRule):
 
     def _apply(self, mean_N: Mean, before: Vectors, after: Vectors, round_number: int, peers: float) -> None:
         loop = loops.nesterov if self.vectors else loops.descend
-        constants = (self.rate(peers), self._momentum) if self.vectors else (self.rate(peers),)
+        constants = (self.rate(peers), self._momentum, self._momentum) if self.vectors else (self.rate(peers),)
         loop(mean_N, before, after, _rounded(*constants))
 
 

@@ -1,20 +1,21 @@
 """The loops of the outer step with numpy: for machines without a compiler, and as a reference in tests.
 
 Every operation is one ufunc, and separate calls are never fused. Each function reads `before`, which is (base, *state),
-and writes `after`. All are contiguous float32 [N]. An output may be the very memory of its input, and the new base that
-of the mean.
+and writes `after`. All are contiguous float32 [N], but Nesterov's momentum may be the bits of bfloat16. An output may be
+the very memory of its input, and the new base that of the mean.
 """
 
 from collections.abc import Iterator
 
 import numpy as np
 
-from swarm.vector.grid import Quantised, Vector
+from swarm.vector.grid import BFLOAT16, Quantised, StateVector, Vector
+from swarm.vector.halved import halved, widened
 from swarm.vector.kernels import kernels
 
 Mean = Vector | Quantised
 """A round's mean update. The compiled loops decode one that is quantised on their way, which saves a pass."""
-Vectors = tuple[Vector, ...]
+Vectors = tuple[StateVector, ...]
 
 # Small enough that a tile of base, state, mean and scratch stays in the second-level cache.
 _TILE_ELEMENTS = 32_768
@@ -33,11 +34,13 @@ def descend(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) ->
 @np.errstate(all="ignore")
 def nesterov(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None:
     """`NesterovRule`."""
-    lr, momentum = constants
+    lr, momentum, lookahead = constants
+    is_halved = before[1].dtype == BFLOAT16
     for g_n, s_n, _, base_n, old_m_n, new_base_n, m_n in _tiles(mean_N, *before, *after):
-        np.multiply(old_m_n, momentum, out=m_n)
-        np.add(m_n, g_n, out=m_n)
-        np.multiply(m_n, momentum, out=s_n)
+        np.multiply(widened(old_m_n) if is_halved else old_m_n, momentum, out=s_n)
+        np.add(s_n, g_n, out=s_n)
+        m_n[:] = halved(s_n) if is_halved else s_n
+        np.multiply(s_n, lookahead, out=s_n)
         np.add(s_n, g_n, out=s_n)
         np.multiply(s_n, lr, out=s_n)
         np.subtract(base_n, s_n, out=new_base_n)
@@ -66,7 +69,7 @@ def adamw(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> N
         np.subtract(d_n, s_n, out=new_base_n)
 
 
-def _tiles(mean_N: Mean, *vectors: Vector) -> Iterator[Vectors]:
+def _tiles(mean_N: Mean, *vectors: StateVector) -> Iterator[Vectors]:
     """For each tile: its part of the mean, two pieces of scratch memory, and its part of each vector."""
     if isinstance(mean_N, Quantised):
         quantised, mean_N = mean_N, np.empty(mean_N.codes_N.size, np.float32)

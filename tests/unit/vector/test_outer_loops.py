@@ -19,7 +19,7 @@ from tests.extensions import CAN_COMPILE, TARGETS, built_for, compile_into, sour
 from tests.unit.vector.test_outer import FIXTURE, fixture, inputs, make_rules
 
 IS_COMPILED = outer.loops is not plain_outer
-RULES = {"descend": (1, 1), "nesterov": (2, 2), "adamw": (3, 8)}
+RULES = {"descend": (1, 1), "nesterov": (2, 3), "adamw": (3, 8)}
 """The number of vectors, and of constants."""
 _EDGES = np.array([0.0, 1e-45, 1e-40, 2.0**-126, 1.0, 2.0**100, 3.4e38, np.inf], np.float32)
 
