@@ -5,21 +5,21 @@ The rate follows the commit records and the inner steps since. So a newcomer has
     share = warm-up x decay      each rises or falls in a straight line, and is 1 where the charter has none
 """
 
-from swarm.charter.manifest import DECAY_SHARE, WARM_UP_SHARE, RateDecay, Training
+from swarm.charter.manifest import WARM_UP_SHARE, RateDecay, Training
 from swarm.diloco.optimizer import SwarmOptimizer
-
-LEAST = 0.01
-"""The share after a decay: peers that go on still learn."""
 
 
 def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
-    """Gives the optimizer the rate of its next inner step."""
+    """Gives the optimizer the rate of its next inner step, and scales its weight decay as the outer step needs."""
     if training.due == "seconds":
         share = share_by_tokens(training, optimizer.lr_decay, optimizer.round, optimizer.tokens_of_run)
     else:
         share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
     for group in optimizer.param_groups:
         group["lr"] = optimizer.inner_lr * share
+        if "initial_weight_decay" in group or (group.get("weight_decay") and optimizer.weight_decay_share != 1):
+            initial = group.setdefault("initial_weight_decay", group["weight_decay"])
+            group["weight_decay"] = initial * optimizer.weight_decay_share
 
 
 def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:
@@ -28,10 +28,10 @@ def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tok
     Such a round holds any number of steps, or none. Its number matters only if members name a round for the decay.
     """
     step_tokens = training.batch_size * training.sequence_length
-    rising, left = training.recipe.warmup_steps * step_tokens, _left(decay, round_number)
+    rising = training.recipe.warmup_steps * step_tokens
     if decay.tokens:
-        rising, left = min(rising, WARM_UP_SHARE * decay.tokens), min(left, (1 - tokens / decay.tokens) / DECAY_SHARE)
-    return min(1.0, (tokens + step_tokens) / max(1, rising)) * max(LEAST, left)
+        rising = min(rising, WARM_UP_SHARE * decay.tokens)
+    return min(1.0, (tokens + step_tokens) / max(1, rising)) * decay.share(round_number, tokens)
 
 
 def share_at(training: Training, decay: RateDecay, round_number: int, step: int, tokens: int = 0) -> float:
@@ -46,15 +46,7 @@ def share_at(training: Training, decay: RateDecay, round_number: int, step: int,
     step = min(step, training.round_steps - 1)
     made = (round_number - 1) * training.round_steps + step + 1
     risen = made / training.recipe.warmup_steps if made < training.recipe.warmup_steps else 1.0
-    left = _left(decay, round_number + step / training.round_steps)
-    if not decay.tokens:
-        return risen * left
-    done = (tokens + step * training.batch_size * training.sequence_length) / decay.tokens
-    return min(1.0, max(risen, done / WARM_UP_SHARE)) * max(LEAST, min(left, (1 - done) / DECAY_SHARE))
-
-
-def _left(decay: RateDecay, now: float) -> float:
-    """`now` is in rounds: 7.5 is half way through the seventh."""
-    if not decay.from_round or now <= decay.from_round:
-        return 1.0
-    return max(LEAST, 1 - (now - decay.from_round) / decay.rounds)
+    tokens += step * training.batch_size * training.sequence_length
+    if decay.tokens:
+        risen = min(1.0, max(risen, tokens / decay.tokens / WARM_UP_SHARE))
+    return risen * decay.share(round_number + step / training.round_steps, tokens)

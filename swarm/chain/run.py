@@ -180,6 +180,11 @@ class Run:
         return outer_rule(self.charter.outer)
 
     @property
+    def is_adaptive(self) -> bool:
+        """Whether records state their outer steps (`swarm.chain.schedule`)."""
+        return isinstance(self.charter.outer, Nesterov) and self.charter.outer.schedule == "adaptive"
+
+    @property
     def least_members(self) -> int:
         """Members that an aggregate must hold to go to every region; 1 if there is only one region."""
         if self.secure is not None and self.secure.across_regions:

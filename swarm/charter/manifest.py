@@ -50,6 +50,8 @@ class Recipe(_Part, frozen=True, kw_only=True):
 
 WARM_UP_SHARE, DECAY_SHARE = 0.1, 0.2
 """Shares of a run's planned tokens: the most for the warm-up, and that of the decay."""
+LEAST_SHARE = 0.01
+"""Of the learning rate after its decay: peers that go on still learn."""
 
 
 class RateDecay(_Part, frozen=True, kw_only=True):
@@ -62,6 +64,12 @@ class RateDecay(_Part, frozen=True, kw_only=True):
     tokens: int = 0
     """Planned tokens of all peers together; 0: no plan. By the tokens on record, warm-up ends after a tenth of them at
     the latest, and the rate falls to a hundredth in their last fifth."""
+
+    def share(self, now: float, tokens: int) -> float:
+        """The share of the rate that is left. `now` is in rounds: 7.5 is half way through the seventh."""
+        by_rounds = 1 - (now - self.from_round) / self.rounds if self.from_round else 1.0
+        by_tokens = (1 - tokens / self.tokens) / DECAY_SHARE if self.tokens else 1.0
+        return max(LEAST_SHARE, min(1.0, by_rounds, by_tokens))
 
 
 class Training(_Part, frozen=True, kw_only=True):
@@ -115,6 +123,9 @@ class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind
     between them. 0: the rate is always `lr`."""
     state_dtype: Literal["float32", "bfloat16"] = "float32"
     """How the momentum is held, stored and sent. The step computes in float32 either way."""
+    schedule: Literal["constant", "adaptive"] = "constant"
+    """`adaptive`: `lr` and `momentum` are upper limits. Each round's values, and the trainers' weight decay, follow the
+    peers on record and the run's length, and momentum fades with `lr_decay` (`swarm.chain.schedule`)."""
 
 
 class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):

@@ -181,6 +181,11 @@ def _check_training(charter: manifest.Charter) -> None:
     else:
         check_fraction("outer.momentum", outer.momentum)
         check_number("outer.full_lr_peers", outer.full_lr_peers, 0, MAX_FULL_LR_PEERS)
+        if outer.schedule == "adaptive" and (training.mode != "diloco" or outer.lr < 1 or not outer.momentum):
+            raise CharterError(
+                'outer.schedule = "adaptive" needs mode diloco, an outer.lr of 1 or more and an outer.momentum above '
+                "0: change those, or leave it out"
+            )
 
 
 def _check_fragments(charter: manifest.Charter) -> None:

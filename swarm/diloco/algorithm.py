@@ -23,6 +23,7 @@ import numpy as np
 import torch
 
 from swarm.chain.run import Run
+from swarm.chain.schedule import next_step
 from swarm.charter.manifest import Training
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.delivery import share_in
@@ -30,6 +31,7 @@ from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Grid, Vector
+from swarm.vector.outer import OuterStep
 from swarm.vector.weights import effective_peers
 
 
@@ -77,7 +79,13 @@ class DiLoCo:
 
     def __post_init__(self) -> None:
         self._momentum_VN = self.run.rule.zero_state(self.base_N.size)
-        self._on_its_way: tuple[int, Reduced] | None = None
+        self._on_its_way: tuple[int, Reduced, list[int]] | None = None
+        self._step: OuterStep | None = None
+
+    @property
+    def weight_decay(self) -> float:
+        """For the next inner steps. Outer momentum multiplies it, so an adaptive schedule lowers it."""
+        return self.run.charter.training.inner_weight_decay * (self._step.weight_decay_share if self._step else 1.0)
 
     def round(self, number: int, present: Sequence[Replica]) -> None:
         """One round of the peers that are present. Rounds count from 1."""
@@ -101,20 +109,20 @@ class DiLoCo:
         x_MF = [self.offer(number, replica, where_F) for replica in givers]
 
         # 3. The roster weighs an offer by the peer's tokens of this one round (chain/roster.py).
-        weights = run.weights([replica.tokens for replica in givers], [replica.name for replica in givers])
+        tokens = [replica.tokens for replica in givers]
+        weights = run.weights(tokens, [replica.name for replica in givers])
 
         # 4. The all-reduce gives every peer the same weighted mean (reduce/reduction.py).
         judges = {replica.name: replica.judge for replica in givers} if run.is_guarded else None
         reduced = all_reduce(run.of_round(number).grid, run.codec, x_MF, number, judges, run.result_codec, weights)
 
         # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
-        most_tokens = max(replica.tokens for replica in givers)
         for replica, residual_F in zip(givers, reduced.residuals_MF, strict=True):
-            replica.scale = run.update_scale(replica.tokens, most_tokens)
+            replica.scale = run.update_scale(replica.tokens, max(tokens))
             replica.residual_N[where_F], replica.tokens = residual_F, 0
 
         # 6. The outer step: at once, or among the next inner steps.
-        self._on_its_way = number, reduced
+        self._on_its_way = number, reduced, tokens
         if not self.delay_steps:
             self.outer_step()
 
@@ -140,13 +148,15 @@ class DiLoCo:
         """Takes the mean as a gradient g of the Shared Base (storage/head.py), and puts every peer on the new base."""
         if self._on_its_way is None:
             return
-        (number, reduced), self._on_its_way = self._on_its_way, None
+        (number, reduced, tokens), self._on_its_way = self._on_its_way, None
+        if self.run.is_adaptive:  # more peers and a longer run get more momentum (chain/schedule.py)
+            self._step = next_step(self.run, self._step, number, max(reduced.peers), tokens)
         rule, fragments = self.run.rule, self.run.fragments
         count = (number - 1) // fragments.count + 1
         for (there, here), peers in zip(fragments.places(fragments.of_round(number)), reduced.peers, strict=True):
-            # Nesterov (vector/outer.py):  m = momentum * m + g;  base -= lr(peers) * (g + momentum * m)
+            # Nesterov (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * momentum * m)
             momentum_Vn = tuple(m_N[there] for m_N in self._momentum_VN)
-            rule.step(self.base_N[there], momentum_Vn, reduced.mean_F[here], count, peers=peers)
+            rule.step(self.base_N[there], momentum_Vn, reduced.mean_F[here], count, peers=peers, scheduled=self._step)
         where_F = self._elements(number)
         for replica in self.replicas:
             weights_N = replica.weights()

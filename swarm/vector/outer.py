@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Literal
 
+import msgspec
 import numpy as np
 
 from swarm.errors import TapestryError
@@ -29,6 +30,20 @@ _SUBNORMAL = 1e-310
 if not TYPE_CHECKING:
     with suppress(ImportError):
         from swarm.vector import _outer as loops
+
+
+class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The constants of one round under an adaptive schedule (`swarm.chain.schedule`), as its record states them."""
+
+    lr: float = 1.0
+    momentum: float = 0.0
+    fade: float = 1.0
+    weight_decay_share: float = 1.0
+    """The factor for the trainers' weight decay from this record on."""
+    level: float = 1.0
+    """The gain from which the next round's may rise; below 1 for a while after a rejection."""
+    tokens: int = 0
+    """On record, this round's included."""
 
 
 class OuterRule(ABC):
@@ -55,12 +70,13 @@ class OuterRule(ABC):
         round_number: int,
         into: Vectors | None = None,
         peers: float = math.inf,
+        scheduled: OuterStep | None = None,
     ) -> None:
         """Applies one step to `base_N` and `state_VN`, slices of the same chunk, in place.
 
         With `into`, the new (base, *state) are written there instead. The new base may share the memory of `mean_N`,
         which is only read otherwise. `round_number` counts from 1. `peers` is the effective number of peers in the mean
-        (`swarm.vector.weights.effective_peers`).
+        (`swarm.vector.weights.effective_peers`). `scheduled` is the round's step, if the schedule is adaptive.
 
         Raises:
             TapestryError: this thread flushes subnormal numbers to zero. Libraries built with -ffast-math turn that on.
@@ -75,17 +91,19 @@ class OuterRule(ABC):
                 "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
                 "unload the library that turned this on, or call torch.set_flush_denormal(False)"
             )
-        self._apply(mean_N, before, after, round_number, peers)
+        self._apply(mean_N, before, after, round_number, peers, scheduled)
 
     @abstractmethod
-    def _apply(self, mean_N: Mean, before: Vectors, after: Vectors, round_number: int, peers: float) -> None: ...
+    def _apply(
+        self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
+    ) -> None: ...
 
 
 class NesterovRule(OuterRule):
     """SGD with Nesterov momentum, DiLoCo's outer optimiser (arXiv 2311.08105).
 
     m = momentum * m + g
-    base -= lr * (g + momentum * m)
+    base -= lr * (g + fade * momentum * m)      fade is 1 under a constant schedule
 
     Without momentum there is no state. In bfloat16, m is rounded only when it is stored, after the base has used it.
 
@@ -114,10 +132,19 @@ class NesterovRule(OuterRule):
             return self._lr
         return 1 + (self._lr - 1) * max(0.0, peers - 1) / (self._full_lr_peers - 1)
 
-    def _apply(self, mean_N: Mean, before: Vectors, after: Vectors, round_number: int, peers: float) -> None:
-        loop = loops.nesterov if self.vectors else loops.descend
-        constants = (self.rate(peers), self._momentum, self._momentum) if self.vectors else (self.rate(peers),)
-        loop(mean_N, before, after, _rounded(*constants))
+    def _apply(
+        self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
+    ) -> None:
+        lr = self.rate(peers)
+        if not self.vectors:
+            constants = (lr,)
+        elif step is None:
+            constants = lr, self._momentum, self._momentum
+        elif peers:  # a chunk may have fewer contributors than its round
+            constants = min(lr, step.lr), step.momentum, step.fade * step.momentum
+        else:  # without any, its base rests while its momentum ages
+            constants = 1.0, step.momentum, 0.0
+        (loops.nesterov if self.vectors else loops.descend)(mean_N, before, after, _rounded(*constants))
 
 
 class AdamWRule(OuterRule):
@@ -142,10 +169,12 @@ class AdamWRule(OuterRule):
         self._eps = eps
         self._keep = 1.0 - lr * weight_decay
 
-    def _apply(self, mean_N: Mean, before: Vectors, after: Vectors, round_number: int, peers: float) -> None:
+    def _apply(
+        self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
+    ) -> None:
         beta1, beta2 = self._beta1, self._beta2
-        root_correction2 = math.sqrt(1.0 - _power(beta2, round_number))
-        step_size = self._lr / (1.0 - _power(beta1, round_number))
+        root_correction2 = math.sqrt(1.0 - _power(beta2, count))
+        step_size = self._lr / (1.0 - _power(beta1, count))
         constants = _rounded(beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._keep)
         loops.adamw(mean_N, before, after, constants)
 

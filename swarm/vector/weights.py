@@ -67,13 +67,13 @@ def capped_members(claims: Sequence[int], members: Sequence[str], cap: Fraction)
 
 
 def effective_peers(weights: Sequence[int]) -> float:
-    """The effective number of peers in a mean with these weights: the Hill number of order 1/2; 1 for no weights.
+    """The effective number of peers in a mean with these weights: the Hill number of order 1/2; 0 for no weights.
 
     Equal peers count whole. A slow peer counts for more than its weight, since its short update shortens the mean,
     and a longer outer step must make up for that. Every operation is correctly rounded, so all CPUs get the same bits.
     """
     roots = math.fsum(map(math.sqrt, weights))
-    return roots * roots / sum(weights) if any(weights) else 1.0
+    return roots * roots / sum(weights) if any(weights) else 0.0
 
 
 def _filled(claims: Sequence[int], members: Sequence[str], cap: Fraction) -> list[int | Fraction]:

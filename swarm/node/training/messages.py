@@ -147,6 +147,8 @@ class Base(Message, frozen=True):
     """When `seconds` began, by `process_s`. A trainer that does not wait reads this message only after its step."""
     inner_lr: float | None = None
     """The peak rate in force, if members have amended it."""
+    weight_decay_share: float = 1.0
+    """From the last record, under an adaptive schedule."""
 
 
 class Release(Message, frozen=True):

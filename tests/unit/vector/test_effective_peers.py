@@ -26,4 +26,4 @@ def test_slow_peers_count_in_part_and_very_slow_ones_hardly() -> None:
 
 
 def test_a_mean_without_contributors_counts_as_one() -> None:
-    assert effective_peers([]) == 1
+    assert effective_peers([]) == 0

@@ -1,0 +1,71 @@
+"""The adaptive outer schedule: momentum that suits the peers on record and the run's length. Pure.
+
+A mean of many noisy updates has less noise than one, but goes no further. Momentum turns that into progress: it
+multiplies a lasting update by its gain, 1 / (1 - momentum). A lone peer and a very short run get none.
+
+Every record states its `OuterStep`, and voters compute it again from the record before. The formulas take only +, -, x,
+/ and square roots, which give the same bits on every CPU. Peers with other constants would refuse each other's rounds,
+so once a release has them, a change needs a new word for `outer.schedule`.
+"""
+
+import math
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from swarm.chain.run import Run
+from swarm.charter.manifest import Nesterov
+from swarm.vector.outer import NesterovRule, OuterStep
+
+_GAIN_BY_PEERS = 2.0
+_STEPS_A_GAIN = 10.0
+"""Momentum remembers as many outer steps as its gain, and a run must be many times as long as that."""
+_RISE = 1.0
+"""The most by which the gain rises in an outer step. The momentum of a few peers is noisy, so it must be forgotten
+before a crowd's gain multiplies it."""
+_DECAYED_GAIN = 1.8
+"""The outer step multiplies weight decay too. The charter's weight decay is meant for this factor."""
+
+
+def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tokens: Sequence[int]) -> OuterStep:
+    """The outer step of round `number`, under the rules of `run`.
+
+    Args:
+        before: from the last record; None before the first outer step.
+        peers: the effective number of peers in the round's fullest mean.
+        tokens: of each peer that has trained in this round.
+    """
+    outer, rule, decay, fragments = run.charter.outer, run.rule, run.rules.lr_decay, run.fragments.count
+    assert isinstance(outer, Nesterov) and isinstance(rule, NesterovRule), "no other rule has a schedule"
+    if not any(tokens):  # such updates hold only residuals, and the base must not coast on momentum
+        return replace(before or OuterStep(), fade=0.0)
+    rounds = min(
+        decay.tokens / sum(tokens) if decay.tokens else math.inf,
+        decay.from_round + decay.rounds if decay.from_round else math.inf,
+    )
+    level = min(
+        1 + _GAIN_BY_PEERS * math.sqrt(max(0.0, min(peers, len(tokens)) - 1)),
+        max(1.0, rounds / fragments / _STEPS_A_GAIN),
+        1 / (1 - outer.momentum),
+        before.level + _RISE / fragments if before else math.inf,
+    )
+    gain = max(1.0, level)
+    lr = max(1.0, rule.rate(peers) / gain)
+    total = min((before.tokens if before else 0) + sum(tokens), 2**62)
+    return OuterStep(
+        lr=lr,
+        momentum=1 - 1 / gain,
+        fade=decay.share(number + 1, total),
+        weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * gain)),
+        level=level,
+        tokens=total,
+    )
+
+
+def kept_step(before: OuterStep | None, *, is_rejected: bool) -> OuterStep | None:
+    """What a record without an outer step states.
+
+    A rejection keeps the momentum, which may be its cause and would then spoil every later candidate too. So the next
+    step of each fragment drops it.
+    """
+    return replace(before, level=0.0) if before and is_rejected else before
