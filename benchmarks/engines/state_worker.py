@@ -67,7 +67,7 @@ class Newcomer(Worker):
         return JoinFigures(
             download_s=self._complete_s - began_s,
             ready_s=ready_s - began_s,
-            state_bytes=4 * run.grid.elements * (1 + run.rule.vectors),
+            state_bytes=run.state_bytes,
             received_bytes=caught.bytes_received,
             is_right=head.round > 0 or bool(np.array_equal(head.base_N[:].view(np.uint32), right_N.view(np.uint32))),
         )

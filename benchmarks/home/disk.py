@@ -16,10 +16,9 @@ from peers.training.state.files import Saves
 from swarm.chain.position import last_round
 from swarm.clock import monotonic_s
 from swarm.storage import write_budget
-from swarm.storage.history import state_bytes
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.partial import Partial, Partials
-from swarm.vector.grid import Buffer, Readable
+from swarm.vector.grid import Buffer, Readable, bytes_of
 
 _SYNC_S = 0.01
 PC = Choices(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 * 2**30)
@@ -41,7 +40,7 @@ class Disk(MemoryStore):
         needs = needs_of(charter, PC)
         self._inner_bytes = inner_state_bytes(charter, PC, needs.rung or "float32") * charter.model.parameters
         self._round_written_bytes = needs.round_written_bytes
-        self._filed_state_bytes = (needs.placement.state == "files") * state_bytes(scale.real)
+        self._filed_state_bytes = (needs.placement.state == "files") * scale.real.state_bytes
         self._inner_saves: Saves | None = None
         self._inner_saved_s = -math.inf
 
@@ -63,12 +62,12 @@ class Disk(MemoryStore):
         await super().save_results(round_number, digest, results)
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
-        await self._write(sum(4 * vector_N.size for vector_N in vectors) * self._scale.times)
+        await self._write(bytes_of(vectors) * self._scale.times)
         await super().save_snapshot(round_number, vectors)
 
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         vectors = await super().fetch_snapshot(round_number)
-        await asyncio.sleep(pass_s(sum(4 * vector_N.size for vector_N in vectors or ()) * self._scale.times))
+        await asyncio.sleep(pass_s(bytes_of(vectors or ()) * self._scale.times))
         if vectors is not None:  # the checkpoint goes into the files, and then each round after it
             replayed = last_round(lambda number: self.load_record(number) is not None) - round_number
             self.written_bytes += self._filed_state_bytes * (1 + replayed / self._scale.run.fragments.count)

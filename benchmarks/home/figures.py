@@ -18,7 +18,7 @@ from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.storage.tokens import counted
 
 _COMPUTE_SHARE, _COUNTED_SHARE = 0.95, 0.90
-_NEWCOMER_S, _RETURN_S = 25 * MINUTE_S, HOUR_S
+_NEWCOMER_S, _RETURN_S = 30 * MINUTE_S, HOUR_S
 _PAUSE_ROUNDS, _USUAL_ROUND_S = 3, 300.0
 """Rounds go on if no pause is longer than three rounds. Shorter rounds than the usual one get as much time."""
 _OPEN_ROUNDS = 2

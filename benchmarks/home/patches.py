@@ -96,7 +96,7 @@ class _OuterSteps:
 
     def __init__(self, scale: Scale) -> None:
         self._real = head._write_over
-        self._pass_s = pass_s(scale.fragment_bytes * (1 + scale.run.rule.vectors))
+        self._pass_s = pass_s(scale.real.state_bytes / scale.real.fragments.count)
         self._known: dict[tuple[int, bytes, tuple[float, ...], bytes], Successor] = {}
 
     async def __call__(self, run: Run, before: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:

@@ -34,7 +34,7 @@ class Scale:
         self.times = real.grid.elements / (chunks * width)
         """Real elements for each simulated one."""
         self.base_N = np.random.default_rng(0).standard_normal(chunks * width, np.float32) * np.float32(0.02)
-        outer_VN = (np.zeros_like(self.base_N),) * real.rule.vectors
+        outer_VN = real.rule.zero_state(self.base_N.size)
         digest = state_digest(Grid(self.base_N.size, width), self.base_N, outer_VN).hex()
         self.run = run = Run(
             replace(
@@ -68,6 +68,8 @@ class Scale:
         payload = self._payloads.get(kind)
         if payload is None:
             return size_bytes + self._longer.get(kind, 0.0), 1.0
+        if kind == b"StateChunk" and size_bytes < payload:  # a piece of a momentum in bfloat16
+            payload //= 2
         return payload * self.times + (size_bytes - payload) * self.finer, self.finer
 
 

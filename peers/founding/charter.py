@@ -277,7 +277,7 @@ def _with_state_digest(
     """State 0 was hashed for the draft. A preset may have changed its chunks, or the vectors of its outer step."""
     from swarm.chain.run import outer_rule
 
-    has_same_vectors = outer_rule(charter.outer).vectors == outer_rule(drafted.outer).vectors
+    has_same_vectors = outer_rule(charter.outer).dtypes == outer_rule(drafted.outer).dtypes
     if has_same_vectors and charter.reduce.chunk_elements == drafted.reduce.chunk_elements:
         return charter
     from peers.models.model import state0_digest  # imports torch

@@ -216,7 +216,7 @@ class PeerInRun:
     def _saved_bytes(self, round_s: float, rung: Rung) -> float:
         """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""
         charter, run, parameters = self.charter, self._run, self.charter.model.parameters
-        state, results = 4 * parameters * (1 + run.rule.vectors), run.encoded_bytes_total
+        state, results = run.whole.state_bytes, run.encoded_bytes_total
         if not self.choices.has_trainer:
             return results + state / usual_rounds(run)
         inner = inner_state_bytes(charter, self.choices, rung) * parameters

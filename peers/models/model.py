@@ -160,7 +160,7 @@ def state0_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Say = qui
         ModelError: the base holds a NaN or an infinity.
     """
     grid = Grid(base_N.size, reduce.chunk_elements)
-    zeros = [StoredVector.zeros(grid)] * outer_rule(outer).vectors
+    zeros = [StoredVector.zeros(grid, dtype=dtype) for dtype in outer_rule(outer).dtypes[1:]]
     return state_digest(grid, _Checked(base_N, progress(say, "hashing state 0", base_N.size)), zeros).hex()
 
 

@@ -35,5 +35,6 @@ def _encoded_bytes(codec: Codec, block_elements: int) -> float:
 
 def state_bytes(outer: Outer) -> int:
     """Bytes a parameter of the Shared Base with the outer optimiser's vectors."""
-    vectors = 2 if isinstance(outer, AdamW) else bool(outer.momentum)
-    return FLOAT_BYTES * (1 + vectors)
+    if isinstance(outer, AdamW):
+        return 3 * FLOAT_BYTES
+    return FLOAT_BYTES + bool(outer.momentum) * round(_encoded_bytes(outer.state_dtype, 1))

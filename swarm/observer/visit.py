@@ -135,10 +135,11 @@ class ModelDownload:
         run, target = self._run, Target(round_number, self.chain.position(round_number).state_digest)
         wanted = count * run.grid.chunks
         unwanted = range(wanted, (1 + run.rule.vectors) * run.grid.chunks)
+        megabytes = 1e-6 * run.grid.elements * sum(dtype.itemsize for dtype in run.rule.dtypes[:count])
 
         def see(event: events.AnyEvent) -> None:
             if isinstance(event, events.StateProgress):
-                share, megabytes = (event.pieces - len(unwanted)) / wanted, 4e-6 * count * run.grid.elements
+                share = (event.pieces - len(unwanted)) / wanted
                 self._say(f"downloading round {round_number}: {share:.0%} of {megabytes:,.1f} MB")
 
         self._say(f"asking for the model of round {round_number}")

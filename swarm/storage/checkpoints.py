@@ -91,7 +91,6 @@ class Checkpoints:
         self._residuals = _Newest[Iterator[Buffer]]()
         self._is_refused = False
         """Whether the disk refused the last residual. Only the first refusal is reported."""
-        self._state_bytes = 4 * run.grid.elements * (1 + run.rule.vectors)
         self._unsaved: tuple[Residual, int] | None = None
         """A residual that is saved at the end only, and the round after which it was last complete."""
 
@@ -110,7 +109,7 @@ class Checkpoints:
             self._unsaved = None
             self._residuals.put(residual.parts(head.round, carried_tokens))
         results_bytes = run.of_round(1).encoded_bytes_total
-        await self.keep_head(head, write_budget.checkpoint_rounds(charter, self._state_bytes, results_bytes))
+        await self.keep_head(head, write_budget.checkpoint_rounds(charter, self._run.state_bytes, results_bytes))
 
     async def keep_head(self, head: Head, least_rounds: int = 0) -> None:
         """Hands over the head if a checkpoint is due."""
@@ -134,7 +133,7 @@ class Checkpoints:
     @property
     def last_limit_s(self) -> float:
         """Seconds for which a peer that leaves waits for `keep_last`'s writes; 0 if each round has saved enough."""
-        size_bytes = self._state_bytes + self._run.grid.elements
+        size_bytes = self._run.state_bytes + self._run.grid.elements
         return 0.0 if self._unsaved is None else _LEAST_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
 
     def keep_state(self, head: Head) -> None:

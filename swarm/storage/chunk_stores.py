@@ -7,7 +7,7 @@ from typing import Literal
 
 from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import Backing, ChunkStore
-from swarm.vector.grid import Fragments, Grid, Readable
+from swarm.vector.grid import DType, Fragments, Grid, Readable, dtype_of
 from swarm.vector.stored import StoredVector, pin_all, slot_bytes
 from swarm.vector.turns import Turns, in_memory, on_disk
 
@@ -34,17 +34,17 @@ class ChunkStores:
             self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, self.backing(kind)))
         return self._stores[kind, size_bytes]
 
-    def of_vector(self, grid: Grid, number: int) -> ChunkStore:
+    def of_vector(self, grid: Grid, number: int, dtype: DType) -> ChunkStore:
         """The store for a vector of a state; vector 0 is the base. Raises StateError."""
-        return self.of("outer" if number else "base", slot_bytes(grid))
+        return self.of("outer" if number else "base", slot_bytes(grid, dtype))
 
     async def take_in(self, grid: Grid, vectors: Sequence[Readable]) -> tuple[StoredVector, ...]:
         """Copies the vectors of a state into their stores, or pins those that lie there. Raises StateError."""
         with ExitStack() as taken:
-            stored = [
-                taken.enter_context(await StoredVector.by_turns(grid, vector_N, self.of_vector(grid, number)))
-                for number, vector_N in enumerate(vectors)
-            ]
+            stored: list[StoredVector] = []
+            for number, vector_N in enumerate(vectors):
+                store = self.of_vector(grid, number, dtype_of(vector_N))
+                stored.append(taken.enter_context(await StoredVector.by_turns(grid, vector_N, store)))
             return pin_all(stored)
 
     async def trim(self, fragments: Fragments, outer_vectors: int) -> None:
@@ -53,8 +53,8 @@ class ChunkStores:
         A catch-up, a repair, a download or a slow checkpoint leaves more than that.
         """
         whole, others = fragments.whole, Turns()
-        results = [(store, 1) for (kind, _), store in self._stores.items() if kind == "results"]
-        for store, vectors in ((self.of_vector(whole, 0), 1), (self.of_vector(whole, 1), outer_vectors), *results):
+        taken = {"base": 1, "outer": outer_vectors, "results": 1}
+        for store, vectors in [(store, taken[kind]) for (kind, _), store in self._stores.items() if kind in taken]:
             kept = vectors * len(fragments.chunks(0))
             do = on_disk if store.slots.is_on_disk else in_memory
             while store.spare_slots > kept and await do(store.trim, kept, _TRIMMED_AT_ONCE):

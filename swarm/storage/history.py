@@ -79,10 +79,6 @@ def _before_damage(rounds: Sequence[int], losses: Mapping[int, float]) -> list[i
     return [min(reversed(known), key=losses.__getitem__), *([before] if rise > 0 else [])]
 
 
-def state_bytes(run: Run) -> int:
-    return 4 * run.charter.model.parameters * (1 + run.rule.vectors)
-
-
 def room_for_rounds(run: Run) -> int:
     """Free bytes with which a peer can vote, if it writes no checkpoint."""
     return 2 * run.of_round(1).encoded_bytes_total + _SMALL_FILES_BYTES
@@ -101,12 +97,12 @@ class History:
         self._sink = sink
         self._newest, store.kept_snapshots = store.kept_snapshots, sys.maxsize
         if budget_bytes is None:
-            budget_bytes = int(DISK_SHARE * (free_bytes() + len(self._older()) * state_bytes(run)))
+            budget_bytes = int(DISK_SHARE * (free_bytes() + len(self._older()) * run.state_bytes))
         self._budget_bytes = budget_bytes
         round_bytes = run.of_round(1).encoded_bytes_total
         recent = min(_RECENT_S / self._round_s, _RECENT_SHARE * budget_bytes / round_bytes)
         self._more_rounds = max(0, int(recent) - run.kept_rounds)
-        self._count = (budget_bytes - self._more_rounds * round_bytes) // state_bytes(run)
+        self._count = (budget_bytes - self._more_rounds * round_bytes) // run.state_bytes
         self._losses: dict[bytes | None, float] = {}
         """By the digest of a checkpoint's record."""
 
@@ -117,7 +113,7 @@ class History:
         run_days = (self._run.charter.run.expires - self._run.charter.run.created) / 86_400
         return events.CheckpointBudget(
             bytes=self._budget_bytes,
-            checkpoint_bytes=state_bytes(self._run),
+            checkpoint_bytes=self._run.state_bytes,
             checkpoints=self._count,
             hours=hours,
             days=min(days, math.ceil(run_days)),
@@ -143,7 +139,7 @@ class History:
 
     async def make_room(self) -> bool:
         """Gives up older checkpoints until the next one fits. Returns whether it does. Raises StateError."""
-        needed_bytes = state_bytes(self._run) + room_for_rounds(self._run)
+        needed_bytes = self._run.state_bytes + room_for_rounds(self._run)
         if self._free_bytes() >= needed_bytes:
             return True
         self._store.remove_aside()

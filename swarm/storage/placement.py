@@ -25,7 +25,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """A peer's own choice; other peers never see it."""
 
     state: Medium = "memory"
-    """The Shared Base and the outer optimiser's vectors, in float32, and an attempt's results."""
+    """The Shared Base and the outer optimiser's vectors, and an attempt's results."""
     residual: Medium = "memory"
     """In int8. An auxiliary peer's losses from quantising lie there too."""
     update: Medium = "memory"

@@ -9,8 +9,6 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-import numpy as np
-
 from swarm.chain.position import ChainPosition, kept_digest, kept_mark, kept_state
 from swarm.chain.run import Run
 from swarm.clock import WallClock, monotonic_s
@@ -22,7 +20,7 @@ from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import FileVector, open_vectors
 from swarm.vector.digest import leaves_by_turns, merkle_root, state_leaves
-from swarm.vector.grid import Readable
+from swarm.vector.grid import FLOAT32, Readable, dtype_of
 from swarm.vector.stored import StoredVector
 
 _SAY_EVERY_S = 15.0
@@ -60,7 +58,7 @@ def read_state_zero(path: Path) -> FileVector | None:
 
 def leaves_of_zero(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
     """The Merkle leaves of state 0, or None if this is not the base in the charter. Nothing is copied."""
-    if not _fits(run, base_N):
+    if not _fits(run, base_N) or dtype_of(base_N) != FLOAT32:
         return None
     leaves = state_leaves(run.fragments.whole, base_N, outer_zeros(run))
     return leaves if merkle_root(leaves).hex() == run.charter.model.state_digest else None
@@ -69,8 +67,8 @@ def leaves_of_zero(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
 def outer_zeros(run: Run, chunks: ChunkStores | None = None) -> tuple[StoredVector, ...]:
     """The outer optimiser's vectors of state 0. They take no room."""
     grid = run.fragments.whole
-    store = (chunks or ChunkStores()).of_vector(grid, 1)
-    return tuple(StoredVector.zeros(grid, store) for _ in range(run.rule.vectors))
+    store = (chunks or ChunkStores()).of_vector(grid, 1, run.rule.state_dtype)
+    return tuple(StoredVector.zeros(grid, store, dtype) for dtype in run.rule.dtypes[1:])
 
 
 async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | None:
@@ -82,11 +80,11 @@ async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | N
 
 
 def _is_whole(run: Run, vectors: Sequence[Readable]) -> bool:
-    return len(vectors) == 1 + run.rule.vectors and all(_fits(run, vector_N) for vector_N in vectors)
+    return tuple(map(dtype_of, vectors)) == run.rule.dtypes and all(_fits(run, vector_N) for vector_N in vectors)
 
 
 def _fits(run: Run, vector_N: Readable) -> bool:
-    return vector_N.size == run.fragments.whole.elements and (vector_N[:0].dtype, vector_N[:0].ndim) == (np.float32, 1)
+    return vector_N.size == run.fragments.whole.elements and vector_N[:0].ndim == 1
 
 
 async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:

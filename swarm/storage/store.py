@@ -42,7 +42,7 @@ from swarm.storage.disk import (
     write_file,
 )
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
-from swarm.vector.grid import Buffer, Readable
+from swarm.vector.grid import Buffer, DType, Readable, bytes_of
 
 KEPT_SNAPSHOTS = 2
 """The newest, and the one before it in case the newest is damaged."""
@@ -258,7 +258,7 @@ class DiskStore:
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         tensors = {_vector_name(number): vector for number, vector in enumerate(vectors)}
         path = self.folder / "snapshots" / _name(round_number)
-        require_room(path, sum(4 * vector_N.size for vector_N in vectors))
+        require_room(path, bytes_of(vectors))
         await write_file(path, safetensors_parts(tensors))
         await asyncio.to_thread(self._remove_old_snapshots, round_number)
 
@@ -342,9 +342,9 @@ def open_snapshot(path: Path) -> tuple[Readable, ...] | None:
         return None
 
 
-def snapshot_header(sizes: Sequence[int]) -> bytes:
+def snapshot_header(elements: int, dtypes: Sequence[DType]) -> bytes:
     """The bytes before the vectors in a snapshot's file."""
-    return safetensors_header({_vector_name(number): size for number, size in enumerate(sizes)})
+    return safetensors_header({_vector_name(number): (elements, dtype) for number, dtype in enumerate(dtypes)})
 
 
 def snapshot_rounds(folder: Path) -> Sequence[int]:

@@ -1,4 +1,4 @@
-"""Writes and reads safetensors files of float32 vectors in small pieces, none of which holds up other threads.
+"""Writes and reads safetensors files of vectors in small pieces, none of which holds up other threads.
 
 `safetensors.numpy` copies every vector while it holds the interpreter's lock. With a gigabyte of state, that stops the
 event loop for seconds. The format is a length, a JSON header and the vectors' bytes one after the other.
@@ -17,12 +17,13 @@ import numpy as np
 from swarm.errors import StateError
 from swarm.storage.disk import disk_errors
 from swarm.vector.digest import chunk_bytes
-from swarm.vector.grid import Buffer, Readable, Vector
+from swarm.vector.grid import BFLOAT16, FLOAT32, Buffer, DType, Readable, Vector, dtype_of
 
 _PIECE_ELEMENTS = 2**20
 _ALIGNMENT = 8
 _LENGTH = struct.Struct("<Q")
 _MAX_HEADER_BYTES = 2**20
+_NAMES = {FLOAT32: "F32", BFLOAT16: "BF16"}
 _NO_VECTOR = "a tensor that is no vector of float32"
 
 
@@ -38,26 +39,26 @@ class _Extent(msgspec.Struct):
     data_offsets: tuple[int, int]
 
 
-def safetensors_header(sizes: Mapping[str, int]) -> bytes:
-    """The bytes before float32 vectors of so many elements, in the order of the mapping."""
+def safetensors_header(vectors: Mapping[str, tuple[int, DType]]) -> bytes:
+    """The bytes before vectors of these sizes and types, in the order of the mapping."""
     header: dict[str, object] = {}
     end = 0
-    for name, size in sizes.items():
-        header[name] = {"dtype": "F32", "shape": [size], "data_offsets": [end, end + 4 * size]}
-        end += 4 * size
+    for name, (size, dtype) in vectors.items():
+        first, end = end, end + dtype.itemsize * size
+        header[name] = {"dtype": _NAMES[dtype], "shape": [size], "data_offsets": [first, end]}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % _ALIGNMENT)
     return _LENGTH.pack(len(text)) + text
 
 
 def safetensors_parts(vectors: Mapping[str, Readable]) -> Iterator[Buffer]:
-    """The file's bytes, with the vectors in the order of the mapping; each is float32 [N].
+    """The file's bytes, with the vectors in the order of the mapping; each is float32 or bfloat16 [N].
 
     The vectors must not change until the last part was taken, since their memory is read on the way.
     """
     for name, vector_N in vectors.items():
-        assert vector_N[:0].dtype == np.float32 and vector_N[:0].ndim == 1, name
-    yield safetensors_header({name: vector_N.size for name, vector_N in vectors.items()})
+        assert dtype_of(vector_N) in _NAMES and vector_N[:0].ndim == 1, name
+    yield safetensors_header({name: (vector_N.size, dtype_of(vector_N)) for name, vector_N in vectors.items()})
     for vector_N in vectors.values():
         for start in range(0, vector_N.size, _PIECE_ELEMENTS):
             yield chunk_bytes(vector_N[start : start + _PIECE_ELEMENTS])
@@ -68,16 +69,16 @@ class FileVector:
 
     is_on_disk = True
 
-    def __init__(self, path: Path, fd: int, begin: int, size: int) -> None:
-        self._path, self._fd, self._begin, self.size = path, os.dup(fd), begin, size
+    def __init__(self, path: Path, fd: int, begin: int, size: int, dtype: DType) -> None:
+        self._path, self._fd, self._begin, self.size, self._dtype = path, os.dup(fd), begin, size, dtype
         weakref.finalize(self, os.close, self._fd)
 
     def __getitem__(self, part: slice, /) -> Vector:
         """Raises StateError if the file cannot be read."""
         start, stop, step = part.indices(self.size)
         assert step == 1, part
-        values_n = np.empty(max(0, stop - start), np.float32)
-        left, offset = values_n.data.cast("B"), self._begin + 4 * start
+        values_n = np.empty(max(0, stop - start), self._dtype)
+        left, offset = values_n.data.cast("B"), self._begin + values_n.itemsize * start
         with disk_errors(self._path):
             while left:
                 if not (count := os.preadv(self._fd, [left], offset)):
@@ -87,9 +88,9 @@ class FileVector:
 
 
 def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
-    """The vectors of such a file by name, float32 [N]. Only the header is read.
+    """The vectors of such a file by name, float32 or bfloat16 [N]. Only the header is read.
 
-    With `only`, tensors of other names are left out, and may have any type.
+    With `only`, that vector must be float32. Tensors of other names are left out, and may have any type.
 
     Raises:
         OSError: the file cannot be read.
@@ -110,16 +111,18 @@ def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
         if begin + max(ends, default=0) != size:
             raise ValueError(f"{path} has not the length that its header says")
         names = (name for name in raw if only in (None, name))
-        return {name: FileVector(path, file.fileno(), *_place(begin, raw[name])) for name in names}
+        dtypes = {name: dtype for dtype, name in _NAMES.items() if only is None or dtype == FLOAT32}
+        return {name: FileVector(path, file.fileno(), *_place(begin, raw[name], dtypes)) for name in names}
 
 
-def _place(begin: int, described: msgspec.Raw) -> tuple[int, int]:
-    """A vector's first byte in the file, and its elements."""
+def _place(begin: int, described: msgspec.Raw, dtypes: Mapping[str, DType]) -> tuple[int, int, DType]:
+    """A vector's first byte in the file, its elements, and its type."""
     try:
         entry = msgspec.json.decode(described, type=_Entry)
     except msgspec.DecodeError:
         raise ValueError(_NO_VECTOR) from None
     first, end = entry.data_offsets
-    if entry.dtype != "F32" or not 0 <= first <= end or end - first != 4 * entry.shape[0]:
+    dtype = dtypes.get(entry.dtype)
+    if dtype is None or not 0 <= first <= end or end - first != dtype.itemsize * entry.shape[0]:
         raise ValueError(_NO_VECTOR)
-    return begin + first, entry.shape[0]
+    return begin + first, entry.shape[0], dtype

@@ -200,8 +200,7 @@ class CatchUp:
     def _is_replay_cheap(self) -> bool:
         run = self._run
         rounds = self.records.mark.round - self._reached - len(self._collected)
-        state_bytes = 4 * run.grid.elements * (1 + run.rule.vectors)
-        most = max(run.kept_rounds, state_bytes // run.of_round(1).encoded_bytes_total)
+        most = max(run.kept_rounds, run.state_bytes // run.of_round(1).encoded_bytes_total)
         return self._head is not None and rounds <= most
 
     async def _replay(self) -> bool:

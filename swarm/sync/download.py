@@ -136,7 +136,7 @@ class Download(Sources):
                 round=self._target.round,
                 pieces=len(self.leaves) - self._pieces.left,
                 pieces_total=len(self.leaves),
-                bytes_total=4 * self._run.grid.elements * (1 + self._run.rule.vectors),
+                bytes_total=self._run.state_bytes,
                 bytes_received=self.received_bytes,
                 bytes_per_s=(self.received_bytes - self._told_bytes) / max(now_s - self._told_s, 1e-6),
                 donors=len(self._giving),

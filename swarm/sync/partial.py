@@ -17,6 +17,7 @@ import os
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import accumulate, product
 from pathlib import Path
 
 import numpy as np
@@ -28,8 +29,8 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import write_at
 from swarm.storage.store import DiskStore, Store, open_snapshot, snapshot_header
 from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, merkle_root
-from swarm.vector.grid import Grid, Vector
-from swarm.vector.stored import StoredVector, pin_all, release_all
+from swarm.vector.grid import DType, Grid, StateVector
+from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
 _OWNER_ONLY = 0o600
 MOST_LIARS = 1000
@@ -50,8 +51,9 @@ class DownloadFile:
     It does not say which pieces it has. Releases up to 0.8 wrote no header, and such a file goes on without one.
     """
 
-    def __init__(self, folder: Path, grid: Grid, vectors: int) -> None:
-        self.folder, self._grid, self._vectors = folder, grid, vectors
+    def __init__(self, folder: Path, grid: Grid, dtypes: Sequence[DType]) -> None:
+        self.folder, self._grid, self._dtypes = folder, grid, dtypes
+        self._starts = [0, *accumulate(dtype.itemsize * grid.elements for dtype in dtypes)]
         self._begin = 0
         """Where the first vector lies."""
 
@@ -64,10 +66,10 @@ class DownloadFile:
 
     def open(self, target: Target) -> bool:
         """Makes the file of a state, and removes those of others. Returns whether it was there before."""
-        path, header = self.path(target), snapshot_header([self._grid.elements] * self._vectors)
+        path, header = self.path(target), snapshot_header(self._grid.elements, self._dtypes)
         self.folder.mkdir(parents=True, exist_ok=True)
         self.remove_all_but(target)
-        was_there, size_bytes = path.exists(), len(header) + 4 * self._vectors * self._grid.elements
+        was_there, size_bytes = path.exists(), len(header) + self._starts[-1]
         if not was_there:
             write_at(path, header, 0, mode=_OWNER_ONLY)
             os.truncate(path, size_bytes)
@@ -77,20 +79,20 @@ class DownloadFile:
         self._begin = len(header) if has_header else 0
         return was_there
 
-    def pieces(self, target: Target) -> Iterator[tuple[int, Vector]]:
+    def pieces(self, target: Target) -> Iterator[tuple[int, StateVector]]:
         """Each piece that is not all zeros. A file that ends early, or is too long, is read as far as it goes."""
         with self.path(target).open("rb") as file:
             file.seek(self._begin)
-            for index in range(self._vectors * self._grid.chunks):
-                piece_n = np.zeros(self._grid.length(index % self._grid.chunks), np.float32)
+            for index, (dtype, chunk) in enumerate(product(self._dtypes, range(self._grid.chunks))):
+                piece_n = np.zeros(self._grid.length(chunk), dtype)
                 if not file.readinto(chunk_bytes(piece_n)):
                     return
-                if piece_n.view(np.uint32).any():
+                if not is_zeros(piece_n):
                     yield index, piece_n
 
     def write(self, target: Target, index: int, data: Buffer) -> None:
         vector, chunk = divmod(index, self._grid.chunks)
-        offset = self._begin + 4 * (vector * self._grid.elements + self._grid.bounds(chunk).start)
+        offset = self._begin + self._starts[vector] + self._dtypes[vector].itemsize * self._grid.bounds(chunk).start
         write_at(self.path(target), data, offset, mode=_OWNER_ONLY)
 
     def rename(self, before: Target, after: Target) -> None:
@@ -134,7 +136,7 @@ class Partials:
     ) -> None:
         """Without a folder, no file is kept. Methods raise StateError if the disk refuses a chunk of `chunks`."""
         self._run = run
-        self._file = None if folder is None else DownloadFile(folder, run.grid, 1 + run.rule.vectors)
+        self._file = None if folder is None else DownloadFile(folder, run.grid, run.rule.dtypes)
         self._chunks = chunks or ChunkStores()
         self._say = say
         self._current: Partial | None = None
@@ -204,7 +206,7 @@ class Partials:
     async def keep(self, partial: Partial, index: int, data: Buffer) -> None:
         """Puts a verified piece into its vector and onto the disk."""
         partial.held.add(index)
-        await self._put(partial, index, np.frombuffer(data, "<f4"))
+        await self._put(partial, index, np.frombuffer(data, partial.vectors[index // self._run.grid.chunks].dtype))
 
     async def finish(self, store: Store) -> tuple[StoredVector, ...]:
         """Makes the complete download a snapshot of `store`, and hands its vectors over. Raises StateError."""
@@ -234,8 +236,8 @@ class Partials:
     async def _resume(self, target: Target) -> Partial:
         """The pieces of this state that its file has. Other downloads are removed."""
         grid, file = self._run.grid, self._file
-        stores = [self._chunks.of_vector(grid, number) for number in range(1 + self._run.rule.vectors)]
-        partial = Partial(target, tuple(StoredVector.zeros(grid, store) for store in stores))
+        stores = [(self._chunks.of_vector(grid, at, dtype), dtype) for at, dtype in enumerate(self._run.rule.dtypes)]
+        partial = Partial(target, tuple(StoredVector.zeros(grid, store, dtype) for store, dtype in stores))
         with self._or_without_file():
             if file is not None and await asyncio.to_thread(file.open, target):
                 pieces = file.pieces(target)
@@ -245,11 +247,11 @@ class Partials:
                     partial.unchecked.update(self._pieces_of(chunk))
         return partial
 
-    async def _put(self, partial: Partial, index: int, piece_n: Vector) -> None:
+    async def _put(self, partial: Partial, index: int, piece_n: StateVector) -> None:
         vector, chunk = divmod(index, self._run.grid.chunks)
         vector_N = partial.vectors[vector]
-        # Half of state 0 is zeros, which take no room.
-        if vector_N.version.is_written(chunk) or piece_n.view(np.uint32).any():
+        # The outer vectors of state 0 are zeros, which take no room.
+        if vector_N.version.is_written(chunk) or not is_zeros(piece_n):
             vector_N.write(chunk, piece_n)
             await self._write(partial, index, chunk_bytes(piece_n))
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 from blake3 import blake3
 
-from swarm.vector.grid import Grid, Readable, Vector
+from swarm.vector.grid import Grid, Readable, StateVector
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 DIGEST_BYTES = 32
@@ -46,7 +46,7 @@ def merkle_root(leaves: Sequence[bytes]) -> bytes:
 
 
 def state_leaf(vector: int, chunk: int, data: Buffer) -> bytes:
-    """The leaf of one chunk; `data` is its little-endian float32 bytes, `vector` 0 is the base."""
+    """The leaf of one chunk; `data` is its little-endian bytes, `vector` 0 is the base."""
     return _LEAF_HEAD.pack(vector, chunk, memoryview(data).nbytes) + chunk_digest(data)
 
 
@@ -83,6 +83,6 @@ def state_digest(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> 
     return merkle_root(state_leaves(grid, base_N, state_VN))
 
 
-def chunk_bytes(values_N: Vector) -> memoryview:
-    """A slice as little-endian float32 bytes, without a copy on little-endian machines."""
-    return np.ascontiguousarray(values_N, "<f4").view(np.uint8).data
+def chunk_bytes(values_N: StateVector) -> memoryview:
+    """A slice as little-endian bytes, without a copy on little-endian machines."""
+    return np.ascontiguousarray(values_N, values_N.dtype.newbyteorder("<")).view(np.uint8).data

@@ -4,7 +4,7 @@ Shape letters in this package: N elements of a vector (or of the slice at hand),
 of a block.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -40,7 +40,10 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Readable(Protocol):
-    """A float32 vector that may be too large for memory: an array, a vector in a chunk store, or one in a file."""
+    """A float32 vector that may be too large for memory: an array, a vector in a chunk store, or one in a file.
+
+    The one exception is a state's momentum in `BFLOAT16`, whose slices are bits. Only the outer step computes on them.
+    """
 
     @property
     def size(self) -> int: ...
@@ -48,6 +51,14 @@ class Readable(Protocol):
     def __getitem__(self, part: slice, /) -> Vector:
         """Some elements, as a view or as a copy."""
         ...
+
+
+def dtype_of(vector_N: Readable) -> DType:
+    return vector_N[:0].dtype
+
+
+def bytes_of(vectors: Iterable[Readable]) -> int:
+    return sum(vector_N.size * dtype_of(vector_N).itemsize for vector_N in vectors)
 
 
 class Writable(Readable, Protocol):

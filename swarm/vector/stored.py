@@ -1,4 +1,4 @@
-"""Vectors whose chunks lie in a chunk store: as float32, or as int8 for residuals."""
+"""Vectors whose chunks lie in a chunk store: as float32 or bfloat16, or as int8 for residuals."""
 
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
@@ -8,32 +8,37 @@ import numpy as np
 
 from swarm.vector.blocks import Int8Block
 from swarm.vector.chunk_store import ChunkStore, Pinned, Version
-from swarm.vector.grid import Buffer, Grid, Readable, Vector
+from swarm.vector.grid import FLOAT32, Buffer, DType, Grid, Readable, StateVector, Vector, dtype_of
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 INT8_CODEC = Int8Block(128)
 
 
-def slot_bytes(grid: Grid) -> int:
-    """The size of slots for the float32 chunks of a grid."""
-    return 4 * grid.length(0)
+def slot_bytes(grid: Grid, dtype: DType = FLOAT32) -> int:
+    """The size of slots for the chunks of a grid."""
+    return dtype.itemsize * grid.length(0)
+
+
+def is_zeros(values_n: StateVector) -> bool:
+    bits_n = values_n.view(f"u{values_n.itemsize}")  # -0.0 has another digest than 0.0
+    return not (bits_n[0] or bits_n.any())
 
 
 class StoredVector(Pinned):
     """A `Readable`. A slice within one chunk is a view, which is good until `release`; any other slice is a copy."""
 
-    def __init__(self, grid: Grid, version: Version) -> None:
-        self.grid, self.version = grid, version
+    def __init__(self, grid: Grid, version: Version, dtype: DType = FLOAT32) -> None:
+        self.grid, self.version, self.dtype = grid, version, dtype
 
     @classmethod
-    def zeros(cls, grid: Grid, store: ChunkStore | None = None) -> Self:
+    def zeros(cls, grid: Grid, store: ChunkStore | None = None, dtype: DType = FLOAT32) -> Self:
         """By default in a store of its own, in memory."""
-        return cls(grid, (store or ChunkStore(slot_bytes(grid))).zeros(grid.chunks))
+        return cls(grid, (store or ChunkStore(slot_bytes(grid, dtype))).zeros(grid.chunks), dtype)
 
     @classmethod
     def of(cls, grid: Grid, values_N: Readable, store: ChunkStore | None = None) -> Self:
         """A copy of a vector. Raises StateError."""
-        stored = cls.zeros(grid, store)
+        stored = cls.zeros(grid, store, dtype_of(values_N))
         for chunk in range(grid.chunks):
             stored._copy(chunk, values_N)
         return stored
@@ -42,8 +47,8 @@ class StoredVector(Pinned):
     async def by_turns(cls, grid: Grid, values_N: Readable, store: ChunkStore) -> Self:
         """As `of`, but other tasks run between chunks. A vector that lies in this store is only pinned."""
         if isinstance(values_N, StoredVector) and values_N.version.store is store and values_N.grid == grid:
-            return cls(grid, values_N.version.pin())
-        with cls.zeros(grid, store) as stored:
+            return cls(grid, values_N.version.pin(), values_N.dtype)
+        with cls.zeros(grid, store, dtype_of(values_N)) as stored:
             others, do = Turns(), on_disk if lie_on_disk(stored, values_N) else in_memory
             for chunk in range(grid.chunks):
                 await do(stored._copy, chunk, values_N)
@@ -62,7 +67,7 @@ class StoredVector(Pinned):
         start, stop, step = part.indices(self.size)
         assert step == 1, part
         if stop <= start:
-            return np.empty(0, np.float32)
+            return np.empty(0, self.dtype)
         length = self.grid.chunk_elements
         pieces = [
             self.chunk(chunk)[max(0, start - chunk * length) : stop - chunk * length]
@@ -70,25 +75,24 @@ class StoredVector(Pinned):
         ]
         return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
 
-    def chunk(self, chunk: int) -> Vector:
-        """A chunk, float32 [n], without a copy. Never write to it."""
-        return self.version.read(chunk)[: 4 * self.grid.length(chunk)].view(np.float32)
+    def chunk(self, chunk: int) -> StateVector:
+        """A chunk, [n], without a copy. Never write to it."""
+        return self.version.read(chunk)[: self.dtype.itemsize * self.grid.length(chunk)].view(self.dtype)
 
-    def writing(self, chunk: int) -> AbstractContextManager[Vector]:
-        """As `Version.writing`, with float32 [n]."""
-        return self.version.writing(chunk, 4 * self.grid.length(chunk), np.float32)
+    def writing(self, chunk: int) -> AbstractContextManager[StateVector]:
+        """As `Version.writing`, with [n] of this vector's type."""
+        return self.version.writing(chunk, self.dtype.itemsize * self.grid.length(chunk), self.dtype)
 
-    def write(self, chunk: int, values_n: Vector) -> None:
+    def write(self, chunk: int, values_n: StateVector) -> None:
         """Zeros take no room. Raises StateError."""
-        bits_n = values_n.view(np.uint32)  # -0.0 has another digest than 0.0
-        if not (bits_n[0] or bits_n.any()):
+        if is_zeros(values_n):
             self.version.clear(chunk)
             return
         with self.writing(chunk) as into_n:
             np.copyto(into_n, values_n, casting="no")
 
     def pin(self) -> Self:
-        return type(self)(self.grid, self.version.pin())
+        return type(self)(self.grid, self.version.pin(), self.dtype)
 
     def release(self) -> None:
         self.version.release()

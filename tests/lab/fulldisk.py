@@ -30,7 +30,6 @@ from pathlib import Path
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files
-from swarm.storage.history import state_bytes
 from swarm.storage.store import KEPT_SNAPSHOTS, snapshot_rounds
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.on_files import IN_FILES
@@ -170,7 +169,7 @@ def play_on_files(folder: Path, say: Callable[[str], None]) -> None:
         (folder / "wide.json").write_text(json.dumps(WIDE_MODEL | {"max_position_embeddings": 256}))
         run = Founded(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
         founded = Run(files.read(folder / "run" / "charter.toml").charter)
-        room_bytes = int(state_bytes(founded) * (1 + 0.5 / founded.fragments.count))
+        room_bytes = int(founded.state_bytes * (1 + 0.5 / founded.fragments.count))
         peers = [run.bootstrap(), run.train("ada")]
 
         def on_too_little_room(start: Callable[[], Peer]) -> Peer:

@@ -68,7 +68,7 @@ def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers:
     """The settings of `tapestry found` for home links, with so small a model."""
     made = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
     made = replace(with_codec(clocked(made, ROUND_S, is_guarded=True), "int2"), outer=BESIDE)
-    outer_VN = (np.zeros_like(base_N),) * Run(made).rule.vectors
+    outer_VN = Run(made).rule.zero_state(base_N.size)
     digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
     training = replace(
         made.training,

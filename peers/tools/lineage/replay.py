@@ -111,7 +111,7 @@ async def _outer_step(run: Run, store: DiskStore, held: Head | _Checkpoint, step
 
 def _chunk_stores(run: Run, state: Path) -> ChunkStores:
     """Raises StateError if neither a disk nor the memory has room for the run's state."""
-    size_bytes = 4 * run.grid.elements * (1 + run.rule.vectors)
+    size_bytes = run.state_bytes
     if size_bytes <= _IN_MEMORY_BYTES:
         return ChunkStores()
     if (folder := folder_on_disk(size_bytes, state)) is not None:

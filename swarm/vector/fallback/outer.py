@@ -1,8 +1,8 @@
 """The loops of the outer step with numpy: for machines without a compiler, and as a reference in tests.
 
 Every operation is one ufunc, and separate calls are never fused. Each function reads `before`, which is (base, *state),
-and writes `after`. All are contiguous float32 [N], but Nesterov's momentum may be the bits of bfloat16. An output may be
-the very memory of its input, and the new base that of the mean.
+and writes `after`. All are contiguous float32 [N], but Nesterov's momentum may be the bits of bfloat16. An output may
+be the very memory of its input, and the new base that of the mean.
 """
 
 from collections.abc import Iterator

@@ -42,7 +42,7 @@ class OldRun:
         public = charters.with_our_keys(charters.of_found(10**9, 20), 0)
         grid = Grid(Run(public).grid.chunks * _CHUNK_ELEMENTS, _CHUNK_ELEMENTS)
         base_N = np.random.default_rng(0).normal(0.0, 0.02, grid.elements).astype(np.float32)
-        self.vectors = (base_N, *(np.zeros_like(base_N) for _ in range(Run(public).rule.vectors)))
+        self.vectors = (base_N, *Run(public).rule.zero_state(base_N.size))
         self._state = state_digest(grid, base_N, self.vectors[1:])
         now_s = int(unix_s())
         charter = replace(

@@ -29,7 +29,7 @@ _SCORED_TOKENS = 512
 def bases_of(case: Case, way: Way) -> list[Vector]:
     """The Shared Base after each round."""
     rule, bases = outer_rule(case.outer), list[Vector]()
-    state_VN = tuple(np.zeros_like(case.start.base_N) for _ in range(rule.vectors))
+    state_VN = rule.zero_state(case.start.base_N.size)
 
     def outer_step(base_N: Vector, update_N: Vector, round_number: int) -> Vector:
         bases.append(base_N.copy())

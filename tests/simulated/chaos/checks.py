@@ -14,8 +14,6 @@ from collections.abc import Iterator
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-import numpy as np
-
 from swarm import events
 from swarm.chain.records import NO_RECORD, Decided, Electorate, value_digest, verify_record
 from swarm.net import wire
@@ -110,7 +108,7 @@ def _chain(sim: "Simulation", peer: "SimPeer") -> Iterator[Decided]:
 
 def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
     run = sim.run_info
-    vectors = (sim.base_zero(), *(np.zeros(run.grid.elements, np.float32) for _ in range(run.rule.vectors)))
+    vectors = (sim.base_zero(), *run.rule.zero_state(run.grid.elements))
     written = {digest: data for peer in sim.peers.values() for digest, data in peer.disk.results.items()}
     for decided in chain:
         if decided.value.keeps_base:

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from unittest.mock import patch
 
 import msgspec
-import numpy as np
 
 from peers.founding.options import RunOptions
 from peers.founding.pacing import paced
@@ -97,7 +96,7 @@ class Shape:
             made = paced(made, _SLOW_LINK)
             # State 0 holds the outer rule's vectors, and that rule is another one now.
             run = Run(made)
-            zeros_VN = (np.zeros(self.elements, np.float32),) * run.rule.vectors
+            zeros_VN = run.rule.zero_state(self.elements)
             digest = state_digest(run.grid, base_zero(self.elements), zeros_VN).hex()
             return msgspec.structs.replace(made, model=msgspec.structs.replace(made.model, state_digest=digest))
         training = msgspec.structs.replace(made.training, fragments=self.fragments, waits=self.waits)

@@ -20,7 +20,7 @@ from swarm.observer.rollback import GoneError
 from swarm.observer.visit import ModelDownload
 from swarm.round.acceptor import Acceptor
 from swarm.round.asking import told_documents
-from swarm.storage.history import History, room_for_rounds, state_bytes
+from swarm.storage.history import History, room_for_rounds
 from swarm.storage.resume import Restorer
 from swarm.sync.partial import Target
 from tests.long import LAB, LONG
@@ -38,7 +38,7 @@ async def start_auxiliary(
 ) -> None:
     peer = sim._machine(number)
     peer.store.kept_snapshots, peer.store.keeps_zero = 2, True
-    history = History(sim.run_info, peer.store, states * state_bytes(sim.run_info), free_bytes, peer.see)
+    history = History(sim.run_info, peer.store, states * sim.run_info.state_bytes, free_bytes, peer.see)
     await sim.start(number, trains=False, history=history)
 
 
@@ -365,7 +365,7 @@ def test_more_peers_than_a_donor_serves_download_the_old_state(trainers: int) ->
 def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
-        store, size_bytes = sim._machine(0).store, state_bytes(sim.run_info)
+        store, size_bytes = sim._machine(0).store, sim.run_info.state_bytes
         disk = {"states": 100}
 
         def free_bytes() -> int:

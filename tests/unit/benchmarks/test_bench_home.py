@@ -163,7 +163,7 @@ def test_a_pcs_writes_count_a_state_in_files(parameters: int, is_filed: bool) ->
     disk = Disk(scale, {}, print)
     run_virtual(disk.save_results(1, b"", []))
     results_bytes = scale.real.of_round(1).encoded_bytes_total
-    in_files = scale.fragment_bytes * (1 + scale.run.rule.vectors) + results_bytes
+    in_files = scale.real.state_bytes / scale.real.fragments.count + results_bytes
     assert disk.written_bytes == pytest.approx(is_filed * in_files, rel=1e-3)
 
 

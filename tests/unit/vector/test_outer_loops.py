@@ -7,6 +7,7 @@ from types import ModuleType
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import outer as plain_outer
 from swarm.vector.fallback.outer import Mean
 from swarm.vector.grid import Quantised, Vector
+from swarm.vector.halved import widened
 from tests.extensions import CAN_COMPILE, TARGETS, built_for, compile_into, source_of
 from tests.unit.vector.test_outer import FIXTURE, fixture, inputs, make_rules
 
@@ -72,6 +74,29 @@ def test_both_give_the_same_bits(
     assert bits_of(found) == bits_of(expected)
 
 
+@pytest.mark.parametrize("kind", ["ties", "floats", "codes"])
+def test_a_momentum_in_bfloat16_has_the_bits_of_torch(compiled: ModuleType, kind: str) -> None:
+    """For every bfloat16: as the old momentum, or as the upper half of a new one that is at or next to a tie."""
+    rng, halves_N = np.random.default_rng(0), np.arange(6 * 2**16 + 3).astype(np.uint16)
+    base_N, g_N = values(rng, halves_N.size), values(rng, halves_N.size)
+    mean_N: Mean = g_N
+    if kind == "ties":
+        lower_N = np.repeat(np.array([0, 1, 0x7FFF, 0x8000, 0x8001, 0xFFFF, 0], np.uint32), 2**16)[: g_N.size]
+        g_N.view(np.uint32)[:], halves_N[:] = halves_N.astype(np.uint32) << 16 | lower_N, 0
+    elif kind == "codes":
+        data = (codec := Int8Block(128)).encode(inputs(g_N.size, 2))
+        mean_N, g_N = codec.checked(data, g_N.size), codec.decode(data, g_N.size)
+    lr, momentum, lookahead = torch.from_numpy(constants := np.array([0.7, 0.9, 0.4], np.float32))
+    m_N = torch.from_numpy(halves_N).view(torch.bfloat16).float() * momentum + torch.from_numpy(g_N)
+    wanted_N = torch.from_numpy(base_N) - (m_N * lookahead + torch.from_numpy(g_N)) * lr
+    for loops in (compiled, plain_outer):
+        before = base_N.copy(), halves_N.copy()
+        for after in (tuple(map(np.empty_like, before)), before):
+            loops.nesterov(mean_N, before, after, constants)
+            assert bits_of((after[0], widened(after[1]))) == bits_of((wanted_N.numpy(), m_N.bfloat16().float().numpy()))
+            assert set(after[1][m_N.isnan().numpy()]) == {0x7FC0}, "one NaN on every CPU"
+
+
 def test_each_build_computes_the_committed_bits(compiled: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outer, "loops", compiled)
     assert fixture() == json.loads(FIXTURE.read_text())
@@ -112,6 +137,10 @@ def test_buffers_that_do_not_go_together_are_refused() -> None:
     ):
         with pytest.raises(ValueError, match=r"buffer \d has|a block needs|writes 1 vectors|read-only|contiguous"):
             outer.loops.descend(*arguments)
+    halves_N = np.zeros(256, np.uint16)
+    for old_N, new_N in ((halves_N, x_N), (x_N, halves_N), (halves_N[1:], halves_N), (x_N[:128], x_N[:128])):
+        with pytest.raises(ValueError, match=r"buffer \d has"):
+            outer.loops.nesterov(x_N, (x_N, old_N), (x_N, new_N), np.ones(3, np.float32))
 
 
 @pytest.mark.skipif(not CAN_COMPILE, reason="needs a C compiler and Python's headers")

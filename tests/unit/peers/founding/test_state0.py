@@ -31,13 +31,13 @@ CONFIG = json.dumps(
 
 @pytest.mark.parametrize(
     "outer",
-    [Nesterov(lr=0.7, momentum=0.9), Nesterov(lr=1.0, momentum=0.0), AdamW()],
-    ids=["momentum", "plain", "adamw"],
+    [Nesterov(lr=0.7, momentum=0.9), Nesterov(lr=1.0, momentum=0.0), AdamW(), Nesterov(state_dtype="bfloat16")],
+    ids=["momentum", "plain", "adamw", "bfloat16"],
 )
 def test_its_digest_is_over_the_vectors_that_the_outer_rule_has(outer: Outer) -> None:
     reduce = Reduce(chunk_elements=1024)
     made = initial_state(CONFIG, 0, outer, reduce)
-    zeros = tuple(np.zeros_like(made.base) for _ in range(outer_rule(outer).vectors))
+    zeros = outer_rule(outer).zero_state(made.base.size)
     assert state_digest(Grid(made.base.size, 1024), made.base, zeros).hex() == made.state_digest
 
 
