@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.founding.pacing import usual_outer, with_codec
+from peers.founding.pacing import LONG, usual_outer, with_codec
 from peers.founding.presets import Preset, with_ranges
 from peers.founding.recipe import usual_decay
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS
@@ -91,7 +91,9 @@ def _in_step(charter: Charter, options: RunOptions) -> Charter:
         training = replace(training, recipe=replace(training.recipe, warmup_steps=steps))
     charter = replace(charter, training=training, lr_decay=usual_decay(rounds) if rounds else charter.lr_decay)
     if charter.model.config_json:
-        charter = replace(charter, outer=usual_outer(charter, rounds, waits=True))
+        outer = usual_outer(charter, rounds, waits=True)
+        # A long run from scratch keeps its adaptive schedule, unless more momentum would multiply added noise.
+        charter = charter if outer == LONG and not options.epsilon else replace(charter, outer=outer)
     return with_ranges(with_codec(charter, options.codec or "int8"))
 
 

@@ -31,8 +31,8 @@ Newcomers download in the rest."""
 _LEAST_ROUND_S = 1.0
 _LEAST_STEP_S = 0.05
 """The step of a tiny model takes so long on any device, because its overhead outweighs its arithmetic."""
-FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.0, full_lr_peers=8)
-"""The outer step. Momentum gains next to nothing here, and would double a newcomer's download (docs/reasons.md).
+FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.9, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
+"""The limits of the outer step (`swarm.chain.schedule`). The rate counts in runs that are too short for momentum.
 From rate 2 on, a direction in which peers have converged would swing ever further."""
 _MUON_MOMENTUM = 0.8
 """The usual 0.95 remembers 20 steps, and goes on pushing where the last outer step has gone already."""

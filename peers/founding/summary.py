@@ -228,11 +228,15 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         due = "round", f"after everybody's steps: {in_time(steps_s)} on {_peer(options)}", "--inner-steps"
     link_s = waiting_s or transfer_seconds(charter, options.link_mbit)
     outer = charter.outer
-    rate = f"1 to {outer.lr:g} by the peers" if isinstance(outer, Nesterov) and outer.full_lr_peers else f"{outer.lr:g}"
+    rate, momentum = f"outer rate {outer.lr:g}", []
+    if isinstance(outer, Nesterov) and outer.schedule == "adaptive":
+        rate = f"outer rate 1 to {outer.lr:g}"
+        momentum = [("momentum", f"0 to {outer.momentum:g} by peers and length; fades in the decay", "--tokens")]
     masked = "masked, in 16 bits; trainers wait for each round"
     plain = f"{charter.reduce.codec}; trainers {'wait for' if training.waits else 'go on during'} rounds"
     return [
-        ("DiLoCo", f"{steps}, outer rate {rate}", "--inner-steps"),
+        ("DiLoCo", f"{steps}, {rate}", "--inner-steps"),
+        *momentum,
         due,
         ("updates", masked, "--secure") if waiting_s else ("updates", plain, "--codec"),
         ("link", f"{options.link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),

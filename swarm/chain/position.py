@@ -29,6 +29,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError
 from swarm.net import wire
+from swarm.vector.outer import OuterStep
 
 _RULES_KEPT = 4
 _VERIFIED_AGAIN = 8
@@ -49,6 +50,8 @@ class ChainPosition:
     state_digest: bytes
     rules: Rules
     """The rules in force after that record."""
+    step: OuterStep | None = None
+    """That record's `Value.step`."""
 
     @classmethod
     def genesis(cls, run: Run) -> "ChainPosition":
@@ -60,7 +63,9 @@ class ChainPosition:
     def after(cls, run: Run, decided: Decided) -> "ChainPosition":
         rules = decided.rules or run.genesis.rules
         electorate = Electorate.after(run.under(rules), decided.roster, decided.voters, decided.value.service)
-        return cls(decided.value.round, decided.digest, electorate, decided.value.state_digest, rules)
+        return cls(
+            decided.value.round, decided.digest, electorate, decided.value.state_digest, rules, decided.value.step
+        )
 
     def restarted(self, run: Run, documents: Sequence[bytes]) -> "ChainPosition":
         """This point under founders' restarts that name it. Raises ProtocolError, which says which rule is broken."""
@@ -166,7 +171,9 @@ def kept_mark(run: Run, load_record: LoadRecord, round_number: int) -> ChainPosi
     if (value.run_id, value.round) != (run.id, round_number) or voters is None:
         return None
     electorate = Electorate.after(run, roster, voters, value.service)
-    return ChainPosition(round_number, value_digest(record.value), electorate, value.state_digest, run.rules)
+    return ChainPosition(
+        round_number, value_digest(record.value), electorate, value.state_digest, run.rules, value.step
+    )
 
 
 def kept_digest(load_record: LoadRecord, round_number: int) -> bytes | None:
@@ -291,7 +298,7 @@ def _certified(run: Run, mark: ChainPosition, data: bytes) -> tuple[ChainPositio
     rules, roster = rules_after(mark.rules, value), _stated_roster(value)
     check_votes(record.votes, run, voters, rules, roster, digest)
     electorate = Electorate.after(run.under(rules), roster, voters, value.service)
-    return ChainPosition(value.round, digest, electorate, value.state_digest, rules), voters
+    return ChainPosition(value.round, digest, electorate, value.state_digest, rules, value.step), voters
 
 
 def _stated_roster(value: Value) -> Roster:

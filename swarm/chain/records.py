@@ -23,6 +23,7 @@ from swarm.charter.manifest import NoFloor
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import unpack_ranges
 
 DIGEST_BYTES = 32
@@ -75,6 +76,8 @@ class Value(wire.Frame, frozen=True):
     """Only in the bytes of `packed`: each chunk's place in `contributors`, which then has every bitmap once."""
     seated_service: tuple[int, ...] = ()
     """Only in the bytes of `packed`: the service of the roster's peers, which `service` then leaves out."""
+    step: OuterStep | None = None
+    """The latest outer step of an adaptive schedule, so that a replay needs no other record (swarm.chain.schedule)."""
 
     def __post_init__(self) -> None:
         """Unpacks the two short forms, so that no reader meets them. `read_value` refuses forms that do not fit."""

@@ -228,7 +228,7 @@ class HardwareCheck:
                 raise ProtocolError(f"a result of round {value.round} is damaged here")
             await asyncio.sleep(0)
         was_intact = await self.ensure_intact()
-        second = await self._replica.compute(results, first.peers)
+        second = await self._replica.compute(results, first.peers, first.step)
         if was_intact and second.state_digest != first.state_digest:
             self.name(self._peer.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
         return second

@@ -11,7 +11,9 @@ from swarm.chain.electorate import Electorate
 from swarm.chain.position import news_of
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, read_restarts
+from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.schedule import kept_step, next_step
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -23,7 +25,9 @@ from swarm.storage.head import Head, Successor, foresee, head_after
 from swarm.storage.residual import residual_store
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive, load_restarts
+from swarm.storage.tokens import limited
 from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.outer import OuterStep
 
 MAX_ATTEMPT = 2**40
 """Never reached: no claim raises an attempt by more than a step, and each such step takes an attempt."""
@@ -121,14 +125,28 @@ class Replica:
         """
         return self.run.under(rules_after(self.head.rules, value)).of_round(value.round)
 
-    async def compute(self, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
+    def step_for(
+        self, run: Run, roster: Roster, bitmaps: Sequence[bytes], *, is_rejected: bool = False
+    ) -> OuterStep | None:
+        """The `Value.step` of the open round, under the rules of `run`, with these contributors to its chunks."""
+        if not run.is_adaptive:
+            return None
+        if is_rejected or not bitmaps:
+            return kept_step(self.head.step, is_rejected=is_rejected)
+        # Counted like the tokens of the trainers' decay, so that the fade keeps pace with it.
+        tokens = limited(
+            run.genesis.charter, [seat.tokens for seat in roster.seats if seat.contributes and seat.tokens]
+        )
+        return next_step(run, self.head.step, self.round, max(roster.effective_peers(bitmaps)), tokens)
+
+    async def compute(self, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None) -> Successor:
         """The successor that these results lead to. Its vectors last until the next call, or until the head moves.
 
         Raises:
             StateError: the disk refuses the next state.
         """
         self.release_successor()  # first, so that the new one gets its slots
-        successor = await foresee(self.run, self.head, results, peers)
+        successor = await foresee(self.run, self.head, results, peers, step)
         self.release_successor()
         self._successor = successor
         return successor
@@ -136,7 +154,8 @@ class Replica:
     async def advance(self, decided: Decided, successor: Successor) -> None:
         """Makes a committed round's successor the head. A released one is computed again. Raises StateError."""
         if successor.results is not None and successor.is_released:
-            successor = replace(successor, vectors=(await self.compute(successor.results, successor.peers)).vectors)
+            again = await self.compute(successor.results, successor.peers, successor.step)
+            successor = replace(successor, vectors=again.vectors)
         self.move_head(head_after(self.run, self.head, successor, decided))
         self.step_cpu_s = successor.step_cpu_s
 

@@ -58,8 +58,10 @@ class EarlyStep:
         if not any(map(any, bitmaps)):
             return None
         digests, results = gathered.digests(), [gathered[chunk].data for chunk in self._chunks]
+        replica, roster = self._replica, self._reduction.roster
+        step = replica.step_for(replica.run, roster, bitmaps)
         try:
-            successor = await self._replica.compute(results, self._reduction.roster.effective_peers(bitmaps))
+            successor = await replica.compute(results, roster.effective_peers(bitmaps), step)
         except StateError:  # the step for a proposal meets the full disk again, and reports it
             return None
         return ComputedState(digests, results, successor)
@@ -192,11 +194,13 @@ async def candidate(
     digest = value_digest(encoded)
     run = ctx.replica.run_of(value)
     ctx.aggregator.check_sums(run, value, roster)
+    if value.step != ctx.replica.step_for(run, roster, value.contributors, is_rejected=value.is_rejected):
+        raise ProtocolError("a value with another outer step than follows from its roster and the last record")
     if value.keeps_base:
         return Candidate(encoded, digest, value, (), unchanged(ctx.head))
     peers = roster.effective_peers(value.contributors)
     own = None if early is None else await early.on(value.chunk_digests)
-    if own is not None and own.successor.peers == peers:
+    if own is not None and (own.successor.peers, own.successor.step) == (peers, value.step):
         results, successor = own.results, own.successor
     else:
         first = 0 if are_many(len(roster.seats)) else 1  # all late peers of a large run would ask the same one
@@ -209,7 +213,7 @@ async def candidate(
             caller=ctx.peer.caller,
             holders=[*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]],
         )
-        successor = await ctx.replica.compute(results, peers)
+        successor = await ctx.replica.compute(results, peers, value.step)
     if successor.state_digest != value.state_digest:
         successor = await ctx.hardware.compute_again(value, results, successor)
     if successor.state_digest != value.state_digest:

@@ -25,6 +25,7 @@ from swarm.vector.chunk_store import Pinned
 from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, merkle_root, state_leaf
 from swarm.vector.grid import Grid, StateVector, Vector
 from swarm.vector.kernels import kernels
+from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
@@ -46,11 +47,15 @@ class Head(Pinned):
     """Merkle leaves of the state; empty if they are not known, and then donors hash the state."""
     checksums: tuple[int | None, ...] = ()
     """One for each leaf whose chunk this process has computed (`has_checksums`)."""
+    step: OuterStep | None = None
+    """That round's `Value.step`."""
 
     @classmethod
     def at(cls, mark: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
         """The head at a point of the chain. It takes the vectors over; the caller has checked their digest."""
-        return cls(mark.round, mark.digest, mark.electorate, vectors, mark.state_digest, mark.rules, leaves)
+        return cls(
+            mark.round, mark.digest, mark.electorate, vectors, mark.state_digest, mark.rules, leaves, (), mark.step
+        )
 
     @property
     def base_N(self) -> StoredVector:
@@ -63,7 +68,7 @@ class Head(Pinned):
     @property
     def mark(self) -> ChainPosition:
         """This head as a point of the chain, which verifies the next record."""
-        return ChainPosition(self.round, self.record_digest, self.electorate, self.state_digest, self.rules)
+        return ChainPosition(self.round, self.record_digest, self.electorate, self.state_digest, self.rules, self.step)
 
     def pin(self) -> Self:
         """The same head for code that reads it while other tasks run: the next commit releases this one."""
@@ -91,6 +96,7 @@ class Successor(Pinned):
     vectors: tuple[StoredVector, ...] = field(default=(), repr=False)
     """Empty if the state stays as it is."""
     checksums: tuple[int | None, ...] = ()
+    step: OuterStep | None = None
 
     @property
     def is_released(self) -> bool:
@@ -105,17 +111,19 @@ def unchanged(head: Head) -> Successor:
     return Successor(head.state_digest, None, head.leaves, checksums=head.checksums)
 
 
-async def foresee(run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
+async def foresee(
+    run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None = None
+) -> Successor:
     """The successor that the results of round `head.round + 1` lead to. The head stays as it is.
 
-    A pure function of the bits of the head, of the results, and of their `Roster.effective_peers`. Yields between
-    chunks.
+    A pure function of the bits of the head, of the results, of their `Roster.effective_peers`, and of the round's
+    `Value.step`. Yields between chunks.
 
     Raises:
         StateError: the disk refuses the next state.
     """
     with head.pin() as beside:
-        return await _write_over(run, beside, results, peers)
+        return await _write_over(run, beside, results, peers, step)
 
 
 def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> Head:
@@ -129,6 +137,7 @@ def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> 
         decided.rules or run.genesis.rules,
         successor.leaves,
         successor.checksums,
+        decided.value.step,
     )
 
 
@@ -140,7 +149,7 @@ async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence
     with head:
         if decided.value.keeps_base:
             return head_after(run, head, unchanged(head), decided)
-        with await _write_over(run, head, results, decided.effective_peers) as successor:
+        with await _write_over(run, head, results, decided.effective_peers, decided.value.step) as successor:
             is_signed = successor.state_digest == decided.value.state_digest
             return head_after(run, head, successor, decided) if is_signed else None
 
@@ -177,7 +186,9 @@ async def _all_have(run: Run, head: Head, chunks: range, find: Callable[..., obj
     return True
 
 
-async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
+async def _write_over(
+    run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None = None
+) -> Successor:
     """Takes the outer step in the head's own vectors, on each chunk that the next round averages."""
     fragments, whole, vectors = run.fragments, run.fragments.whole, head.vectors
     fragment, steps = fragments.of_round(head.round + 1), head.round // fragments.count + 1
@@ -189,9 +200,9 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
     if lie_on_disk(*vectors):
         run, do = replace(run), on_disk  # a thread needs its own codec and rule
 
-    def step(chunk: int, result: Buffer, in_mean: float) -> float:
+    def take(chunk: int, result: Buffer, in_mean: float) -> float:
         began_cpu_s, mean_n = thread_cpu_s(), mean_c[: whole.length(chunk)]
-        stepped = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean)
+        stepped = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean, step)
         leaves[chunk :: whole.chunks], checksums[chunk :: whole.chunks] = stepped
         if (rule := run.secure) is not None:
             statistics = max(0, run.charter.model.statistics - whole.bounds(chunk).start)
@@ -200,16 +211,23 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
 
     cpu_s = 0.0
     for chunk, result, in_mean in zip(fragments.chunks(fragment), results, peers, strict=True):
-        cpu_s += await do(step, chunk, result, in_mean)
+        cpu_s += await do(take, chunk, result, in_mean)
         await asyncio.sleep(0)
     packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
     return Successor(
-        merkle_root(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums)
+        merkle_root(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums), step
     )
 
 
 def _step_chunk(
-    run: Run, vectors: Sequence[StoredVector], chunk: int, result: Buffer, mean_n: Vector, steps: int, peers: float
+    run: Run,
+    vectors: Sequence[StoredVector],
+    chunk: int,
+    result: Buffer,
+    mean_n: Vector,
+    steps: int,
+    peers: float,
+    step: OuterStep | None,
 ) -> tuple[list[bytes], list[int]]:
     """The outer step of one chunk. Returns its new leaf and checksum in each vector.
 
@@ -223,6 +241,6 @@ def _step_chunk(
     base_n, *state_n = (vector_N.chunk(chunk) for vector_N in vectors)
     with ExitStack() as writing:
         after = tuple(writing.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
-        run.rule.step(base_n, tuple(state_n), mean, steps, after, peers)
+        run.rule.step(base_n, tuple(state_n), mean, steps, after, peers, step)
         leaves = [state_leaf(number, chunk, chunk_bytes(after_n)) for number, after_n in enumerate(after)]
         return leaves, [*map(_checksum, after)]

@@ -46,16 +46,17 @@ def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claim
     except (ProtocolError, StateError):
         return None
     claims = {} if value.keeps_base else {peer: tokens for peer, tokens in claims.items() if tokens > 0}
-    limited = dict(zip(claims, _limited(charter, list(claims.values())), strict=True))
-    return Claims(limited, value_digest(encoded), value.previous)
+    by_peer = dict(zip(claims, limited(charter, list(claims.values())), strict=True))
+    return Claims(by_peer, value_digest(encoded), value.previous)
 
 
 def counted(charter: Charter, claims: Sequence[int]) -> int:
     """The tokens that the claims of one round count for."""
-    return sum(_limited(charter, claims))
+    return sum(limited(charter, claims))
 
 
-def _limited(charter: Charter, claims: Sequence[int]) -> list[int]:
+def limited(charter: Charter, claims: Sequence[int]) -> list[int]:
+    """The tokens that each of them counts for."""
     training, median = charter.training, median_low(claims or [0])
     usual = training.target_tokens or training.round_steps * training.batch_size * training.sequence_length
     most, medians = _MOST_ROUNDS * usual, _MOST_MEDIANS

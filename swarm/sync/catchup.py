@@ -274,9 +274,7 @@ class CatchUp:
             decided = None if before is None else self.records.after(before)
             if decided is None or not await self._insist(number, self._partials.steppable(partial)):
                 break  # the pieces stay until a donor shows a newer state, so an outage costs none of them
-            results = self._collected.pop(decided.digest)
-            means = None if decided.value.keeps_base else results
-            await self._partials.step(partial, decided.value.state_digest, means, decided.effective_peers)
+            await self._partials.step(partial, decided, self._collected.pop(decided.digest))
         self._collected.clear()
 
     async def _download_at(self, mark: ChainPosition) -> Download:

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import numpy as np
 
+from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
@@ -174,21 +175,15 @@ class Partials:
         here = partial.held | partial.unchecked
         return [at for at, chunk in enumerate(self._next_chunks(partial)) if here.issuperset(self._pieces_of(chunk))]
 
-    async def step(
-        self, partial: Partial, state_digest: bytes, results: Mapping[int, Buffer] | None, peers: Sequence[float]
-    ) -> None:
-        """Takes the pieces through the next round, which leads to `state_digest`.
-
-        Args:
-            results: by chunk of the round's grid; None if the round keeps the base. Pieces without a result are lost.
-            peers: the effective number of peers in each result.
-        """
+    async def step(self, partial: Partial, decided: Decided, results: Mapping[int, Buffer]) -> None:
+        """Takes the pieces through the next round. `results` are by chunk of its grid; pieces without one are lost."""
+        value, peers = decided.value, decided.effective_peers
         run, number, steppable = self._run, partial.target.round + 1, set(self.steppable(partial))
         # All pieces are checked again: those of a lost chain must not pass as the new state's.
         partial.unchecked |= partial.held
         partial.held.clear()
         for at, chunk in enumerate(self._next_chunks(partial)):
-            if results is None:
+            if value.keeps_base:
                 break
             if at not in results or at not in steppable:
                 partial.unchecked.difference_update(self._pieces_of(chunk))
@@ -197,11 +192,11 @@ class Partials:
             mean_n = run.result_codec.decode(results[at], run.grid.length(chunk))
             with np.errstate(all="ignore"):  # a damaged piece may hold any bits
                 steps = (number - 1) // run.fragments.count + 1
-                run.rule.step(slices[0], tuple(slices[1:]), mean_n, steps, peers=peers[at])
+                run.rule.step(slices[0], tuple(slices[1:]), mean_n, steps, peers=peers[at], scheduled=value.step)
             for index, piece_n in zip(self._pieces_of(chunk), slices, strict=True):
                 await self._put(partial, index, piece_n)
             await asyncio.sleep(0)
-        self._rename(partial, Target(number, state_digest))
+        self._rename(partial, Target(number, value.state_digest))
 
     async def keep(self, partial: Partial, index: int, data: Buffer) -> None:
         """Puts a verified piece into its vector and onto the disk."""

@@ -70,7 +70,9 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
     training, outer, reduce, deadlines = charter.training, charter.outer, charter.reduce, charter.deadlines
     if isinstance(outer, Nesterov):
         step = f"Nesterov, lr {outer.lr:g}, momentum {outer.momentum:g}"
-        if outer.full_lr_peers:
+        if outer.schedule == "adaptive":
+            step += " at most; both follow the peers and the run's length"
+        elif outer.full_lr_peers:
             step += f"; lr is 1 for a lone peer, and full from {outer.full_lr_peers} peers on"
     else:
         step = f"AdamW, lr {outer.lr:g}, betas {outer.beta1:g} {outer.beta2:g}, decay {outer.weight_decay:g}"

@@ -123,7 +123,12 @@ def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
             mean_N = run.result_codec.decode(data, run.grid.length(chunk))
             steps = (number - 1) // fragments.count + 1
             run.rule.step(
-                vectors[0][bounds], tuple(vector[bounds] for vector in vectors[1:]), mean_N, steps, peers=peers
+                vectors[0][bounds],
+                tuple(vector[bounds] for vector in vectors[1:]),
+                mean_N,
+                steps,
+                peers=peers,
+                scheduled=decided.value.step,
             )
         replayed = state_digest(run.grid, vectors[0], vectors[1:])
         assert replayed == decided.value.state_digest, f"round {decided.value.round} does not replay"

@@ -17,6 +17,7 @@ from swarm.round import replica
 from swarm.round.checks import MeanChecks
 from swarm.storage.head import Head, Successor, foresee
 from swarm.vector.grid import Buffer
+from swarm.vector.outer import OuterStep
 from tests.simulation import REGIONS, Simulation, make_charter
 
 ELEMENTS = 163_840
@@ -80,9 +81,11 @@ class SizedSimulation(Simulation):
     def at_work(self) -> Generator[None]:
         """The outer step takes as long as processors take for a state of that size."""
 
-        async def slowly(run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
+        async def slowly(
+            run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
+        ) -> Successor:
             await asyncio.sleep(4 * ELEMENTS * (1 + run.rule.vectors) * self.scale / WORK_BYTES_PER_S)
-            return await foresee(run, head, results, peers)
+            return await foresee(run, head, results, peers, step)
 
         # An owner's signature is a third of a chunk here, and a thousandth of a real one.
         with patch.object(replica, "foresee", slowly), patch.object(MeanChecks, "inspector_of", lambda *_: None):

@@ -72,7 +72,7 @@ def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypa
         if (results := outcome.successor.results) is not None:
             used = ctx.replica.store.chunks.used_slots
             for _ in range(3):
-                await ctx.replica.compute(results[::-1], outcome.successor.peers)
+                await ctx.replica.compute(results[::-1], outcome.successor.peers, None)
             assert outcome.successor.is_released
             grown.append(ctx.replica.store.chunks.used_slots - used)
         await adopt(ctx, outcome)

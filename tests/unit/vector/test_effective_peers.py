@@ -25,5 +25,5 @@ def test_slow_peers_count_in_part_and_very_slow_ones_hardly() -> None:
     assert effective_peers([10_000] + [1] * 8) == pytest.approx(1.17, abs=0.01)
 
 
-def test_a_mean_without_contributors_counts_as_one() -> None:
+def test_a_mean_without_contributors_has_none() -> None:
     assert effective_peers([]) == 0
