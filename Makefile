@@ -95,6 +95,7 @@ clocked: setup #: 2,000 random fault schedules with rounds that are due after se
 
 anyrules: setup #: 3,000 schedules under any due rule and quorum, with secure sums and rollbacks
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 20000000 --count 3000 --processes $$(nproc)
+	$(BIN)/python -m tests.simulated.chaos.schedules --seed 40000000 --count 1000 --processes $$(nproc)
 
 upgraded: setup #: 300 schedules that begin from stored states of 0.8 and 0.9
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 30000000 --count 300 --processes $$(nproc)

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from benchmarks.memory_network import Link, MemoryDHT, MemoryNetwork
+from peers.founding.presets import FROM_SCRATCH
 from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
@@ -29,6 +30,7 @@ from swarm.charter.manifest import (
     Member,
     Nesterov,
     Quorum,
+    RateDecay,
     Reduce,
     Region,
     RunTable,
@@ -130,6 +132,14 @@ def clocked(
     if kind == "committee":
         made = msgspec.structs.replace(made, members=made.members[:1], admission=Admission(kind="mixed"))
     return stated(made)
+
+
+def adaptive(charter: Charter, decay: RateDecay | None = None) -> Charter:
+    """The charter with the outer step of `tapestry found`."""
+    run = Run(msgspec.structs.replace(charter, outer=FROM_SCRATCH, lr_decay=decay or charter.lr_decay))
+    digest = state_digest(run.grid, base_zero(run.grid.elements), run.rule.zero_state(run.grid.elements)).hex()
+    model = msgspec.structs.replace(charter.model, state_digest=digest)
+    return stated(msgspec.structs.replace(run.charter, model=model))
 
 
 def base_zero(elements: int) -> np.ndarray:

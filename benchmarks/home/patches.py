@@ -28,6 +28,7 @@ from swarm.storage.head import Head, Successor
 from swarm.sync import catchup, download, upload
 from swarm.sync.donor import Donor
 from swarm.vector.grid import Buffer
+from swarm.vector.outer import OuterStep
 from swarm.vector.stored import pin_all
 
 _COLLECTED_EVERY = 100_000, 20, 50
@@ -97,13 +98,15 @@ class _OuterSteps:
     def __init__(self, scale: Scale) -> None:
         self._real = head._write_over
         self._pass_s = pass_s(scale.real.state_bytes / scale.real.fragments.count)
-        self._known: dict[tuple[int, bytes, tuple[float, ...], bytes], Successor] = {}
+        self._known: dict[tuple[int, bytes, tuple[float, ...], OuterStep | None, bytes], Successor] = {}
 
-    async def __call__(self, run: Run, before: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
-        key = before.round, before.state_digest, tuple(peers), b"".join(results)
+    async def __call__(
+        self, run: Run, before: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
+    ) -> Successor:
+        key = before.round, before.state_digest, tuple(peers), step, b"".join(results)
         await asyncio.sleep(self._pass_s)
         if key not in self._known:
-            made = await self._real(run, before, results, peers)
+            made = await self._real(run, before, results, peers, step)
             if self._known.setdefault(key, made) is not made:
                 made.release()  # another machine was quicker
             if len(self._known) > _KEPT_STEPS:

@@ -187,7 +187,7 @@ async def _all_have(run: Run, head: Head, chunks: range, find: Callable[..., obj
 
 
 async def _write_over(
-    run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None = None
+    run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
 ) -> Successor:
     """Takes the outer step in the head's own vectors, on each chunk that the next round averages."""
     fragments, whole, vectors = run.fragments, run.fragments.whole, head.vectors

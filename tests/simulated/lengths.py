@@ -22,7 +22,7 @@ from peers.training.learning_rate import share_by_tokens
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import restart as restarts
-from swarm.charter.manifest import Charter, Recipe
+from swarm.charter.manifest import Charter, Outer, Recipe
 from swarm.charter.needs import stated
 from swarm.node.training.interface import Update
 from swarm.reduce.inspector import QUANTISED, Inspector, rms_of
@@ -64,10 +64,10 @@ class Walker:
         weights_N += moved_N
 
 
-def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int) -> Charter:
+def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int, outer: Outer) -> Charter:
     """The settings of `tapestry found` for home links, with so small a model."""
     made = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
-    made = replace(with_codec(clocked(made, ROUND_S, is_guarded=True), "int2"), outer=BESIDE)
+    made = replace(with_codec(clocked(made, ROUND_S, is_guarded=True), "int2"), outer=outer)
     outer_VN = Run(made).rule.zero_state(base_N.size)
     digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
     training = replace(
@@ -86,8 +86,10 @@ def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers:
 class Crew:
     """A run of a learner's peers."""
 
-    def __init__(self, learner: Learner, chunk_elements: int, warmup_steps: int, servers: int = SERVERS) -> None:
-        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps, servers))
+    def __init__(
+        self, learner: Learner, chunk_elements: int, warmup_steps: int, servers: int = SERVERS, outer: Outer = BESIDE
+    ) -> None:
+        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps, servers, outer))
         self.sim._base_N = learner.base_N.copy()
         self._learner = learner
         self.steps: dict[int, int] = {}

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from fractions import Fraction
+from typing import Literal
 
 import msgspec
 import numpy as np
@@ -12,7 +13,7 @@ from torch import nn
 
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
-from swarm.charter.manifest import Nesterov, Training, Weights
+from swarm.charter.manifest import Nesterov, RateDecay, Training, Weights
 from swarm.charter.needs import stated
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.inner_steps import InnerSteps
@@ -63,18 +64,28 @@ class Learning(FakeTrainer):
 
 
 @pytest.mark.parametrize(("fragments", "delay_steps"), [(1, 0), (1, 2), (2, 0), (2, 2)])
-@pytest.mark.parametrize(("codec", "share"), [("float32", 1e-6), ("int8", 1e-2)])
+@pytest.mark.parametrize(
+    ("codec", "share", "schedule"),
+    [("float32", 1e-6, "constant"), ("int8", 1e-2, "constant"), ("float32", 1e-6, "adaptive")],
+)
 def test_a_swarm_computes_the_base_of_the_algorithm(
-    monkeypatch: pytest.MonkeyPatch, fragments: int, delay_steps: int, codec: str, share: float
+    monkeypatch: pytest.MonkeyPatch,
+    fragments: int,
+    delay_steps: int,
+    codec: str,
+    share: float,
+    schedule: Literal["constant", "adaptive"],
 ) -> None:
     """Real nodes add in another order and give chunks to other owners, so the rounding differs.
 
     One peer is twice as fast, and weighs twice as much. The others scale their updates up, and the outer rate
-    follows the weights.
+    follows the weights. The adaptive schedule fades from the third round on.
     """
     training = Training(inner_steps=STEPS * fragments, fragments=fragments, waits=not delay_steps)
     charter = make_charter(PEERS, codec=codec, chunk_elements=64)
-    charter = msgspec.structs.replace(charter, outer=Nesterov(lr=1.8, momentum=0.5, full_lr_peers=8))
+    outer = Nesterov(lr=1.8, momentum=0.5, full_lr_peers=8, schedule=schedule)
+    decay = RateDecay(from_round=3, rounds=40, tokens=30 * sum(SPEEDS) * STEPS * BATCH_TOKENS)
+    charter = msgspec.structs.replace(charter, outer=outer, lr_decay=decay)
     run = Run(stated(msgspec.structs.replace(charter, training=training, weights=Weights(policy="tokens"))))
     monkeypatch.setattr("tests.simulation.FakeTrainer", lambda number, _: Learning(number, run, delay_steps))
 

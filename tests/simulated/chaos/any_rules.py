@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from swarm import events
 from swarm.chain.position import kept_chain
 from swarm.chain.records import Record, Value, value_digest
-from swarm.charter.manifest import Admission, Charter, Quorum, SecureSum, Weights
+from swarm.charter.manifest import Admission, Charter, Quorum, RateDecay, SecureSum, Weights
 from swarm.charter.needs import stated
 from swarm.compat.charters import without_older_peers
 from swarm.errors import NetworkError, StateError
@@ -36,7 +36,7 @@ from tests.simulated.chaos.faults import MORE_ROUNDS, WITNESS, ClockedSchedule
 from tests.simulated.chaos.seeds import Outcome
 from tests.simulated.chaos.shapes import Shape
 from tests.simulated.steering import roll_back
-from tests.simulation import Simulation
+from tests.simulation import Simulation, adaptive
 
 _ROUND_TOKENS = 3000
 
@@ -159,6 +159,14 @@ class AnyRulesSchedule(ClockedSchedule):
         _check_one_record(sim)
         if not self.kinds["rollback"]:
             sim.check()
+
+
+class AdaptiveSchedule(AnyRulesSchedule):
+    """The same with the outer step of `tapestry found`, and a decay that may begin among the faults."""
+
+    def for_release(self, charter: Charter) -> Charter:
+        tokens = self.random.choice((0, 100_000, 400_000))
+        return adaptive(charter, RateDecay(from_round=self.random.randrange(12), rounds=100, tokens=tokens))
 
 
 def _head(sim: Simulation, number: int) -> bytes | int:

@@ -8,10 +8,12 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
+from peers.founding.pacing import BESIDE
+from peers.founding.presets import FROM_SCRATCH
 from swarm import events
 from swarm.chain.committee import barred
 from swarm.chain.lengths import MOST_REACHES
-from swarm.charter.manifest import Mean
+from swarm.charter.manifest import Mean, Outer
 from swarm.charter.needs import stated
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
@@ -33,10 +35,10 @@ BENDS: dict[str, Callable[[Vector], Vector]] = {
 }
 
 
-@LONG
-def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled() -> None:
+@pytest.mark.parametrize("outer", [pytest.param(FROM_SCRATCH, marks=LONG), pytest.param(BESIDE, marks=LAB)])
+def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> None:
     async def main() -> None:
-        phases = await Story(Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500), crowd=6).play()
+        phases = await Story(Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer), crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
         assert max(phase.most_counted for phase in phases) == 6
         assert max(phase.refused_from for phase in phases) < 1000

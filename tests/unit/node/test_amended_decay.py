@@ -15,6 +15,7 @@ from swarm.node.training.link import NodeEnd, TrainerEnd
 from swarm.node.training.messages import Base, FromTrainer, Warned
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.grid import Fragments, Grid
+from swarm.vector.outer import OuterStep
 from tests.governing import changed
 from tests.unit.state.samples import small_charter, zero_head
 
@@ -28,14 +29,14 @@ def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: R
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
         end.tokens_at = lambda round_number, digest: 70
-        end.begin(replace(head, rules=replace(head.rules, charter=charter)))
+        end.begin(replace(head, rules=replace(head.rules, charter=charter), step=OuterStep(weight_decay_share=0.25)))
         trainer.await_charter()
         try:
             return msgspec.structs.replace(await asyncio.to_thread(trainer.receive), table=b"")
         finally:
             theirs.close()
 
-    assert asyncio.run(heard()) == Base(1, None, decay, tokens=70)
+    assert asyncio.run(heard()) == Base(1, None, decay, tokens=70, weight_decay_share=0.25)
 
 
 def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() -> None:

@@ -13,6 +13,7 @@ from swarm.chain.position import ChainPosition
 from swarm.chain.records import Record, Value, value_digest, verify_record
 from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run
+from swarm.chain.schedule import next_step
 from swarm.charter import passport as passports
 from swarm.charter.epochs import followed
 from swarm.charter.manifest import Charter
@@ -136,7 +137,9 @@ async def make_round(
     mean_N = np.random.default_rng(seed).standard_normal(run.grid.elements).astype(np.float32)
     results = tuple(run.codec.encode(mean_N[run.grid.bounds(chunk)]) for chunk in range(run.grid.chunks))
     everyone = roster.bitmap(set(range(len(crew))))
-    successor = await foresee(run, head, results, roster.effective_peers([everyone] * len(results)))
+    peers, tokens = roster.effective_peers([everyone] * len(results)), [seat.tokens for seat in roster.seats]
+    step = next_step(run, head.step, head.round + 1, max(peers), tokens) if run.is_adaptive else None
+    successor = await foresee(run, head, results, peers, step)
     value = Value(
         run_id=run.id,
         epoch=run.rules.epoch,
@@ -150,6 +153,7 @@ async def make_round(
         state_digest=successor.state_digest,
         documents=documents,
         amended_in=before.rules.since,
+        step=step,
         service=service_after(head.electorate.origin.service, roster, (everyone,) * run.grid.chunks),
     )
     encoded = wire.encode(value)

@@ -34,7 +34,7 @@ from tests.unit.state.samples import keep, make_chain
 
 ELEMENTS = 701
 """Odd, so that the last chunk of the momentum ends within a word."""
-HALVED = Nesterov(state_dtype="bfloat16")
+HALVED = Nesterov(lr=1.0, state_dtype="bfloat16", schedule="adaptive")
 
 
 def charter_of(genesis: int) -> Charter:
@@ -89,9 +89,8 @@ def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapsho
             partials = Partials(RUN, tmp_path / "download", pytest.fail)
             piece_n = FIRST.after.vectors[index // 3].chunk(index % 3)
             await partials.keep(await partials.open(target), index, chunk_bytes(piece_n))
-        await partials.step(
-            await partials.open(target), SECOND.after.state_digest, dict(enumerate(SECOND.results)), [3.0] * 3
-        )
+        decided = FIRST.after.mark.verify(RUN, SECOND.record)
+        await partials.step(await partials.open(target), decided, dict(enumerate(SECOND.results)))
         (file,) = (path.stat() for path in (tmp_path / "download").iterdir())
         base_N, m_N = await partials.finish(store)
         assert state_digest(RUN.grid, base_N, [m_N]) == SECOND.after.state_digest

@@ -56,7 +56,8 @@ class Node(FakeNode):
 
     def give_base(self, round_number: int, base_N: np.ndarray) -> None:
         self.put(base_N)
-        self.send(Base(round_number, lr_decay=self.decay))
+        share = 0.5**round_number if self.decay == DECAY else 1.0
+        self.send(Base(round_number, lr_decay=self.decay, weight_decay_share=share))
 
     def hear(self) -> FromTrainer:
         while isinstance(message := super().hear(), Skipped):
@@ -143,6 +144,7 @@ def test_a_recipe_clips_warms_up_and_decays(shard: Path, tmp_path: Path) -> None
         inner = optimizers.setdefault(0, torch.optim.AdamW(groups, betas=(0.9, 0.95), fused=True))
         for group in inner.param_groups:
             group["lr"] = OLD.inner_lr * shares[number]
+        inner.param_groups[0]["weight_decay"] = 0.05 if number < OLD.inner_steps else 0.025
         causal_loss(model, tokens_BL).backward()
         assert nn.utils.clip_grad_norm_(model.parameters(), 0.5) > 0.5, "there is something to clip"
         inner.step()

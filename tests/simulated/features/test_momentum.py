@@ -1,0 +1,134 @@
+"""The adaptive outer schedule in real nodes: through the fade, under a quality floor, and against a wrong leader."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
+from swarm.chain.position import kept_chain, kept_end
+from swarm.charter.manifest import LEAST_SHARE, QualityVotes, RateDecay
+from swarm.node.training.interface import Update
+from swarm.storage.head import Head
+from swarm.storage.tokens import TokensOnRecord
+from swarm.vector.outer import OuterStep
+from tests.governing import amendment
+from tests.simulated.chaos.checks import check_bugs, check_replay
+from tests.simulated.chaos.test_quality import charter, falls, swarm
+from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until
+from tests.simulated.steering import roll_back
+from tests.simulation import MEMBER_KEYS, REGIONS, FakeTrainer, Simulation, adaptive, clocked, make_charter
+
+PLANNED_TOKENS = 240_000
+"""120 rounds of two trainers."""
+
+
+def step_of(sim: Simulation, number: int = 0) -> OuterStep:
+    step = context(sim, number).head.step
+    assert step is not None
+    return step
+
+
+async def amend(sim: Simulation, **tables: dict[str, int]) -> None:
+    ctx = context(sim, 0)
+    epoch = ctx.head.rules.epoch
+    await ctx.replica.store.save_document(f"{epoch}.json", amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables))
+    await until(lambda: ctx.head.rules.epoch > epoch)
+
+
+def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jump(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The trainers descend a quadratic with noise, at a rate that decays."""
+    made, losses, states = FakeTrainer.made, dict[int, float](), dict[int, list[bytes]]()
+
+    def state(head: Head) -> list[bytes]:
+        return [vector_N[:].tobytes() for vector_N in head.vectors]
+
+    def decayed(trainer: FakeTrainer, head: Head) -> Update:
+        losses[head.round], states[head.round] = falls(head.base_N[:]), state(head)
+        update = made(trainer, head)
+        update.update_N[:] *= head.rules.lr_decay.share(head.round + 1, head.step.tokens if head.step else 0)
+        return update
+
+    monkeypatch.setattr(FakeTrainer, "made", decayed)
+    usual = clocked(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1], chunk_elements=2048), ROUND_S, is_guarded=True)
+
+    async def main() -> None:
+        sim = await home_run(2, behind_nat={1, 2}, charter=adaptive(usual, RateDecay(tokens=PLANNED_TOKENS)))
+        server, sim.draws_anew = context(sim, 0), True
+        await more_rounds(sim, 99)
+        paused, before = step_of(sim), state(server.head)
+        assert paused.momentum > 0 and 0.5 < paused.fade < 0.9
+
+        # A week without trainers, with a record in it.
+        sim.kill(1)
+        sim.kill(2)
+        sim.skipped_s += 7 * 86_400
+        await amend(sim, run={"expires": usual.run.expires + 1})
+        await asyncio.sleep(10 * ROUND_S)
+        assert sim.decided(0, server.head.round).value.is_empty
+        assert (step_of(sim), state(server.head)) == (paused, before)
+
+        # Two restarts and a newcomer.
+        for number in (1, 2, 3):
+            await sim.start(number, dialable=False)
+        await more_rounds(sim, 5)
+        assert counted(sim, 0) == {1, 2, 3} and {step_of(sim, number) for number in sim.peers} == {step_of(sim)}
+
+        late, earlier = step_of(sim), dict(states)
+        restart = await roll_back(sim, server.head.round - 2, or_earlier=True)
+        await until(lambda: server.head.round == restart.round, 0.001)
+        assert state(server.head) == earlier[restart.round] and late.fade < step_of(sim).fade < 1
+        await until(lambda: step_of(sim).fade < late.fade)
+
+        await amend(sim, lr_decay={"tokens": PLANNED_TOKENS + 40_000})
+        await more_rounds(sim, 3)
+        assert late.fade < step_of(sim).fade < 1
+
+        await amend(sim, run={"final_rounds": 4})
+        await sim.until_round(server.head.rules.last_round)
+        assert step_of(sim).fade == LEAST_SHARE
+        assert all(state(context(sim, number).head) == state(server.head) for number in sim.peers)
+
+        load = sim.peers[3].store.load_record
+        assert kept_end(sim.run_info, load).step == step_of(sim)
+        assert TokensOnRecord(sim.charter, load).at(server.head.round, server.head.record_digest) == step_of(sim).tokens
+        await sim.finish()
+        check_bugs(sim)
+        check_replay(sim, [decided for _, decided in kept_chain(sim.run_info, load)])
+
+    with memoised():
+        run_virtual(main())
+    fading = [loss for number, loss in sorted(losses.items()) if number > 100]
+    assert max(fading) < losses[90] and all(after < 1.2 * before for before, after in pairwise(fading))
+
+
+def test_a_quality_floor_does_not_reject_the_same_momentum_for_ever() -> None:
+    """Momentum overshoots the bottom of the quadratic, and a rejection keeps it."""
+
+    async def main() -> None:
+        sim = await swarm(dict.fromkeys(range(4), falls), adaptive(charter(4, QualityVotes(tolerance_percent=1.0))))
+        await sim.until_round(14)
+        await end(sim)
+        rejected = [sim.decided(0, number).value.is_rejected for number in range(1, 15)]
+        assert any(rejected) and (True, True) not in pairwise(rejected)
+
+    run_virtual(main())
+
+
+def test_no_step_of_a_leaders_own_choice_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        sim = await swarm({}, adaptive(make_charter(3)))
+        await sim.until_round(2)
+        leader = next(n for n, peer in sim.peers.items() if peer.id == context(sim, 0).replica.ballot(1).leader)
+        honest, wrong = sorted(sim.peers.keys() - {leader}), replace(step_of(sim), momentum=0.999)
+        monkeypatch.setattr(context(sim, leader).replica, "step_for", lambda *_, **__: wrong)
+        await sim.until_round(4, *honest)
+        assert wrong not in [sim.decided(honest[0], number).value.step for number in (3, 4)]
+        assert any("another outer step" in str(event) for event in sim.peers[honest[0]].seen)
+        await sim.finish()
+
+    run_virtual(main())

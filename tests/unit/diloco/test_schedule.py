@@ -1,0 +1,112 @@
+"""The adaptive outer schedule, whatever its constants."""
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+
+from peers.founding.presets import FROM_SCRATCH
+from peers.training.learning_rate import set_rate, share_by_tokens
+from swarm.chain.run import Run
+from swarm.chain.schedule import kept_step, next_step
+from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
+from swarm.diloco.algorithm import DiLoCo, Replica
+from swarm.vector.outer import OuterStep
+from swarm.vector.weights import effective_peers
+from tests.simulation import adaptive, clocked, make_charter
+
+CHARTER = adaptive(clocked(make_charter(1, elements=1024, chunk_elements=256), is_guarded=True))
+ENDLESS = Run(CHARTER)
+PLAIN = Run(
+    replace(CHARTER, outer=Nesterov(lr=FROM_SCRATCH.lr, momentum=0.0, full_lr_peers=FROM_SCRATCH.full_lr_peers))
+)
+MEAN_N = np.random.default_rng(0).standard_normal(64, np.float32)
+
+
+def step_of(peers: int, before: OuterStep | None = None, run: Run = ENDLESS) -> OuterStep:
+    return next_step(run, before, 1, effective_peers([2] * peers), [100] * peers)
+
+
+def moved(run: Run, step: OuterStep | None, peers: float, mean_N: np.ndarray = MEAN_N) -> np.ndarray:
+    """A step's change of the base, after an earlier one has left momentum."""
+    base_N, state_VN = np.zeros_like(mean_N), run.rule.zero_state(mean_N.size)
+    run.rule.step(base_N.copy(), state_VN, np.ones_like(mean_N), 1)
+    run.rule.step(base_N, state_VN, mean_N, 2, peers=peers, scheduled=step)
+    return base_N
+
+
+def test_more_peers_get_more_momentum_and_less_weight_decay() -> None:
+    few, many, crowd = map(step_of, (2, 8, 10_000))
+    assert 0 < few.momentum < many.momentum <= crowd.momentum == pytest.approx(FROM_SCRATCH.momentum)
+    assert 1 >= few.weight_decay_share > many.weight_decay_share >= crowd.weight_decay_share > 0
+
+
+def test_a_lone_peer_gets_its_own_update_even_after_a_crowd() -> None:
+    step = step_of(1, step_of(50))
+    assert np.array_equal(moved(ENDLESS, step, 1), -MEAN_N) and step.weight_decay_share == 1
+
+
+@pytest.mark.parametrize("decay", [RateDecay(tokens=2400), RateDecay(from_round=2)])
+@pytest.mark.parametrize("in_chunk", [3, 8])
+def test_a_very_short_run_takes_the_step_without_momentum(decay: RateDecay, in_chunk: int) -> None:
+    run = Run(replace(CHARTER, lr_decay=decay))
+    assert np.array_equal(moved(run, step_of(8, run=run), in_chunk), moved(PLAIN, None, in_chunk))
+
+
+def test_the_fade_is_the_inner_rates_decay_without_its_warm_up() -> None:
+    training, decay = Training(recipe=Recipe(warmup_steps=100)), RateDecay(tokens=10**6)
+    run = Run(replace(CHARTER, training=training, lr_decay=decay))
+    late = step_of(8, OuterStep(tokens=899_200), run)
+    assert step_of(8, run=run).fade == 1
+    assert late.fade == share_by_tokens(training, decay, 1, late.tokens) == pytest.approx(0.5)
+    assert moved(run, late, 8, 0 * MEAN_N) == pytest.approx(-late.lr * 0.5 * late.momentum**2)
+
+
+def test_the_base_does_not_coast_without_contributors_or_tokens() -> None:
+    busy = step_of(8)
+    idle = next_step(ENDLESS, busy, 2, 8, [])
+    assert moved(ENDLESS, busy, 8, 0 * MEAN_N).all()
+    assert not moved(ENDLESS, busy, effective_peers([]), 0 * MEAN_N).any()
+    assert not moved(ENDLESS, idle, 8, 0 * MEAN_N).any()
+    assert idle.weight_decay_share == busy.weight_decay_share and step_of(8, idle) == step_of(8, busy)
+
+
+def test_a_rejection_drops_the_momentum_of_every_fragment_once() -> None:
+    run = Run(replace(CHARTER, training=Training(fragments=4)))
+    step = kept_step(step_of(8), is_rejected=True)
+    assert [(step := step_of(8, step, run)).momentum > 0 for _ in range(5)] == [False] * 4 + [True]
+
+
+def test_from_one_peer_to_fifty_and_back_the_loss_does_not_jump_and_guards_leave_out_nobody() -> None:
+    """On a quadratic with noise. Curvatures range from flat to nearly one that a round's steps descend whole."""
+    random, curvature_N = np.random.default_rng(0), np.geomspace(0.01, 0.7, 1024, dtype=np.float32)
+    random.shuffle(curvature_N)
+    replicas = [Replica(str(number), torch.zeros(1024)) for number in range(50)]
+
+    def inner_step(_round: int, ending: Sequence[Replica]) -> None:
+        for replica in ending:
+            replica.load((1 - curvature_N) * replica.weights() + random.standard_normal(1024, np.float32) / 100)
+
+    run = Run(replace(CHARTER, training=Training(inner_steps=1)))
+    diloco = DiLoCo(run=run, base_N=np.zeros(1024, np.float32), replicas=replicas, inner_step=inner_step)
+    losses, decays = list[float](), list[float]()
+    for number, peers in enumerate([1] * 60 + [50] * 15 + [1] * 15, 1):
+        diloco.round(number, replicas[:peers])
+        losses.append(float(curvature_N @ diloco.base_N**2))
+        decays.append(diloco.weight_decay)
+        assert not any(one.judge.leaves_out(other.name) for one in replicas[:peers] for other in replicas[:peers])
+    assert max(losses[60:]) < 1.1 * max(losses[40:60]) and losses[74] < losses[59] / 2
+    assert decays[74] < decays[59] == decays[-1] == run.charter.training.inner_weight_decay
+
+
+def test_set_rate_scales_each_groups_own_weight_decay_and_puts_it_back() -> None:
+    groups: list[dict[str, float]] = [{"weight_decay": 0.2}, {"weight_decay": 0.0}, {}]
+    optimizer = SimpleNamespace(param_groups=groups, inner_lr=1, lr_decay=RateDecay(), round=1, tokens_of_run=0)
+    for share in (1.0, 0.5, 0.5, 0.25, 1.0):
+        optimizer.weight_decay_share = share
+        set_rate(cast(Any, optimizer), CHARTER.training)
+        assert [group.get("weight_decay") for group in groups] == [0.2 * share, 0.0, None]
