@@ -200,8 +200,7 @@ class CatchUp:
     def _is_replay_cheap(self) -> bool:
         run = self._run
         rounds = self.records.mark.round - self._reached - len(self._collected)
-        state_bytes = 4 * run.grid.elements * (1 + run.rule.vectors)
-        most = max(run.kept_rounds, state_bytes // run.of_round(1).encoded_bytes_total)
+        most = max(run.kept_rounds, run.state_bytes // run.of_round(1).encoded_bytes_total)
         return self._head is not None and rounds <= most
 
     async def _replay(self) -> bool:
@@ -275,9 +274,7 @@ class CatchUp:
             decided = None if before is None else self.records.after(before)
             if decided is None or not await self._insist(number, self._partials.steppable(partial)):
                 break  # the pieces stay until a donor shows a newer state, so an outage costs none of them
-            results = self._collected.pop(decided.digest)
-            means = None if decided.value.keeps_base else results
-            await self._partials.step(partial, decided.value.state_digest, means, decided.effective_peers)
+            await self._partials.step(partial, decided, self._collected.pop(decided.digest))
         self._collected.clear()
 
     async def _download_at(self, mark: ChainPosition) -> Download:

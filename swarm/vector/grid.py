@@ -4,9 +4,9 @@ Shape letters in this package: N elements of a vector (or of the slice at hand),
 of a block.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +15,12 @@ from swarm.errors import ProtocolError
 
 Vector = npt.NDArray[np.float32]
 """A flat, C-contiguous float32 array."""
+StateVector = npt.NDArray[Any]
+"""A vector of a state as it is held, hashed and sent: a `Vector`, or for a momentum in bfloat16 its bits."""
+DType = np.dtype[Any]
+FLOAT32: DType = np.dtype("<f4")
+BFLOAT16: DType = np.dtype("<u2")
+"""numpy has no bfloat16, so arrays hold the bits. `halved.py` converts them."""
 _TILE_ELEMENTS = 32_768
 MAX_MAGNITUDE = 2.0**100
 """Largest absolute value that may be encoded: 255 peers at weight 2**20 still sum to a finite float32."""
@@ -34,7 +40,10 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Readable(Protocol):
-    """A float32 vector that may be too large for memory: an array, a vector in a chunk store, or one in a file."""
+    """A float32 vector that may be too large for memory: an array, a vector in a chunk store, or one in a file.
+
+    The one exception is a state's momentum in `BFLOAT16`, whose slices are bits. Only the outer step computes on them.
+    """
 
     @property
     def size(self) -> int: ...
@@ -42,6 +51,14 @@ class Readable(Protocol):
     def __getitem__(self, part: slice, /) -> Vector:
         """Some elements, as a view or as a copy."""
         ...
+
+
+def dtype_of(vector_N: Readable) -> DType:
+    return vector_N[:0].dtype
+
+
+def bytes_of(vectors: Iterable[Readable]) -> int:
+    return sum(vector_N.size * dtype_of(vector_N).itemsize for vector_N in vectors)
 
 
 class Writable(Readable, Protocol):
