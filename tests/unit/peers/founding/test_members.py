@@ -7,6 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from peers.data.choice import choose
+from peers.founding.pacing import SHORT
+from peers.founding.presets import FROM_SCRATCH
 from peers.privacy.account import Charge, epsilon_of
 from peers.privacy.demanded import write_policy
 from swarm.chain.run import Run
@@ -45,6 +47,7 @@ def test_lone_members_of_their_countries_mask_their_updates() -> None:
     charter = drafted(THREE)
     assert [each.jurisdictions for each in charter.regions] == [("DE",), ("FR",), ("ES",)]
     assert charter.aggregation.across_regions and (charter.training.due, charter.quorum.kind) == ("steps", "majority")
+    assert charter.outer == FROM_SCRATCH
 
 
 def test_members_of_one_region_go_by_the_clock_under_a_cap() -> None:
@@ -59,7 +62,7 @@ def test_members_of_one_region_go_by_the_clock_under_a_cap() -> None:
 def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
     charter = drafted(f"{THREE} --secure --epsilon 3 --rounds 20 --inner-steps 5")
     assert 2.85 < epsilon_of([Charge(charter.privacy.noise_multiplier, 64 / 3000, 100)], 1e-6) <= 3
-    assert not charter.quorum.island
+    assert not charter.quorum.island and charter.outer == SHORT
 
 
 @pytest.mark.parametrize(
