@@ -40,7 +40,7 @@ MEMORY: tuple[tuple[str, str, tuple[Cell, ...]], ...] = (
     ),
     (
         "momentum",
-        "4 N bytes, if there is any",
+        "2 N or 4 N bytes, if any",
         (("kept", "k"), ("kept", "k"), ("kept", "k"), ("step tried", "r"), ("step, in place", "w")),
     ),
     (

@@ -125,7 +125,7 @@ def disk(state: Path) -> Finding:
     found = f"{free_bytes / 1e9:.1f} GB are free in {place}"
     if free_bytes >= MIN_FREE_DISK_BYTES:
         return good("disk", found)
-    return note("disk", found, "checkpoints are two states of 8 bytes a parameter: choose a larger disk with --state")
+    return note("disk", found, "two checkpoints take 4 to 8 bytes a parameter each: choose a larger disk with --state")
 
 
 def descriptors() -> Finding:
