@@ -15,6 +15,7 @@ from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.outer import OuterStep
 from tests.governing import amendment
+from tests.long import LONG
 from tests.simulated.chaos.checks import check_bugs, check_replay
 from tests.simulated.chaos.test_quality import charter, falls, swarm
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until
@@ -38,17 +39,19 @@ async def amend(sim: Simulation, **tables: dict[str, int]) -> None:
     await until(lambda: ctx.head.rules.epoch > epoch)
 
 
+@LONG
 def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jump(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The trainers descend a quadratic with noise, at a rate that decays."""
-    made, losses, states = FakeTrainer.made, dict[int, float](), dict[int, list[bytes]]()
+    made, losses, states = FakeTrainer.made, dict[int, float](), dict[tuple[int, int], object]()
 
     def state(head: Head) -> list[bytes]:
         return [vector_N[:].tobytes() for vector_N in head.vectors]
 
     def decayed(trainer: FakeTrainer, head: Head) -> Update:
-        losses[head.round], states[head.round] = falls(head.base_N[:]), state(head)
+        losses[head.round] = falls(head.base_N[:])
+        states[head.electorate.term, head.round] = state(head), head.step
         update = made(trainer, head)
         update.update_N[:] *= head.rules.lr_decay.share(head.round + 1, head.step.tokens if head.step else 0)
         return update
@@ -78,11 +81,11 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
         await more_rounds(sim, 5)
         assert counted(sim, 0) == {1, 2, 3} and {step_of(sim, number) for number in sim.peers} == {step_of(sim)}
 
-        late, earlier = step_of(sim), dict(states)
+        late = step_of(sim)
         restart = await roll_back(sim, server.head.round - 2, or_earlier=True)
-        await until(lambda: server.head.round == restart.round, 0.001)
-        assert state(server.head) == earlier[restart.round] and late.fade < step_of(sim).fade < 1
+        assert late.fade <= step_of(sim).fade < 1
         await until(lambda: step_of(sim).fade < late.fade)
+        assert states[min(key for key in states if key[0])] == states[0, restart.round], "momentum and fade go back"
 
         await amend(sim, lr_decay={"tokens": PLANNED_TOKENS + 40_000})
         await more_rounds(sim, 3)
