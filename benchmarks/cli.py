@@ -223,6 +223,7 @@ def scaling(
         typer.Option(help="480 outer steps (long) or 30 (short, or small); large has ten times the parameters."),
     ] = None,
     full: Annotated[bool, typer.Option("--full", help="Train 26 million parameters on a GPU, for hours.")] = False,
+    rough: Annotated[bool, typer.Option("--rough", help="Add unequal and absent peers to the long size.")] = False,
     adopt: Annotated[
         str | None,
         typer.Option(metavar="MODEL", help="Continue this open model instead, such as EleutherAI/pythia-14m."),
@@ -240,7 +241,7 @@ def scaling(
 
     Simulates the defaults of `tapestry found` for home links, and those of release 0.9, on real text. The default
     size is long: all swarms have the same tokens, and the baselines are tuned in batch, rate and weight decay. 8 peers
-    are also measured with unequal speeds, with a third missing, and with longer and shorter rounds.
+    are also measured with the public run's rounds, and with an average after every step.
 
     One seed with 8 peers takes about ten minutes of processor time. Finished trainings are cached.
 
@@ -251,6 +252,8 @@ def scaling(
         raise UsageError("--full has a size of its own: leave out --size")
     save(out)
     name = "full" if full else "short" if size == "small" else size or ("long" if adopt is None else "short")
+    if rough and name != "long":
+        raise UsageError("--rough adds rows only to --size long: leave it out")
     if adopt is not None:
         if name.startswith("long"):
             raise UsageError("--adopt has no long setting: take --size short or --size large")
@@ -262,7 +265,7 @@ def scaling(
         return
     from benchmarks.scaling import measure, plots, report
 
-    document = measure.run(peers or (), seed or (), language or (), size=name, on=on, say=say)
+    document = measure.run(peers or (), seed or (), language or (), size=name, is_rough=rough, on=on, say=say)
     show(document, report.lines(document), as_json=json)
     if out is not None:
         save(out, "scaling", document, plots.plot(document))

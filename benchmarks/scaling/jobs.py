@@ -68,15 +68,13 @@ _LONG = Size(
     heads=2,
     initializer_range=0.12,
     batch_size=8,
-    steps=32 * 4 * 480,  # 32 peers make one step in each round of the four fragments
+    steps=32 * 2 * 480,  # 32 peers make two steps between syncs
     outer_steps=480,
     held_out_bytes=262_144,
 )
 SIZES = {
     "long": _LONG,
-    "long-large": replace(
-        _LONG, hidden_size=96, intermediate_size=336, heads=3, initializer_range=0.08, steps=_LONG.steps // 2
-    ),
+    "long-large": replace(_LONG, hidden_size=96, intermediate_size=384, heads=3, initializer_range=0.08),
     "short": Size(hidden_size=48, intermediate_size=128, layers=2, heads=2, initializer_range=0.1),
     "large": Size(hidden_size=128, intermediate_size=384, layers=3, heads=4, initializer_range=0.07, steps=640),
     "full": Size(
@@ -147,7 +145,7 @@ class SwarmJob(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sources(self) -> tuple[str, ...]:
-        return (*SWARM_SOURCES, type(self.task).__module__)
+        return (*SWARM_SOURCES, *["swarm.chain.schedule"] * Run(self.charter).is_adaptive, type(self.task).__module__)
 
     def run(self) -> tuple[float, ...]:
         task, model, scores = self.task, self.task.model(), list[float]()

@@ -53,7 +53,14 @@ _CURVE = 1 / 16, 1 / 8, 1 / 4, 1 / 2, 0.8, 0.9
 
 
 def run(
-    peers: Sequence[int], seeds: Sequence[int], languages: Sequence[str], *, size: str, on: Choice | None, say: Say
+    peers: Sequence[int],
+    seeds: Sequence[int],
+    languages: Sequence[str],
+    *,
+    size: str,
+    is_rough: bool,
+    on: Choice | None,
+    say: Say,
 ) -> Document:
     """Measures the rows of these numbers of peers. An empty sequence stands for the default.
 
@@ -63,7 +70,8 @@ def run(
     peers, seeds = sorted(set(peers or PEERS)), list(dict.fromkeys(seeds or SEEDS))
     languages, machine, device = sorted(set(languages or LANGUAGES)), fingerprint(), device_for(size, on)
     setting = Setting.of(SIZES[size], languages, say, device.kind)
-    rows_of = partial(long_rows, setting, SIZES[size]) if SIZES[size].outer_steps else partial(short_rows, setting)
+    is_long = bool(SIZES[size].outer_steps)
+    rows_of = partial(long_rows, setting, SIZES[size], is_rough) if is_long else partial(short_rows, setting)
     rows = [row for count in peers for row in rows_of(count)]
     if size.endswith("large"):  # a check that a processor can afford
         rows = [row for row in rows if row.name in (DEFAULTS, RELEASE_0_9, RELEASE_0_8)]
@@ -75,7 +83,7 @@ def run(
     )
     assert isinstance(setting.task, ByteTask)
     return Document(
-        **setting.described(device, pool, seeds, words),
+        **setting.described(device, pool, seeds, words + ["--rough"] * is_rough),
         machine=machine,
         languages=tuple(languages),
         text_bytes=sum(Path(path).stat().st_size for path in setting.task.train),
@@ -83,7 +91,7 @@ def run(
         weights=setting.defaults.weights,
         results=results,
         baselines=measurement.baselines(),
-        bars=bars(results, is_long=bool(SIZES[size].outer_steps)),
+        bars=bars(results, is_long=is_long),
         trainings=len(pool.trained) + len(pool.cached),
         cached_trainings=len(pool.cached),
     )

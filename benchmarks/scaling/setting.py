@@ -9,7 +9,6 @@ A long setting shortens the rounds, so that every swarm has the same tokens and 
     job.run()                                   or, cached and side by side:  Pool(say, cache_folder()).results([job])
 """
 
-import dataclasses
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -105,12 +104,17 @@ class Setting:
             delay_steps=math.ceil(away * round_steps),
         )
 
-    def with_rounds(self, rounds: int, round_steps: int) -> Self:
-        """The same with other rounds, whose results are late by the same share of a round."""
+    def paced(self, peers: int, steps: int, inner_steps: int) -> tuple[Charter, Swarm]:
+        """Equal peers that each make `steps`, and about `inner_steps` between syncs.
+
+        Results are late by the usual share of that interval. A round needs a step, so it may take fewer fragments.
+        """
         usual = self.defaults.training
-        defaults = replace(self.defaults, training=replace(usual, inner_steps=round_steps * usual.fragments))
-        delay_steps = math.ceil(self.delay_steps * round_steps / usual.round_steps)
-        return dataclasses.replace(self, defaults=defaults, rounds=max(1, rounds), delay_steps=delay_steps)
+        fragments = min(usual.fragments, inner_steps)
+        training = replace(usual, inner_steps=inner_steps // fragments * fragments, fragments=fragments)
+        delay_steps = self.delay_steps * training.inner_steps / usual.inner_steps
+        swarm = Swarm(speeds=(1.0,) * peers, rounds=max(1, steps // training.round_steps), delay_steps=delay_steps)
+        return replace(self.defaults, training=training), swarm
 
     def swarm(self, peers: int) -> Swarm:
         """So many equal peers."""
@@ -177,25 +181,24 @@ def short_rows(setting: Setting, peers: int) -> Iterator[Row]:
         yield Row(with_slow(peers), defaults, replace(equal, speeds=equal.speeds + (_SLOW,) * SLOW_PEERS[peers]))
 
 
-def long_rows(public: Setting, size: Size, peers: int) -> Iterator[Row]:
-    """The same for a long setting. All rows have the same tokens."""
-    steps, usual = max(1, size.steps // peers), public.defaults.training
-    round_steps = max(1, steps // (size.outer_steps * usual.fragments))
-    setting = public.with_rounds(steps // round_steps, round_steps)
-    defaults, equal = setting.defaults, setting.swarm(peers)
+def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Iterator[Row]:
+    """The same for a long setting, where all have the same tokens. `is_rough` adds unequal and absent peers."""
+    steps, usual = max(1, size.steps // peers), setting.defaults.training
+    defaults, equal = setting.paced(peers, steps, max(1, steps // size.outer_steps))
     yield from _with_both_recipes(DEFAULTS, defaults, equal)
     if peers == USUAL_PEERS:
         yield Row(CEILING, _in_every_step(defaults, peers), replace(equal, rounds=steps, delay_steps=0))
-        rounds = max(1, steps // usual.round_steps)
-        yield from _with_both_recipes(PUBLIC, public.defaults, replace(public.swarm(peers), rounds=rounds))
+        yield from _with_both_recipes(PUBLIC, *setting.paced(peers, steps, usual.inner_steps))
+    if peers == USUAL_PEERS and is_rough:
         missing = replace(equal, missing_share=1 / 3, rounds=equal.rounds * 3 // 2)
         yield from _with_both_recipes(MISSING, defaults, missing)
         yield from _with_both_recipes(UNEQUAL, defaults, _unequal(equal))
-    if peers == MANY_PEERS:
-        nights = replace(setting.swarm(_NIGHT_PEERS), has_nights=True)
-        made = accumulate(round_steps * len(nights.present(number)) for number in count(1))
+    if peers == MANY_PEERS and is_rough:
+        charter, crowd = setting.paced(_NIGHT_PEERS, steps, usual.fragments)
+        nights = replace(crowd, has_nights=True)
+        made = accumulate(len(nights.present(number)) for number in count(1))
         rounds = next(number for number, so_far in enumerate(made, 1) if so_far >= size.steps)
-        yield from _with_both_recipes(NIGHTS, defaults, replace(nights, rounds=rounds))
+        yield from _with_both_recipes(NIGHTS, charter, replace(nights, rounds=rounds))
 
 
 def _with_both_recipes(name: str, charter: Charter, swarm: Swarm) -> tuple[Row, Row]:

@@ -26,12 +26,13 @@ from benchmarks.harness import say
 from peers.models.loss import Loss, causal_loss
 from peers.models.model import load_vector
 from peers.training.inner_optimizer import inner_optimizer
-from peers.training.learning_rate import share_by_tokens
+from peers.training.learning_rate import follow_outer_step, share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, RateDecay, Training
 from swarm.clock import process_s
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.vector.flatten import named_parameters
+from swarm.vector.outer import OuterStep
 
 Batch = NDArray[np.int64]
 """Tokens, [B, L+1]."""
@@ -54,8 +55,8 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True):
     speeds: tuple[float, ...]
     """Of each peer. A peer of speed 1 makes the charter's `round_steps` in a round."""
     rounds: int
-    delay_steps: int
-    """Steps at speed 1 that are made before a round's result arrives; 0 if trainers wait."""
+    delay_steps: float
+    """Steps at speed 1 that are made before a round's result arrives, on average; 0 if trainers wait."""
     missing_share: float = 0.0
     """Share of the peers that are away. They are drawn anew for each `STRETCH_ROUNDS`."""
     seed: int = 0
@@ -111,9 +112,7 @@ class Trainers:
             model.set_attn_implementation("eager")  # vmap cannot batch the fused attention
         model.train()
 
-    def step(
-        self, peers: Sequence[int], batches: Sequence[Batch], lr: float, weight_decay: float | None = None
-    ) -> None:
+    def step(self, peers: Sequence[int], batches: Sequence[Batch], lr: float, outer: OuterStep | None = None) -> None:
         """One inner step of each of these peers, on its batch. A gradient that is not finite is dropped."""
         stepping: set[int] = set()
         for peer, gradient_N in zip(peers, self.gradients(peers, batches), strict=True):
@@ -131,8 +130,7 @@ class Trainers:
                     parameter.grad = None if had_gradient else self._gradient_views[peer][name]
         for group in self._inner.param_groups:
             group["lr"] = lr
-            if weight_decay is not None and group["weight_decay"]:
-                group["weight_decay"] = weight_decay
+        follow_outer_step(self._inner.param_groups, outer)
         self._inner.step()
 
     def gradients(self, peers: Sequence[int], batches: Sequence[Batch]) -> Iterator[Tensor]:
@@ -185,11 +183,16 @@ def train_swarm(
 
     def inner_step(_round: int, ending: Sequence[Replica]) -> None:
         peers = [replicas.index(replica) for replica in ending]
-        trainers.step(peers, [next(streams[peer]) for peer in peers], schedule.next_rate(len(peers)), run.weight_decay)
+        trainers.step(peers, [next(streams[peer]) for peer in peers], schedule.next_rate(len(peers)), run.step)
 
     base_N = replicas[0].weights()
-    run = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step, delay_steps=swarm.delay_steps)
+    run = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step)
     for number in range(1, swarm.rounds + 1):
+        # The last round's result is late by whole steps, whose mean is the swarm's delay.
+        late = math.floor(number * swarm.delay_steps) - math.floor((number - 1) * swarm.delay_steps)
+        if not late:
+            run.outer_step()
+        run.delay_steps = max(1, late)
         run.round(number, [replicas[peer] for peer in swarm.present(number)])
         if after and number in after:
             load_vector(model, base_N)

@@ -1,4 +1,4 @@
-"""Finds the best hyperparameters, and the amount of data-parallel training that reaches a loss. Trains nothing itself."""
+"""Finds the best hyperparameters, and how much data-parallel training reaches a loss. Trains nothing itself."""
 
 import asyncio
 import math
@@ -11,6 +11,8 @@ from msgspec.structs import astuple, replace
 
 MOST_RATES = 10
 """A search ends after so many trials for each of its hyperparameters, even if it has not found their best values."""
+_NOISE = 0.002
+"""Seeds differ by more than this share of the loss. A search takes such a gain, but does not go on from it."""
 
 Bound = Literal["", "at most", "at least", "roughly"]
 """Empty for a measured figure. A mean of upper and lower bounds is rough."""
@@ -48,20 +50,22 @@ class Tried(Tuning, frozen=True):
 class Search(msgspec.Struct, frozen=True):
     best: Tuning
     is_bracketed: bool
-    """Whether half and double of each searched value were tried, and were no better."""
+    """Whether half and double of each searched value were tried, and were no better but for noise."""
     tried: tuple[Tried, ...]
 
 
 async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, names: Sequence[str]) -> Search:
     """Coordinate descent: halves or doubles the named values in turn, until no such change lowers the loss."""
-    best, losses = first, dict[Tuning, float]()
+    centre, losses = first, dict[Tuning, float]()
     while True:
-        lines = ([replace(best, **{name: getattr(best, name) * factor}) for factor in (1, 0.5, 2)] for name in names)
+        lines = ([replace(centre, **{name: getattr(centre, name) * by}) for by in (1, 0.5, 2)] for name in names)
         untried = next(filter(None, ([one for one in line if one not in losses] for line in lines)), None)
         if untried is None or len(losses) >= MOST_RATES * len(names):
-            return Search(best, untried is None, tuple(Tried(*astuple(one), losses[one]) for one in sorted(losses)))
+            tried = tuple(Tried(*astuple(one), losses[one]) for one in sorted(losses))
+            return Search(min(losses, key=losses.__getitem__), untried is None, tried)
         losses.update(zip(untried, await asyncio.gather(*map(loss_at, untried)), strict=True))
-        best = min(losses, key=losses.__getitem__)
+        if losses[best := min(losses, key=losses.__getitem__)] < losses[centre] * (1 - _NOISE):
+            centre = best
 
 
 async def search_worth(

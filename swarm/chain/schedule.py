@@ -25,6 +25,8 @@ _RISE = 1.0
 before a crowd's gain multiplies it."""
 _DECAYED_GAIN = 1.8
 """The outer step multiplies weight decay too. The charter's weight decay is meant for this factor."""
+_LAG_SHARE = 1 / 3
+"""Of the steps between two syncs. An inner momentum that lags by more swings against the outer one, and diverges."""
 
 
 def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tokens: Sequence[int]) -> OuterStep:
@@ -52,11 +54,16 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
     gain = max(1.0, level)
     lr = max(1.0, rule.rate(peers) / gain)
     total = min((before.tokens if before else 0) + sum(tokens), 2**62)
+    training, momentum = run.charter.training, 1 - 1 / gain
+    # Fast peers weigh more in the mean. Without fragments, a result arrives only shortly before the next sync.
+    steps = sum(each * each for each in tokens) / (sum(tokens) * training.batch_size * training.sequence_length)
+    steps *= fragments if training.waits or fragments > 1 else 0.25
     return OuterStep(
         lr=lr,
-        momentum=1 - 1 / gain,
+        momentum=momentum,
         fade=decay.share(number + 1, total),
         weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * gain)),
+        most_inner_lag=_LAG_SHARE * steps / momentum if momentum else None,
         level=level,
         tokens=total,
     )

@@ -80,12 +80,8 @@ class DiLoCo:
     def __post_init__(self) -> None:
         self._momentum_VN = self.run.rule.zero_state(self.base_N.size)
         self._on_its_way: tuple[int, Reduced, list[int]] | None = None
-        self._step: OuterStep | None = None
-
-    @property
-    def weight_decay(self) -> float:
-        """For the next inner steps. Outer momentum multiplies it, so an adaptive schedule lowers it."""
-        return self.run.charter.training.inner_weight_decay * (self._step.weight_decay_share if self._step else 1.0)
+        self.step: OuterStep | None = None
+        """The latest one of an adaptive schedule. Inner optimizers follow it (peers/training/learning_rate.py)."""
 
     def round(self, number: int, present: Sequence[Replica]) -> None:
         """One round of the peers that are present. Rounds count from 1."""
@@ -150,13 +146,13 @@ class DiLoCo:
             return
         (number, reduced, tokens), self._on_its_way = self._on_its_way, None
         if self.run.is_adaptive:  # more peers and a longer run get more momentum (chain/schedule.py)
-            self._step = next_step(self.run, self._step, number, max(reduced.peers), tokens)
+            self.step = next_step(self.run, self.step, number, max(reduced.peers), tokens)
         rule, fragments = self.run.rule, self.run.fragments
         count = (number - 1) // fragments.count + 1
         for (there, here), peers in zip(fragments.places(fragments.of_round(number)), reduced.peers, strict=True):
             # Nesterov (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * momentum * m)
             momentum_Vn = tuple(m_N[there] for m_N in self._momentum_VN)
-            rule.step(self.base_N[there], momentum_Vn, reduced.mean_F[here], count, peers=peers, scheduled=self._step)
+            rule.step(self.base_N[there], momentum_Vn, reduced.mean_F[here], count, peers=peers, scheduled=self.step)
         where_F = self._elements(number)
         for replica in self.replicas:
             weights_N = replica.weights()

@@ -32,6 +32,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.privacy import Receipt
 from swarm.vector.flatten import check_length, places, put, schema, schema_digest
 from swarm.vector.grid import Fragments, Grid, Readable, Vector
+from swarm.vector.outer import OuterStep
 from swarm.vector.stored import StoredVector
 
 T = TypeVar("T")
@@ -113,8 +114,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """How the built-in trainer's learning rate falls, by the rules in force."""
         self.inner_lr = training.inner_lr
         """The charter's peak rate, by the rules in force."""
-        self.weight_decay_share = 1.0
-        """The factor for weight decay that suits the outer momentum on record; `set_rate` applies it."""
+        self.outer_step: OuterStep | None = None
+        """The last one on record under an adaptive schedule. `set_rate` suits weight decay and momentum to it."""
         self.is_interrupted = False
         """Whether a person has asked the loop to end."""
         # An inner optimizer without any setting is a stand-in: the real one has stepped before `step` is called.
@@ -127,11 +128,6 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def round(self) -> int:
         """The round being trained for."""
         return self._round
-
-    @property
-    def weight_decay(self) -> float:
-        """The charter's weight decay, times `weight_decay_share`."""
-        return self._training.inner_weight_decay * self.weight_decay_share
 
     @property
     def base_N(self) -> Vector:
@@ -380,7 +376,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._ranks.wait()  # the first rank's next message lets the node drop the older base
         if not (base.keeps and self.steps):
             self._start_counting()
-        self._round, self.lr_decay, self.weight_decay_share = base.round, base.lr_decay, base.weight_decay_share
+        self._round, self.lr_decay, self.outer_step = base.round, base.lr_decay, base.outer_step
         self.inner_lr = base.inner_lr or self._training.inner_lr
         self._count.follow(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)

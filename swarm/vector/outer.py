@@ -40,6 +40,8 @@ class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     fade: float = 1.0
     weight_decay_share: float = 1.0
     """The factor for the trainers' weight decay from this record on."""
+    most_inner_lag: float | None = None
+    """Steps by which the trainers' own momentum may delay a gradient."""
     level: float = 1.0
     """The gain from which the next round's may rise; below 1 for a while after a rejection."""
     tokens: int = 0

@@ -202,9 +202,9 @@ class NodeEnd:
         charter = head.rules.charter
         since_s = None if seconds is None or charter.training.waits else process_s()
         rate = charter.training.inner_lr if head.rules.epoch else None
-        decay, share = head.rules.lr_decay, head.step.weight_decay_share if head.step else 1.0
+        decay = head.rules.lr_decay
         order = messages.Base(
-            self._round, seconds, decay, keeps, is_fresh, since_s=since_s, inner_lr=rate, weight_decay_share=share
+            self._round, seconds, decay, keeps, is_fresh, since_s=since_s, inner_lr=rate, outer_step=head.step
         )
         self._giving = asyncio.create_task(self._give_base(order, head.record_digest, head.base_N.pin()))
         return self._update

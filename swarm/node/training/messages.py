@@ -11,6 +11,7 @@ from swarm.charter.manifest import RateDecay
 from swarm.errors import ModelError
 from swarm.net.wire import MAX_ROUND
 from swarm.sovereignty.privacy import Receipt
+from swarm.vector.outer import OuterStep
 
 MAX_REPORT_BYTES = 4096
 """A trainer's longest message."""
@@ -147,7 +148,7 @@ class Base(Message, frozen=True):
     """When `seconds` began, by `process_s`. A trainer that does not wait reads this message only after its step."""
     inner_lr: float | None = None
     """The peak rate in force, if members have amended it."""
-    weight_decay_share: float = 1.0
+    outer_step: OuterStep | None = None
     """From the last record, under an adaptive schedule."""
 
 

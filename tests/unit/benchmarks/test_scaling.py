@@ -18,16 +18,15 @@ from typer.testing import CliRunner
 from benchmarks.cli import app
 from benchmarks.home.charters import draft
 from benchmarks.scaling import measure, pool, report, setting
-from benchmarks.scaling.jobs import SIZES, Size
+from benchmarks.scaling.jobs import SIZES, BaselineJob, Size, SwarmJob
 from benchmarks.scaling.training import Batch, Swarm, Trainers, train_data_parallel, train_swarm
 from benchmarks.scaling.worth import (
     MOST_RATES,
+    Tuning,
     Worth,
     against_the_better,
-    best,
-    is_bracketed,
-    search_rate,
     search_worth,
+    tune,
 )
 from peers.demo.text.store import Corpus
 from peers.models.loss import causal_loss
@@ -51,6 +50,7 @@ TOY = Size(
     steps=8,
     held_out_bytes=128,
 )
+ONES = Tuning(1, 1, 1)
 TRAINING = Training(batch_size=2, sequence_length=8, inner_lr=0.01, recipe=Recipe(max_grad_norm=1.0), round_seconds=1)
 
 
@@ -178,32 +178,42 @@ def test_bounds_survive_means_and_the_choice_of_the_better_optimizer() -> None:
 
 @pytest.mark.parametrize(("optimum", "rates"), [(1, [0.5, 1, 2]), (4, [0.5, 1, 2, 4, 8]), (0.5, [0.25, 0.5, 1, 2])])
 def test_a_best_rate_has_two_worse_neighbours(optimum: float, rates: list[float]) -> None:
-    async def loss_at(rate: float) -> float:
-        return abs(math.log2(rate / optimum))
+    found = asyncio.run(tune(lambda one: asyncio.sleep(0, abs(math.log2(one.rate / optimum))), ONES, ["rate"]))
+    assert ([one.rate for one in found.tried], found.best.rate, found.is_bracketed) == (rates, optimum, True)
 
-    tried = asyncio.run(search_rate(loss_at, 1.0))
-    assert ([one.rate for one in tried], best(tried).rate, is_bracketed(tried)) == (rates, optimum, True)
+
+def test_a_search_comes_back_to_a_value_whose_best_has_moved() -> None:
+    async def loss_at(one: Tuning) -> float:
+        ratios = one.rate / one.replicas, one.weight_decay * 2, (one.replicas / 4) ** 2
+        return sum(math.log2(ratio) ** 2 for ratio in ratios)
+
+    found = asyncio.run(tune(loss_at, ONES, ["rate", "weight_decay", "replicas"]))
+    assert (found.best, found.is_bracketed) == (Tuning(4, 0.5, 4), True)
 
 
 def test_a_search_without_a_best_rate_ends_and_says_so() -> None:
-    tried = asyncio.run(search_rate(lambda rate: asyncio.sleep(0, -rate), 1.0))
-    assert len(tried) == MOST_RATES and not is_bracketed(tried)
+    found = asyncio.run(tune(lambda one: asyncio.sleep(0, 1 / one.rate), ONES, ["rate"]))
+    assert len(found.tried) == MOST_RATES and not found.is_bracketed
 
 
 def _result(name: str, peers: int, *seeds: tuple[float, float]) -> report.Result:
     each = tuple(report.OfSeed(0, bits, Worth(worth), Worth(worth), Worth(worth)) for bits, worth in seeds)
     means = {"bits_per_byte": 0.0, "worth": 0.0, "worth_bound": "", "worth_against_adamw": 0.0, "adamw_bound": ""}
-    return report.Result(name=name, peers=peers, total_speed=1, optimizer="", rate=1, tried=(), seeds=each, **means)
+    shape = {"total_speed": 1, "inner_steps": 1, "outer_steps": 1, "tokens": ()}
+    return report.Result(name=name, peers=peers, optimizer="", rate=1, tried=(), seeds=each, **means, **shape)
 
 
 def test_a_bar_is_met_only_by_every_seed() -> None:
     rows = [
         _result("defaults", 8, (2.5, 7.0), (2.5, 5.9)),
-        _result("0.8", 8, (3.0, 2.0), (3.0, 3.9)),
-        _result("defaults", 32, (2.0, 16.0), (2.4, 17.0)),
-        _result("8 plus 8 at a tenth of the speed", 16, (2.0, 1.0), (2.501, 1.0)),
+        _result("0.9", 8, (3.0, 2.0), (3.0, 3.4)),
+        _result("defaults", 32, (2.0, 13.0), (2.4, 17.0)),
+        _result("0.9", 32, (2.1, 6.6), (2.5, 4.0)),
     ]
-    assert [bar.is_met for bar in report.bars(rows)] == [True, True, False, True, False]
+    assert [bar.is_met for bar in report.bars(rows, is_long=True)] == [True, False, False, True]
+    rows.append(_result("0.8", 8, (3.0, 2.0), (3.0, 3.9)))
+    rows.append(_result("8 plus 8 at a tenth of the speed", 16, (2.0, 1.0), (2.501, 1.0)))
+    assert [bar.is_met for bar in report.bars(rows, is_long=False)] == [True, True, False, True, True]
 
 
 def test_the_cache_knows_the_code_that_decides_a_result() -> None:
@@ -217,13 +227,13 @@ def test_the_cache_knows_the_code_that_decides_a_result() -> None:
 def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command with a toy model and text, in this process."""
     text = tmp_path / "text"
-    text.write_text("Un peer apprend, et les autres aussi.\n" * 50)
+    text.write_text("Un peer apprend, et les autres aussi.\n" * 100)
     texts = {"fr": text, "id": text}
     corpus = Corpus(source="made up", train=texts, held_out=texts, notes=(), licences={})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(setting, "prepare", lambda *_: corpus)
     monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
-    monkeypatch.setitem(SIZES, "small", TOY)
+    monkeypatch.setitem(SIZES, "short", TOY)
 
 
 @pytest.mark.usefixtures("toy")
@@ -237,21 +247,56 @@ def test_the_setting_is_that_of_the_public_run() -> None:
     assert (old.outer, old.reduce.codec, old.training.inner_steps) == (Nesterov(lr=1.4, momentum=0.0), "int2", 32)
 
 
+@pytest.mark.usefixtures("toy")
+def test_long_swarms_have_equal_tokens_and_480_outer_steps_and_hold_out_their_own_text(tmp_path: Path) -> None:
+    size = SIZES["long"]
+    long = setting.Setting.of(size, ["fr"], print)
+    for row in (row for peers in measure.PEERS for row in setting.long_rows(long, size, True, peers)):
+        swarm, training = row.swarm, row.charter.training
+        assert swarm.total_speed * swarm.rounds * training.round_steps == pytest.approx(size.steps, rel=0.002)
+        assert swarm.rounds / training.fragments >= 480 or row.name.startswith((setting.PUBLIC, setting.NIGHTS))
+        assert swarm.delay_steps / training.inner_steps == (0 if row.name == setting.CEILING else 6 / 32)
+        assert training.batch_size * training.sequence_length == 256
+    held_out, train = (Path(path).read_bytes() for path in (*long.task.held_out, *long.task.train))
+    assert held_out and train and held_out + train == (tmp_path / "text").read_bytes()
+    assert SIZES["long-large"].parameters >= 10 * size.parameters
+
+
+@pytest.mark.usefixtures("toy")
+def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Made-up losses: a swarm learns from three quarters of its tokens, and only one baseline from all of them."""
+
+    def trained(job: SwarmJob | BaselineJob) -> pool.Trained:
+        if isinstance(job, SwarmJob):
+            return pool.Trained((20 - math.log2(0.75 * SIZES["long"].steps),) * (len(job.scored_rounds) + 1), 0)
+        ratios = job.replicas / 16, job.training.inner_lr / 0.004, job.training.inner_weight_decay / 0.05
+        wasted = sum(abs(math.log2(ratio)) for ratio in ratios) + (job.training.recipe.optimizer == "adamw")
+        return pool.Trained((20 - math.log2(job.steps * job.replicas) + wasted,), 0)
+
+    monkeypatch.setattr(pool, "_trained", trained)
+    document = measure.run([8, 32], (), (), size="long", is_rough=False, on=None, say=print)
+    assert [row.worth for row in document.results] == pytest.approx([6] * 5 + [24] * 2)
+    assert {(one.replicas, one.rate, one.weight_decay) for one in document.baselines} == {(16, 0.004, 0.05)}
+    assert {row.adamw_bound for row in document.results} == {"at least"}
+
+
 @LONG
 @pytest.mark.usefixtures("toy")
 def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(measure, "_MOST_REPLICAS", 4)
-    first = CliRunner().invoke(app, ["scaling", "--peers", "8", "--json"], catch_exceptions=False)
+    first = CliRunner().invoke(app, ["scaling", "--size", "small", "--peers", "8", "--json"], catch_exceptions=False)
     document = msgspec.json.decode(first.stdout, type=report.Document)
     rows = [(row.name, row.peers) for row in document.results]
-    assert rows[:3] == [("defaults", 8), ("0.8", 8), ("0.8, best rate", 8)] and len(rows) == 6
-    assert len({row.bits_per_byte for row in document.results[1:]}) == 5
+    assert rows[:4] == [("defaults", 8), ("0.9", 8), ("0.8", 8), ("0.8, best rate", 8)] and len(rows) == 7
+    assert len({row.bits_per_byte for row in document.results[2:]}) == 5
     assert all(0 < row.worth <= row.worth_against_adamw for row in document.results)
     assert {one.optimizer for one in document.baselines} == {"adamw", "muon"}
-    assert (document.command, document.cached_trainings) == ("tapestry bench scaling --peers 8", 0)
+    assert (document.command, document.cached_trainings) == ("tapestry bench scaling --size short --peers 8", 0)
 
     monkeypatch.setattr(pool, "_trained", lambda job: pytest.fail(f"{job.label} is trained again"))
-    again = CliRunner().invoke(app, ["scaling", "--peers", "8", "--out", str(tmp_path)], catch_exceptions=False)
+    again = CliRunner().invoke(
+        app, ["scaling", "--size", "short", "--peers", "8", "--out", str(tmp_path)], catch_exceptions=False
+    )
     assert all(bar.text in again.stdout for bar in document.bars) and len(document.bars) == 3
     assert (
         msgspec.json.decode((tmp_path / "scaling.json").read_bytes(), type=report.Document).results == document.results
@@ -268,6 +313,8 @@ def test_wrong_options_are_refused_before_any_training(tmp_path: Path, monkeypat
     for words, advice in (
         (["--full"], "--device cpu"),
         (["--full", "--size", "large"], "leave out --size"),
+        (["--rough", "--size", "short"], "leave it out"),
+        (["--adopt", "any", "--size", "long"], "take --size short"),
         (["--language", "xx"], "take fr, id"),
         (["--out", str(tmp_path / "text/below")], "another folder"),
     ):

@@ -79,7 +79,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
     monkeypatch.setattr(continued_task, "topics", {"if": "The if statement is used for conditional execution."})
     monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
     work = Work(vocabulary=64, batch_size=4, sequence_length=16, steps=8, held_out_windows=8)
-    monkeypatch.setitem(continued.WORKS, "small", work)
+    monkeypatch.setitem(continued.WORKS, "short", work)
     words = ["scaling", "--adopt", str(make_checkpoint(tmp_path / "model"))]
     return lambda *more: CliRunner().invoke(app, [*words, *more], catch_exceptions=False).stdout
 

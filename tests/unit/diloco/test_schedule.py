@@ -10,7 +10,7 @@ import torch
 from msgspec.structs import replace
 
 from peers.founding.presets import FROM_SCRATCH
-from peers.training.learning_rate import set_rate, share_by_tokens
+from peers.training.learning_rate import follow_outer_step, set_rate, share_by_tokens
 from swarm.chain.run import Run
 from swarm.chain.schedule import kept_step, next_step
 from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
@@ -97,16 +97,47 @@ def test_from_one_peer_to_fifty_and_back_the_loss_does_not_jump_and_guards_leave
     for number, peers in enumerate([1] * 60 + [50] * 15 + [1] * 15, 1):
         diloco.round(number, replicas[:peers])
         losses.append(float(curvature_N @ diloco.base_N**2))
-        decays.append(diloco.weight_decay)
+        decays.append(diloco.step.weight_decay_share)
         assert not any(one.judge.leaves_out(other.name) for one in replicas[:peers] for other in replicas[:peers])
     assert max(losses[60:]) < 1.1 * max(losses[40:60]) and losses[74] < losses[59] / 2
-    assert decays[74] < decays[59] == decays[-1] == run.charter.training.inner_weight_decay
+    assert decays[74] < decays[59] == decays[-1] == 1
 
 
 def test_set_rate_scales_each_groups_own_weight_decay_and_puts_it_back() -> None:
     groups: list[dict[str, float]] = [{"weight_decay": 0.2}, {"weight_decay": 0.0}, {}]
     optimizer = SimpleNamespace(param_groups=groups, inner_lr=1, lr_decay=RateDecay(), round=1, tokens_of_run=0)
     for share in (1.0, 0.5, 0.5, 0.25, 1.0):
-        optimizer.weight_decay_share = share
+        optimizer.outer_step = None if share == 1 else OuterStep(weight_decay_share=share)
         set_rate(cast(Any, optimizer), CHARTER.training)
         assert [group.get("weight_decay") for group in groups] == [0.2 * share, 0.0, None]
+
+
+def growth(step: OuterStep, steps: int, delay: int, momentum: float, *, is_nesterov: bool) -> float:
+    """The largest factor by which an error grows from sync to sync, on quadratics from flat to steep."""
+    rates = np.geomspace(1e-3, 0.5, 40)[:, None]
+    base, outer, mean, weights, inner = (np.tile(unit, (40, 1)) for unit in np.eye(5))
+    start = weights
+    for made in range(1, steps + 1):
+        inner = momentum * inner + (1 - momentum) * weights
+        weights = weights - rates * (momentum * inner + (1 - momentum) * weights if is_nesterov else inner)
+        if made == delay:
+            outer = step.momentum * outer + mean
+            base = base - step.lr * (mean + step.momentum * outer)
+            weights, start = base + weights - start, base
+    return abs(np.linalg.eigvals(np.stack([base, outer, start - weights, weights, inner], 1))).max()
+
+
+@pytest.mark.parametrize("fragments", [1, 2, 4])
+@pytest.mark.parametrize("peers", [2, 8, 50])
+def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int) -> None:
+    """Results come a whole round late. AdamW's usual 0.9 would diverge with few steps."""
+    run = Run(replace(CHARTER, training=Training(fragments=fragments, waits=False, batch_size=1, sequence_length=1)))
+    for round_steps in (1, 2, 3, 4, 8, 30):
+        step, steps = next_step(run, None, 1, peers, [round_steps] * peers), round_steps * fragments
+        adamw, muon = {"betas": (0.9, 0.95)}, {"momentum": 0.8}
+        follow_outer_step([adamw, muon], step)
+        assert growth(step, steps, round_steps, adamw["betas"][0], is_nesterov=False) < 1, round_steps
+        assert growth(step, steps, round_steps, muon["momentum"], is_nesterov=True) < 1, round_steps
+        assert steps > 4 or growth(step, steps, round_steps, 0.9, is_nesterov=False) > 1
+        follow_outer_step([adamw, muon], step_of(1, step))
+        assert (adamw["betas"], muon["momentum"]) == ((0.9, 0.95), 0.8)

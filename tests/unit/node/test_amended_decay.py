@@ -36,7 +36,7 @@ def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: R
         finally:
             theirs.close()
 
-    assert asyncio.run(heard()) == Base(1, None, decay, tokens=70, weight_decay_share=0.25)
+    assert asyncio.run(heard()) == Base(1, None, decay, tokens=70, outer_step=OuterStep(weight_decay_share=0.25))
 
 
 def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() -> None:

@@ -25,6 +25,7 @@ from swarm.charter.manifest import RateDecay, Recipe, Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.training.messages import Base, FromTrainer, Skipped
 from swarm.vector.flatten import named_parameters, scatter
+from swarm.vector.outer import OuterStep
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
 
 CONFIG = json.dumps(
@@ -56,8 +57,8 @@ class Node(FakeNode):
 
     def give_base(self, round_number: int, base_N: np.ndarray) -> None:
         self.put(base_N)
-        share = 0.5**round_number if self.decay == DECAY else 1.0
-        self.send(Base(round_number, lr_decay=self.decay, weight_decay_share=share))
+        step = OuterStep(weight_decay_share=0.5**round_number) if self.decay == DECAY else None
+        self.send(Base(round_number, lr_decay=self.decay, outer_step=step))
 
     def hear(self) -> FromTrainer:
         while isinstance(message := super().hear(), Skipped):
