@@ -64,7 +64,7 @@ def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
 
 
 def test_vectors_go_to_files_one_after_another_and_the_disk_counts_them() -> None:
-    found = [described(12, tenths / 10).needs(BILLION) for tenths in range(130, 35, -1)]
+    found = [described(12, tenths / 10).needs(BILLION) for tenths in range(160, 35, -1)]
     assert tuple(dict.fromkeys(each.placement for each in found)) == PLACEMENTS
     roomy, tight = found[0], found[-1]
     assert tight.disk_bytes - roomy.disk_bytes > 6 * roomy.parameters and not roomy.round_written_bytes
@@ -92,7 +92,7 @@ def test_a_days_writes_count_the_files() -> None:
 
 def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
     assert rungs_below(BILLION, described(24, 32).choices) == ("lean", "streamed")
-    assert rungs_below(BILLION, described(24, 17.5).choices) == ("lean",), "the node's vectors stay in memory"
+    assert rungs_below(BILLION, described(24, 20.3).choices) == ("lean",), "the node's vectors stay in memory"
     assert rungs_below(BILLION, described(24, 32).on("float32").choices) == ()
 
 
