@@ -63,7 +63,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
 
 
 def kept_step(before: OuterStep | None, *, is_rejected: bool) -> OuterStep | None:
-    """What a record without an outer step states.
+    """The `Value.step` of a round that keeps the base.
 
     A rejection keeps the momentum, which may be its cause and would then spoil every later candidate too. So the next
     step of each fragment drops it.
