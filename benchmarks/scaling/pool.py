@@ -37,6 +37,7 @@ STEP_SOURCES = (
     "peers.training",
     "peers.models",
     "peers.data",
+    "swarm.charter.manifest",
 )
 """The code that decides the result of a data-parallel training. Whole packages, so that no new file is missed."""
 SWARM_SOURCES = (*STEP_SOURCES, "swarm.diloco", "swarm.chain.run", "swarm.vector", "swarm.reduce")

@@ -7,7 +7,7 @@ from statistics import mean
 from typing import Literal, Self
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, replace
 
 MOST_RATES = 10
 """A search ends after so many trials for each of its hyperparameters, even if it has not found their best values."""
@@ -61,7 +61,7 @@ async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, nam
         lines = ([replace(centre, **{name: getattr(centre, name) * by}) for by in (1, 0.5, 2)] for name in names)
         untried = next(filter(None, ([one for one in line if one not in losses] for line in lines)), None)
         if untried is None or len(losses) >= MOST_RATES * len(names):
-            tried = tuple(Tried(*astuple(one), losses[one]) for one in sorted(losses))
+            tried = tuple(Tried(**asdict(one), bits_per_byte=losses[one]) for one in sorted(losses))
             return Search(min(losses, key=losses.__getitem__), untried is None, tried)
         losses.update(zip(untried, await asyncio.gather(*map(loss_at, untried)), strict=True))
         if losses[best := min(losses, key=losses.__getitem__)] < losses[centre] * (1 - _NOISE):

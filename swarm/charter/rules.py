@@ -181,6 +181,8 @@ def _check_training(charter: manifest.Charter) -> None:
     else:
         check_fraction("outer.momentum", outer.momentum)
         check_number("outer.full_lr_peers", outer.full_lr_peers, 0, MAX_FULL_LR_PEERS)
+        if outer.state_dtype == "bfloat16" and outer.momentum > 0.99:  # rounding would undo the momentum's decay
+            raise CharterError('outer.momentum above 0.99 needs outer.state_dtype = "float32": change either')
         if outer.schedule == "adaptive" and (training.mode != "diloco" or outer.lr < 1 or not outer.momentum):
             raise CharterError(
                 'outer.schedule = "adaptive" needs mode diloco, an outer.lr of 1 or more and an outer.momentum above '

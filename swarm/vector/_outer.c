@@ -172,4 +172,10 @@ static PyMethodDef METHODS[] = {
 
 static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_outer", NULL, 0, METHODS, NULL, NULL, NULL, NULL};
 
-PyMODINIT_FUNC PyInit__outer(void) { return PyModule_Create(&MODULE); }
+PyMODINIT_FUNC PyInit__outer(void)
+{
+    PyObject *module = PyModule_Create(&MODULE);
+    if (module && PyModule_AddIntConstant(module, "HAS_BFLOAT16", 1) != 0)
+        Py_CLEAR(module);
+    return module;
+}

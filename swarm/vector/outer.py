@@ -29,7 +29,10 @@ _SUBNORMAL = 1e-310
 
 if not TYPE_CHECKING:
     with suppress(ImportError):
-        from swarm.vector import _outer as loops
+        from swarm.vector import _outer
+
+        if hasattr(_outer, "HAS_BFLOAT16"):  # a module from before the last `git pull` may lack it
+            loops = _outer
 
 
 class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
