@@ -223,8 +223,9 @@ leaving: setup #: a real peer leaves with a bundle, which is believed without a 
 builds: setup #: whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
 	$(BIN)/python -m tests.lab.builds
 
-scaling: setup #: the worth of 1 to 32 peers, with three seeds (about 35 minutes of processor time)
-	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --out benchmarks/results
+scaling: setup #: the worth of 1 to 32 peers in long and short runs, with three seeds (about eight hours of processor time)
+	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --rough --out benchmarks/results
+	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --size short --out benchmarks/results/short
 
 curves: setup #: loss over 200 rounds of a real training, with broken peers and a larger model too (about an hour and a half)
 	$(BIN)/tapestry bench curves --seeds 3 --rounds 200 --out benchmarks/results

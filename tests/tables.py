@@ -16,6 +16,7 @@ from benchmarks.home.report import FIGURES, shown
 from benchmarks.report import with_quartiles
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
+from benchmarks.scaling.setting import DEFAULTS, PUBLIC, with_0_9
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.terminal.figures import in_bytes
@@ -171,18 +172,25 @@ def worths() -> Rows:
     return _worths("scaling.json")
 
 
-def worths_large() -> Rows:
-    return _worths("large/scaling.json")
+def worth_baselines() -> Rows:
+    yield scaling_report.BASELINE_HEADER
+    yield from map(scaling_report.baseline_cells, _scaling("scaling.json").baselines)
+    yield f"Source: {_origin('scaling.json')}."
+
+
+def worths_short() -> Rows:
+    return _worths("short/scaling.json")
 
 
 def worth_headline() -> Rows:
     document = _scaling("scaling.json")
-    before = {row.peers: row for row in document.results if row.name == "0.8"}
-    yield "peers on home links", "worth", "against AdamW alone", "worth with release 0.8"
+    worths = {(row.name, row.peers): scaling_report.worth_text(row) for row in document.results}
+    yield "peers", "steps between syncs", "worth", "with the recipe of 0.9"
     for row in document.results:
-        if row.name == "defaults":
-            yield row.peers, *scaling_report.cells(row)[-2:], scaling_report.worth_text(before[row.peers])
-    how = f"Simulated with {document.parameters:,} parameters and {len(document.seeds)} seeds"
+        if row.name in (DEFAULTS, PUBLIC):
+            steps = f"{row.inner_steps}" + ", as for 1 B at 20 Mbit/s" * (row.name == PUBLIC)
+            yield row.peers, steps, worths[row.name, row.peers], worths[with_0_9(row.name), row.peers]
+    how = f"Simulated with {document.parameters:,} parameters and {document.seeds_text}"
     yield f"{how}. Source: {_origin('scaling.json', 'benchmarks/results')}."
 
 

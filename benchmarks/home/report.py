@@ -7,9 +7,8 @@ import numpy as np
 from rich.table import Table
 
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, MOST_DOWNLOADING, hosts, outages
-from benchmarks.home.figures import Document, verdict
+from benchmarks.home.figures import Document
 from benchmarks.report import png, table
-from peers.founding.enough import in_words
 from peers.terminal.figures import counted, in_bytes
 
 _SHOWN_ERRORS = 5
@@ -76,8 +75,6 @@ def lines(document: Document) -> list[str | Table]:
     if (on := document.on) is not None:
         pcs = f"{on.pcs.mean:,g} on average, {on.pcs.peak:,g} at the peak"
         notes.append(f"PCs on at once: {pcs}; in gaming GPUs, {on.gpus.mean:,g} and {on.gpus.peak:,g}")
-        if document.enough is not None:
-            notes += [*in_words(document.enough), verdict(on, document.enough)]
     notes += [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
     if document.setup.holds_state:
         notes.append(f"above {MOST_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")

@@ -1,6 +1,7 @@
-"""Predicts the size of a swarm beyond which more peers help little, and names the cause. Pure.
+"""Two upper bounds on the useful size of a swarm, for the released field `enough` of `--json`. Pure.
 
-Both limits are upper bounds: the cost of averaging many replicas is in neither. docs/models.md has the sources.
+No command prints them. The cost of averaging is in neither, and `tapestry bench scaling` loses most of each further
+peer long before them. docs/models.md has the sources.
 """
 
 from typing import Literal
@@ -8,15 +9,12 @@ from typing import Literal
 import msgspec
 
 from peers.founding.recipe import TOKENS_A_PARAMETER, gpu_seconds, rounded, step_seconds
-from peers.terminal.figures import counted
 from swarm.charter.manifest import Charter
 
 LEAST_OUTER_STEPS = 20
 """Of each fragment. With fewer, replicas train apart for too much of the run."""
 MOST_STUDIED = 128
 """Replicas in the largest published study of DiLoCo."""
-_MOST_MEASURED = 8
-"""In `tapestry bench scaling`, four times as many peers add only a quarter to the worth."""
 _CRITICAL_TOKENS, _EXPONENT = 0.0471 * 2048, 0.462
 """The critical batch size as a power of the least tokens that reach a loss (arXiv 2505.13738, figure 1)."""
 _MOST_TOKENS_A_PARAMETER = 1280
@@ -24,10 +22,10 @@ _MOST_TOKENS_A_PARAMETER = 1280
 
 
 class Enough(msgspec.Struct, frozen=True, kw_only=True):
-    """A prediction. Sizes of swarms count the machines that train at the same time."""
+    """Sizes of swarms count the machines that train at the same time."""
 
     gpus: int
-    """Gaming GPUs beyond which more help little: the smaller limit, and at least one."""
+    """The smaller limit in gaming GPUs, and at least one."""
     cause: Literal["critical_batch", "outer_steps"]
     tokens: int
     """The length of the run that the prediction takes."""
@@ -62,22 +60,3 @@ def predicted(charter: Charter) -> Enough:
         gpus_by_outer_steps=rounded(by_outer_steps),
         is_beyond_studies=gpus > MOST_STUDIED,
     )
-
-
-def in_words(enough: Enough) -> list[str]:
-    """The prediction and its cause. They name no option, since two commands print them."""
-    if enough.cause == "critical_batch":
-        who = "one alone passes" if enough.peers_by_batch < 1 else "together they pass"
-        why = f"{who} the critical batch size of {enough.critical_batch_tokens:,} tokens a step"
-    else:
-        who = "one alone uses" if enough.gpus_by_outer_steps < 1 else "they use"
-        what = f"{_MOST_TOKENS_A_PARAMETER:,} tokens a parameter" if enough.is_cut else "the run's tokens"
-        why = f"{who} up {what} in fewer than {LEAST_OUTER_STEPS} outer steps a fragment"
-    said = [f"predicted: more peers help little beyond {counted(enough.gpus, 'gaming GPU')} at once: {why}"]
-    if enough.gpus > _MOST_MEASURED:
-        said.append(
-            f"  that is an upper bound: a tiny model gains little beyond {_MOST_MEASURED} peers (docs/models.md)"
-        )
-    if enough.is_beyond_studies:
-        said.append(f"  no published study of DiLoCo goes beyond {MOST_STUDIED} peers, so the limit may come sooner")
-    return said

@@ -1,6 +1,6 @@
 """The first model of a run whose founder names none: the largest that a gaming PC holds with ease.
 
-The PC has a GPU of `--gpu-gb`, and gives half of the memory that is usual beside it. It neither streams layers nor
+The PC has a GPU of `--gpu-gb`, and gives 5/8 of the memory that is usual beside it. It neither streams layers nor
 keeps vectors in files. Links decide only the length of rounds. `llamas` are runs of all sizes, for predictions.
 """
 
@@ -114,7 +114,7 @@ def usual_memory_gb(gpu_gb: float) -> int:
 
 
 def _holds_with_ease(charter: Charter, gpu_gb: float) -> bool:
-    pc = described(gpu_gb, usual_memory_gb(gpu_gb) / 2)
+    pc = described(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8)
     ways = [pc.on("float32"), *([pc.on("lean")] if charter.model.parameters >= _LEAST_LEAN else [])]
     return any(way.fit(charter) is Fit.GOOD and way.needs(charter).placement == IN_MEMORY for way in ways)
 

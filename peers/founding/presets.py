@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.recipe import (
+    TINY,
     peer_step_seconds,
     rounded,
     step_seconds,
@@ -34,6 +35,8 @@ _LEAST_STEP_S = 0.05
 FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.9, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The limits of the outer step (`swarm.chain.schedule`). The rate counts in runs that are too short for momentum.
 From rate 2 on, a direction in which peers have converged would swing ever further."""
+_FEWEST_INNER_STEPS = 16
+"""Momentum gains from frequent syncs where links allow them. With fewer, slow machines end no step in most rounds."""
 _MUON_MOMENTUM = 0.8
 """The usual 0.95 remembers 20 steps, and goes on pushing where the last outer step has gone already."""
 _FIRST_SHARE = 0.5
@@ -69,6 +72,11 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
     # A high mean speed does not shorten rounds, since the slower peers need their steps too.
     step_s = max(step_seconds(charter), peer_step_seconds(charter, options))
+    is_free = not (options.inner_steps or options.round_seconds or options.rounds or options.is_secure)
+    if is_free and charter.outer == FROM_SCRATCH and charter.model.parameters >= TINY:
+        link_s = link_round_seconds(with_codec(charter, options.codec or "int2"), options.link_mbit)
+        steps = max(_FEWEST_INNER_STEPS, int(link_s * training.fragments / step_s))
+        training = replace(training, inner_steps=min(training.inner_steps, steps))
     steps_s = max(_LEAST_ROUND_S, step_s * training.inner_steps / training.fragments)
     if options.codec is None and link_round_seconds(charter, options.link_mbit) > (options.round_seconds or steps_s):
         charter = with_codec(charter, "int2")

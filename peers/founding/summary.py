@@ -8,7 +8,7 @@ from msgspec.structs import asdict
 
 from peers.data.shards.conversations import too_long
 from peers.founding import plan, recipe
-from peers.founding.enough import in_words, predicted
+from peers.founding.enough import predicted
 from peers.founding.first_model import usual_memory_gb
 from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds, transfer_seconds
@@ -42,7 +42,6 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     return fields | {"plan": plan_document(charter, options), "warnings": dangers}, [
         *lines(charter, options),
         *plan_lines(charter, options),
-        *enough_lines(charter),
         *rungs_lines(charter, options.gpu_gb),
         *(f"warning: {text}" for text in dangers),
     ]
@@ -142,18 +141,6 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
         step = f", and a CPU needs about {in_time(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
         said.append(f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {recipe.CPU_TFLOPS:g}")
     return said
-
-
-def enough_lines(charter: Charter) -> list[str]:
-    """The predicted size of swarm beyond which more peers help little, with the option that raises it."""
-    enough = predicted(charter)
-    if enough.cause == "critical_batch" and charter.training.batch_size > 1:
-        remedy = "lower --batch-size"
-    elif enough.is_cut:
-        remedy = "take a larger model with --config or --adopt"
-    else:
-        remedy = "bring more text and raise --tokens"
-    return [*in_words(enough), f"  for a larger swarm, {remedy} (docs/models.md, When more peers stop helping)"]
 
 
 def auxiliary_document(charter: Charter) -> list[dict[str, int]]:

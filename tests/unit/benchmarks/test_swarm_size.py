@@ -1,4 +1,4 @@
-"""`tapestry bench home` counts the PCs that were on, and says whether they are more than help."""
+"""`tapestry bench home` counts the PCs that were on, and judges the day of the decay."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters, report
-from benchmarks.home.figures import Document, Level, SwarmSize, bar_of_the_decay, swarm_size, verdict
+from benchmarks.home.figures import Document, Level, SwarmSize, bar_of_the_decay, swarm_size
 from benchmarks.home.log import Session
 from peers.founding.enough import predicted
 
@@ -21,31 +21,13 @@ def test_pcs_that_take_turns_are_not_on_at_once() -> None:
     assert swarm_size([], [0], 100) == SwarmSize(Level(0, 0), Level(0, 0))
 
 
-@pytest.mark.parametrize(
-    ("pcs", "gpus", "said"),
-    [
-        (Level(1, 1), Level(900, 900), "never had two PCs"),
-        (Level(5, 10), Level(20, 40), "within the limit"),
-        (Level(30, 50), Level(120, 200), "within the limit: a fast PC"),
-        (Level(60, 100), Level(240, 400), "at its peak: 100 PCs pass the critical batch size"),
-        (Level(90, 100), Level(360, 400), "on average: 90 PCs pass the critical batch size"),
-        (Level(79, 100), Level(810, 990), "on average: 810 gaming GPUs leave too few outer steps"),
-    ],
-)
-def test_each_limit_is_compared_in_its_own_unit(pcs: Level, gpus: Level, said: str) -> None:
-    assert said in verdict(SwarmSize(pcs, gpus), ENOUGH)
-
-
-def test_a_result_is_read_and_shown_with_and_without_the_prediction() -> None:
+def test_a_result_is_read_and_shown_with_and_without_the_swarms_size() -> None:
     fields = {name: value for name, value in msgspec.json.decode(STORED.read_bytes()).items() if name != "on"}
     older = msgspec.convert(fields, Document)
     newer = replace(older, on=SwarmSize(Level(90, 100), Level(360, 400)), enough=ENOUGH)
     before = report.lines(older)
-    size, prediction, bound, judged = (
-        line for line in report.lines(newer) if isinstance(line, str) and line not in before
-    )
+    (size,) = (line for line in report.lines(newer) if isinstance(line, str) and line not in before)
     assert "90 on average, 100 at the peak" in size and "360 and 400" in size
-    assert "beyond 80 gaming GPUs" in prediction and "upper bound" in bound and "past the limit" in judged
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,7 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
     monkeypatch.chdir(tmp_path)
     said = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7)
     assert "keep all votes from strangers" in said and "of memory" in said and "no GPU" in said
-    assert "predicted: more peers help little beyond" in said
+    assert "help little" not in said
     text = Path("run/charter.toml").read_text()
     Path("new.toml").write_text(text.replace("round_seconds = 7", "round_seconds = 9"))
     volunteer = Identity.generate()

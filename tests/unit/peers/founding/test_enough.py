@@ -1,11 +1,10 @@
-"""The predicted size of swarm beyond which more peers help little, and its words in `found`."""
+"""The upper bounds on the useful size of a swarm."""
 
 from dataclasses import replace as changed
 
 import pytest
 from msgspec.structs import replace
 
-from peers.founding import summary
 from peers.founding.enough import predicted
 from peers.founding.options import RunOptions
 from peers.founding.recipe import step_seconds
@@ -30,25 +29,20 @@ def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_second
 
 
 @pytest.mark.parametrize(
-    ("parameters", "options", "least", "most", "cause", "remedy"),
+    ("parameters", "options", "least", "most", "cause"),
     [
-        (6e5, RunOptions(), 2, 128, "they use up 1,280 tokens a parameter", "a larger model"),
-        (135e6, RunOptions(tokens=4_000_000), 1, 1, "one alone uses up the run's tokens", "raise --tokens"),
-        (1e9, RunOptions(), 50, 128, "together they pass the critical batch size", "lower --batch-size"),
-        (1e9, RunOptions(tokens=10**12), 129, 1000, "together they pass the critical batch size", "lower --batch-size"),
-        (1e9, RunOptions(tokens=10**9, batch_size=1024), 1, 1, "one alone passes", "lower --batch-size"),
-        (1e9, RunOptions(tokens=1), 1, 1, "one alone uses up the run's tokens", "raise --tokens"),
+        (6e5, RunOptions(), 2, 128, "outer_steps"),
+        (135e6, RunOptions(tokens=4_000_000), 1, 1, "outer_steps"),
+        (1e9, RunOptions(), 50, 128, "critical_batch"),
+        (1e9, RunOptions(tokens=10**12), 129, 1000, "critical_batch"),
+        (1e9, RunOptions(tokens=10**9, batch_size=1024), 1, 1, "critical_batch"),
+        (1e9, RunOptions(tokens=1), 1, 1, "outer_steps"),
     ],
 )
-def test_found_names_figure_cause_and_remedy(
-    parameters: float, options: RunOptions, least: int, most: int, cause: str, remedy: str
-) -> None:
-    charter = founded(parameters, options)
-    gpus, said = predicted(charter).gpus, "\n".join(summary.enough_lines(charter))
-    assert least <= gpus <= most
-    assert said.startswith(f"predicted: more peers help little beyond {gpus} gaming GPU")
-    assert cause in said and remedy in said
-    assert ("no published study" in said) == (gpus > 128)
+def test_the_smaller_limit_is_named(parameters: float, options: RunOptions, least: int, most: int, cause: str) -> None:
+    enough = predicted(founded(parameters, options))
+    assert least <= enough.gpus <= most and enough.cause == cause
+    assert enough.is_beyond_studies == (enough.gpus > 128)
 
 
 def test_each_remedy_raises_the_figure() -> None:

@@ -75,7 +75,7 @@ def test_cpus_get_short_steps_unless_the_founder_types_others() -> None:
     options = RunOptions(tflops=0.05)
     short, typed = (founded(135e6, one).training for one in (options, changed(options, sequence_length=1024)))
     assert (short.batch_size, short.sequence_length, short.round_seconds) == (2, 128, 41)
-    assert (typed.batch_size, typed.sequence_length, typed.round_seconds) == (1, 1024, 120)
+    assert (typed.batch_size, typed.sequence_length, typed.round_seconds) == (1, 1024, 66)
 
 
 def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
