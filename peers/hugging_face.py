@@ -29,6 +29,7 @@ from peers.models.lora.frozen_sources import FrozenSearch, frozen_of
 from swarm.charter.model import Model
 from swarm.corpora import mailbox
 from swarm.diloco.handle import log_note
+from swarm.diloco.hyperparameters import follow_outer_step
 from swarm.errors import UsageError
 from swarm.sandbox.start import SCRATCH_NAME
 
@@ -132,6 +133,8 @@ class TapestryCallback(TrainerCallback):
         self._rounds.report(tokens=seen - self._tokens_seen, loss=self._loss)
         self._tokens_seen = seen
         self._rounds.step()
+        if (inner := kwargs.get("optimizer")) is not None:
+            follow_outer_step(inner.param_groups, self._rounds.outer_step)
         if self._rounds.is_finished:
             control.should_training_stop = True
 

@@ -4,7 +4,7 @@ A swarm's worth is the tokens that such a baseline needs, over the tokens of one
 need them. The first seed tunes each of them, and other seeds take its hyperparameters.
 
     setting     a baseline is tuned in          and has
-    long        rate, weight decay and batch    the optimizer that is better with the fewest tokens
+    long        rate, weight decay and batch    the optimizer that is better with an eighth of the tokens
     short       rate                            as many steps as a peer, and the better optimizer
 
     jobs.py, training.py        one training           pool.py     many at once, and their cache
@@ -148,7 +148,7 @@ class Measurement:
 
         rate, tried = training.inner_lr, ()
         if row.searches_rate:
-            search = await tune(first_loss, Tuning(self._first_rate, training.inner_weight_decay, 1), ["rate"])
+            search = await tune(first_loss, Tuning(self._first_rate, training.inner_weight_decay, 1), [("rate",)])
             rate, tried = search.best.rate, search.tried
         seeds = await asyncio.gather(*(of_seed(seed, rate) for seed in self._seeds))
         worth, adamw = Worth.mean([one.worth for one in seeds]), Worth.mean([one.adamw for one in seeds])
@@ -197,10 +197,10 @@ class Measurement:
         first = Tuning(self._first_rate, self._setting.defaults.training.inner_weight_decay, _FIRST_REPLICAS)
         if budget != self._first:
             first = await self._tuning(optimizer, budget / 2 if budget > self._first else budget * 2)
-        names = ["replicas", "rate", "weight_decay"]
+        axes = [("replicas", "rate"), ("rate",), ("weight_decay",)]  # a larger batch wants a higher rate
         if not self._size.outer_steps:
-            first, names = replace(first, replicas=budget / self._steps), ["rate"]
-        search = await tune(partial(self._loss, optimizer, self._seeds[0], budget), first, names)
+            first, axes = replace(first, replicas=budget / self._steps), [("rate",)]
+        search = await tune(partial(self._loss, optimizer, self._seeds[0], budget), first, axes)
         self._searches[optimizer, budget] = search
         return search.best
 

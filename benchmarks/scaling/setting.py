@@ -34,6 +34,7 @@ from swarm.errors import DataError, UsageError
 
 DEFAULTS, RELEASE_0_9, RELEASE_0_8, CEILING = "defaults", "0.9", "0.8", "averaged in every step"
 PUBLIC, MISSING, UNEQUAL, NIGHTS = "public run's rounds", "a third missing", "speeds 1 to 10", "1 by day, 50 by night"
+LATE = "a whole step late"
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 """Of the baselines, with their titles."""
 USUAL_PEERS, MANY_PEERS, _NIGHT_PEERS = 8, 32, 50
@@ -45,7 +46,7 @@ _FASTEST = 10.0
 _PUBLIC_PARAMETERS, LINK_MBIT = 10**9, 20.0
 _SENDING = 3.2
 """The time until a round's result arrives, in `transfer_seconds`, with four of five peers behind NAT."""
-_CHUNKS_A_FRAGMENT = 8
+_CHUNKS_A_FRAGMENT, _LONGER_CHUNKS = 8, 5
 _LONG_WARM_UP = 2**30
 """These runs are so short that the product ends the warm-up by its share of the tokens."""
 _RECIPE_0_8, _RATE_0_8 = Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=1.0), 2e-3
@@ -114,7 +115,9 @@ class Setting:
         training = replace(usual, inner_steps=inner_steps // fragments * fragments, fragments=fragments)
         delay_steps = self.delay_steps * training.inner_steps / usual.inner_steps
         swarm = Swarm(speeds=(1.0,) * peers, rounds=max(1, steps // training.round_steps), delay_steps=delay_steps)
-        return replace(self.defaults, training=training), swarm
+        # Guards cost time for each chunk and peer, which would outweigh so few steps.
+        reduce = replace(self.defaults.reduce, chunk_elements=_LONGER_CHUNKS * self.defaults.reduce.chunk_elements)
+        return replace(self.defaults, training=training, reduce=reduce), swarm
 
     def swarm(self, peers: int) -> Swarm:
         """So many equal peers."""
@@ -194,6 +197,7 @@ def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Itera
         yield from _with_both_recipes(MISSING, defaults, missing)
         yield from _with_both_recipes(UNEQUAL, defaults, _unequal(equal))
     if peers == MANY_PEERS and is_rough:
+        yield from _with_both_recipes(LATE, defaults, replace(equal, delay_steps=math.ceil(equal.delay_steps)))
         charter, crowd = setting.paced(_NIGHT_PEERS, steps, usual.fragments)
         nights = replace(crowd, has_nights=True)
         made = accumulate(len(nights.present(number)) for number in count(1))

@@ -26,11 +26,12 @@ from benchmarks.harness import say
 from peers.models.loss import Loss, causal_loss
 from peers.models.model import load_vector
 from peers.training.inner_optimizer import inner_optimizer
-from peers.training.learning_rate import follow_outer_step, share_by_tokens
+from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, RateDecay, Training
 from swarm.clock import process_s
 from swarm.diloco.algorithm import DiLoCo, Replica
+from swarm.diloco.hyperparameters import follow_outer_step
 from swarm.vector.flatten import named_parameters
 from swarm.vector.outer import OuterStep
 

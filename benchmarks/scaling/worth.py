@@ -50,17 +50,21 @@ class Tried(Tuning, frozen=True):
 class Search(msgspec.Struct, frozen=True):
     best: Tuning
     is_bracketed: bool
-    """Whether half and double of each searched value were tried, and were no better but for noise."""
+    """Whether the search ended at a point whose neighbours on all axes were no better but for noise."""
     tried: tuple[Tried, ...]
 
 
-async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, names: Sequence[str]) -> Search:
-    """Coordinate descent: halves or doubles the named values in turn, until no such change lowers the loss."""
+async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axes: Sequence[Sequence[str]]) -> Search:
+    """Coordinate descent: halves or doubles the values that each axis names, until no such change lowers the loss."""
+
+    def moved(names: Sequence[str], factor: float) -> Tuning:
+        return replace(centre, **{name: getattr(centre, name) * factor for name in names})
+
     centre, losses = first, dict[Tuning, float]()
     while True:
-        lines = ([replace(centre, **{name: getattr(centre, name) * by}) for by in (1, 0.5, 2)] for name in names)
+        lines = ([moved(names, factor) for factor in (1, 0.5, 2)] for names in axes)
         untried = next(filter(None, ([one for one in line if one not in losses] for line in lines)), None)
-        if untried is None or len(losses) >= MOST_RATES * len(names):
+        if untried is None or len(losses) >= MOST_RATES * len(axes):
             tried = tuple(Tried(**asdict(one), bits_per_byte=losses[one]) for one in sorted(losses))
             return Search(min(losses, key=losses.__getitem__), untried is None, tried)
         losses.update(zip(untried, await asyncio.gather(*map(loss_at, untried)), strict=True))

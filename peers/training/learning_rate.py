@@ -5,41 +5,18 @@ The rate follows the commit records and the inner steps since. So a newcomer has
     share = warm-up x decay      each rises or falls in a straight line, and is 1 where the charter has none
 """
 
-import math
-from collections.abc import Iterable
-from typing import Any
-
 from swarm.charter.manifest import WARM_UP_SHARE, RateDecay, Training
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.vector.outer import OuterStep
 
 
 def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
-    """Gives the optimizer the rate of its next inner step, and suits its other settings to the outer step."""
+    """Gives the optimizer the rate of its next inner step."""
     if training.due == "seconds":
         share = share_by_tokens(training, optimizer.lr_decay, optimizer.round, optimizer.tokens_of_run)
     else:
         share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
     for group in optimizer.param_groups:
         group["lr"] = optimizer.inner_lr * share
-    follow_outer_step(optimizer.param_groups, optimizer.outer_step)
-
-
-def follow_outer_step(groups: Iterable[dict[str, Any]], step: OuterStep | None) -> None:
-    """Lowers an optimizer's weight decay and momentum as the outer momentum needs. Its groups keep the first values."""
-    for group in groups:
-        if step is None and not {"initial_weight_decay", "initial_momentum"} & group.keys():
-            continue
-        share, lag = (step.weight_decay_share, step.most_inner_lag) if step else (1.0, None)  # back at round 0
-        if "weight_decay" in group:
-            group["weight_decay"] = share * group.setdefault("initial_weight_decay", group["weight_decay"])
-        # AdamW's momentum b lags by b / (1 - b) steps. Muon's is Nesterov's, and lags by b * b / (1 - b).
-        if "betas" in group:
-            beta1, *others = group["betas"]
-            group["betas"] = min(group.setdefault("initial_momentum", beta1), lag / (1 + lag) if lag else 1), *others
-        elif "momentum" in group:
-            most = (math.sqrt(lag * (lag + 4)) - lag) / 2 if lag else 1
-            group["momentum"] = min(group.setdefault("initial_momentum", group["momentum"]), most)
 
 
 def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:

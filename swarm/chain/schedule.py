@@ -10,6 +10,7 @@ so once a release has them, a change needs a new word for `outer.schedule`.
 
 import math
 from collections.abc import Sequence
+from statistics import median_low
 
 from msgspec.structs import replace
 
@@ -45,28 +46,37 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         decay.tokens / sum(tokens) if decay.tokens else math.inf,
         decay.from_round + decay.rounds if decay.from_round else math.inf,
     )
-    level = min(
+    wanted = min(
         1 + _GAIN_BY_PEERS * math.sqrt(max(0.0, min(peers, len(tokens)) - 1)),
         max(1.0, rounds / fragments / _STEPS_A_GAIN),
         1 / (1 - outer.momentum),
-        before.level + _RISE / fragments if before else math.inf,
     )
-    gain = max(1.0, level)
+    last = before.level if before else wanted
+    # A round of few peers spoils only its own fragment's momentum, so the level falls by that share at most.
+    level = min(max(wanted, last - last / fragments), last + _RISE / fragments)
+    gain = max(1.0, min(wanted, level))
     lr = max(1.0, rule.rate(peers) / gain)
     total = min((before.tokens if before else 0) + sum(tokens), 2**62)
-    training, momentum = run.charter.training, 1 - 1 / gain
-    # Fast peers weigh more in the mean. Without fragments, a result arrives only shortly before the next sync.
-    steps = sum(each * each for each in tokens) / (sum(tokens) * training.batch_size * training.sequence_length)
-    steps *= fragments if training.waits or fragments > 1 else 0.25
+    momentum = 1 - 1 / gain
     return OuterStep(
         lr=lr,
         momentum=momentum,
         fade=decay.share(number + 1, total),
         weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * gain)),
-        most_inner_lag=_LAG_SHARE * steps / momentum if momentum else None,
+        most_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / momentum if momentum else None,
         level=level,
         tokens=total,
     )
+
+
+def _steps_between_syncs(run: Run, tokens: Sequence[int]) -> float:
+    """Of the median peer, so that no single claim lifts the limit on everybody's inner momentum."""
+    training, claim = run.charter.training, median_low(tokens)
+    steps = claim / (training.batch_size * training.sequence_length)
+    if claim < training.sequence_length:  # a loop that reports no tokens counts one for each step
+        steps = min(claim, training.round_steps)
+    # Without fragments, a result arrives only shortly before the next sync. That is as unstable as far fewer steps.
+    return max(1, steps) * (training.fragments if training.waits or training.fragments > 1 else 0.25)
 
 
 def kept_step(before: OuterStep | None, *, is_rejected: bool) -> OuterStep | None:

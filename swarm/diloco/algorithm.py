@@ -81,7 +81,7 @@ class DiLoCo:
         self._momentum_VN = self.run.rule.zero_state(self.base_N.size)
         self._on_its_way: tuple[int, Reduced, list[int]] | None = None
         self.step: OuterStep | None = None
-        """The latest one of an adaptive schedule. Inner optimizers follow it (peers/training/learning_rate.py)."""
+        """The latest one of an adaptive schedule. Inner optimizers follow it (diloco/hyperparameters.py)."""
 
     def round(self, number: int, present: Sequence[Replica]) -> None:
         """One round of the peers that are present. Rounds count from 1."""

@@ -20,6 +20,7 @@ from torch import nn
 
 from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.diloco.buffers import Buffers
+from swarm.diloco.hyperparameters import follow_outer_step
 from swarm.diloco.inner_steps import InnerSteps, copy_from_first
 from swarm.diloco.pace import StepPace, TokenCount
 from swarm.diloco.parameters import add_gradients, forget_gathered, shared_parameters
@@ -115,7 +116,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.inner_lr = training.inner_lr
         """The charter's peak rate, by the rules in force."""
         self.outer_step: OuterStep | None = None
-        """The last one on record under an adaptive schedule. `set_rate` suits weight decay and momentum to it."""
+        """The last one on record under an adaptive schedule. Weight decay and momentum follow it."""
         self.is_interrupted = False
         """Whether a person has asked the loop to end."""
         # An inner optimizer without any setting is a stand-in: the real one has stepped before `step` is called.
@@ -378,6 +379,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._start_counting()
         self._round, self.lr_decay, self.outer_step = base.round, base.lr_decay, base.outer_step
         self.inner_lr = base.inner_lr or self._training.inner_lr
+        follow_outer_step(self.param_groups, base.outer_step)
         self._count.follow(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)
         self._is_awaited, self._is_called = True, False

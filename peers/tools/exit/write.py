@@ -61,7 +61,7 @@ made from private data.
 | `keys.json` | public keys of the run, and what each is: founder, member, peer; a peer id contains its key |
 | `state/charter.toml`, `state/governance/` | the rules, signed by the founders, and the members' amendments |
 | `state/records/` | what each round decided, with the votes; each follows from the one before it, or the charter |
-| `state/snapshots/` | the Shared Base and the outer optimiser's state (safetensors: float32 `base`, `outer.0`, ...) |
+| `state/snapshots/` | the Shared Base and the outer optimiser's state (safetensors: `base`, `outer.0`; F32 or BF16) |
 | `state/results/` | means of rounds, from which later states are made again |
 | `state/shared-base/` | the Shared Base as a model folder with its signed statement |
 {tokenizer_row}| `builds/` | the member's own models, each with its signed statement and its policies |

@@ -178,7 +178,7 @@ def test_bounds_survive_means_and_the_choice_of_the_better_optimizer() -> None:
 
 @pytest.mark.parametrize(("optimum", "rates"), [(1, [0.5, 1, 2]), (4, [0.5, 1, 2, 4, 8]), (0.5, [0.25, 0.5, 1, 2])])
 def test_a_best_rate_has_two_worse_neighbours(optimum: float, rates: list[float]) -> None:
-    found = asyncio.run(tune(lambda one: asyncio.sleep(0, abs(math.log2(one.rate / optimum))), ONES, ["rate"]))
+    found = asyncio.run(tune(lambda one: asyncio.sleep(0, abs(math.log2(one.rate / optimum))), ONES, [["rate"]]))
     assert ([one.rate for one in found.tried], found.best.rate, found.is_bracketed) == (rates, optimum, True)
 
 
@@ -187,12 +187,12 @@ def test_a_search_comes_back_to_a_value_whose_best_has_moved() -> None:
         ratios = one.rate / one.replicas, one.weight_decay * 2, (one.replicas / 4) ** 2
         return sum(math.log2(ratio) ** 2 for ratio in ratios)
 
-    found = asyncio.run(tune(loss_at, ONES, ["rate", "weight_decay", "replicas"]))
+    found = asyncio.run(tune(loss_at, ONES, [["rate"], ["weight_decay"], ["replicas"]]))
     assert (found.best, found.is_bracketed) == (Tuning(4, 0.5, 4), True)
 
 
 def test_a_search_without_a_best_rate_ends_and_says_so() -> None:
-    found = asyncio.run(tune(lambda one: asyncio.sleep(0, 1 / one.rate), ONES, ["rate"]))
+    found = asyncio.run(tune(lambda one: asyncio.sleep(0, 1 / one.rate), ONES, [["rate"]]))
     assert len(found.tried) == MOST_RATES and not found.is_bracketed
 
 
@@ -255,7 +255,8 @@ def test_long_swarms_have_equal_tokens_and_480_outer_steps_and_hold_out_their_ow
         swarm, training = row.swarm, row.charter.training
         assert swarm.total_speed * swarm.rounds * training.round_steps == pytest.approx(size.steps, rel=0.002)
         assert swarm.rounds / training.fragments >= 480 or row.name.startswith((setting.PUBLIC, setting.NIGHTS))
-        assert swarm.delay_steps / training.inner_steps == (0 if row.name == setting.CEILING else 6 / 32)
+        late = 0 if row.name == setting.CEILING else 1 / 2 if row.name.startswith(setting.LATE) else 6 / 32
+        assert swarm.delay_steps / training.inner_steps == late
         assert training.batch_size * training.sequence_length == 256
     held_out, train = (Path(path).read_bytes() for path in (*long.task.held_out, *long.task.train))
     assert held_out and train and held_out + train == (tmp_path / "text").read_bytes()
@@ -269,7 +270,11 @@ def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyP
     def trained(job: SwarmJob | BaselineJob) -> pool.Trained:
         if isinstance(job, SwarmJob):
             return pool.Trained((20 - math.log2(0.75 * SIZES["long"].steps),) * (len(job.scored_rounds) + 1), 0)
-        ratios = job.replicas / 16, job.training.inner_lr / 0.004, job.training.inner_weight_decay / 0.05
+        ratios = (
+            job.replicas / 16,
+            job.training.inner_lr / job.replicas / 0.00025,
+            job.training.inner_weight_decay / 0.05,
+        )
         wasted = sum(abs(math.log2(ratio)) for ratio in ratios) + (job.training.recipe.optimizer == "adamw")
         return pool.Trained((20 - math.log2(job.steps * job.replicas) + wasted,), 0)
 

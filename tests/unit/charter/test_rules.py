@@ -310,3 +310,7 @@ def test_numbers_of_secure_sums_are_in_range(field: str, value: float) -> None:
 def test_an_adaptive_schedule_needs_something_to_adapt(mode: str, lr: float, momentum: float) -> None:
     made, outer = charter(), Nesterov(lr=lr, momentum=momentum, schedule="adaptive")
     _refused(replace(made, training=replace(made.training, mode=mode), outer=outer, needs="0.10"), "outer.schedule")
+
+
+def test_bfloat16_cannot_hold_a_very_high_momentum() -> None:
+    _refused(replace(charter(), outer=Nesterov(momentum=0.999, state_dtype="bfloat16"), needs="0.10"), "outer.momentum")

@@ -1,8 +1,6 @@
 """The adaptive outer schedule, whatever its constants."""
 
 from collections.abc import Sequence
-from types import SimpleNamespace
-from typing import Any, cast
 
 import numpy as np
 import pytest
@@ -10,11 +8,12 @@ import torch
 from msgspec.structs import replace
 
 from peers.founding.presets import FROM_SCRATCH
-from peers.training.learning_rate import follow_outer_step, set_rate, share_by_tokens
+from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
 from swarm.chain.schedule import kept_step, next_step
 from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
 from swarm.diloco.algorithm import DiLoCo, Replica
+from swarm.diloco.hyperparameters import follow_outer_step
 from swarm.vector.outer import OuterStep
 from swarm.vector.weights import effective_peers
 from tests.simulation import adaptive, clocked, make_charter
@@ -103,12 +102,10 @@ def test_from_one_peer_to_fifty_and_back_the_loss_does_not_jump_and_guards_leave
     assert decays[74] < decays[59] == decays[-1] == 1
 
 
-def test_set_rate_scales_each_groups_own_weight_decay_and_puts_it_back() -> None:
+def test_each_groups_own_weight_decay_is_scaled_and_put_back() -> None:
     groups: list[dict[str, float]] = [{"weight_decay": 0.2}, {"weight_decay": 0.0}, {}]
-    optimizer = SimpleNamespace(param_groups=groups, inner_lr=1, lr_decay=RateDecay(), round=1, tokens_of_run=0)
     for share in (1.0, 0.5, 0.5, 0.25, 1.0):
-        optimizer.outer_step = None if share == 1 else OuterStep(weight_decay_share=share)
-        set_rate(cast(Any, optimizer), CHARTER.training)
+        follow_outer_step(groups, None if share == 1 else OuterStep(weight_decay_share=share))
         assert [group.get("weight_decay") for group in groups] == [0.2 * share, 0.0, None]
 
 
@@ -141,3 +138,16 @@ def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int
         assert steps > 4 or growth(step, steps, round_steps, 0.9, is_nesterov=False) > 1
         follow_outer_step([adamw, muon], step_of(1, step))
         assert (adamw["betas"], muon["momentum"]) == ((0.9, 0.95), 0.8)
+
+
+def test_one_thin_round_leaves_most_momentum_to_the_other_fragments() -> None:
+    run = Run(replace(CHARTER, training=Training(fragments=4)))
+    thin = step_of(1, step_of(50, run=run), run)
+    assert thin.momentum == 0 and step_of(50, thin, run).momentum > 0.85
+
+
+def test_neither_a_huge_claim_nor_unreported_tokens_move_the_limit_on_inner_momentum() -> None:
+    tokens = 8 * CHARTER.training.batch_size * CHARTER.training.sequence_length
+    run = Run(replace(CHARTER, training=replace(CHARTER.training, inner_steps=8, fragments=1)))
+    claims = [tokens] * 8, [tokens] * 7 + [32 * tokens], [8] * 8
+    assert len({next_step(run, None, 1, 8, each).most_inner_lag for each in claims}) == 1

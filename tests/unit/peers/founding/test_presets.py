@@ -51,7 +51,8 @@ def test_a_round_has_time_for_links_and_steps(
 ) -> None:
     charter = founded(parameters, options)
     assert (charter.training.round_seconds, charter.reduce.codec) == (seconds, codec)
-    assert seconds > 7 * step_seconds(charter)
+    is_shortened = options.link_mbit > 20 and not options.inner_steps
+    assert seconds > (4 if is_shortened else 7) * step_seconds(charter)
 
 
 @pytest.mark.parametrize(
