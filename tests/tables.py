@@ -178,10 +178,6 @@ def worth_baselines() -> Rows:
     yield f"Source: {_origin('scaling.json')}."
 
 
-def worths_short() -> Rows:
-    return _worths("short/scaling.json")
-
-
 def worth_headline() -> Rows:
     document = _scaling("scaling.json")
     worths = {(row.name, row.peers): scaling_report.worth_text(row) for row in document.results}
