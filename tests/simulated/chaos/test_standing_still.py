@@ -121,7 +121,7 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
             end.begin(
                 cast(
                     Head,
-                    SimpleNamespace(round=1, record_digest=b"", base_N=base_N, rules=rules),
+                    SimpleNamespace(step=None, round=1, record_digest=b"", base_N=base_N, rules=rules),
                 )
             )
             end.finish()

@@ -54,10 +54,11 @@ class Node(FakeNode):
 
     said: list[str]
     decay: RateDecay
+    is_adaptive = False
 
     def give_base(self, round_number: int, base_N: np.ndarray) -> None:
         self.put(base_N)
-        step = OuterStep(weight_decay_share=0.5**round_number) if self.decay == DECAY else None
+        step = OuterStep(weight_decay_share=0.5**round_number) if self.is_adaptive else None
         self.send(Base(round_number, lr_decay=self.decay, outer_step=step))
 
     def hear(self) -> FromTrainer:
@@ -82,11 +83,14 @@ def sampler_of(shard: Path) -> PackedSampler:
     return PackedSampler([shard], OLD.batch_size, OLD.sequence_length, seed=5)
 
 
-def trained(training: Training, shard: Path, folder: Path) -> tuple[list[np.ndarray], list[str]]:
+def trained(
+    training: Training, shard: Path, folder: Path, *, is_adaptive: bool = False
+) -> tuple[list[np.ndarray], list[str]]:
     """The updates of the built-in trainer, and its reports."""
     model = build(CONFIG, seed=2)
     node = Node(vector_of(model).size)
     node.said, node.decay = [], RateDecay() if training == OLD else DECAY
+    node.is_adaptive = is_adaptive
     updates: list[np.ndarray] = []
     base_N = vector_of(model)
     with Script(lambda: updates.extend(rounds(node, base_N, ROUNDS, halve))):
@@ -151,7 +155,7 @@ def test_a_recipe_clips_warms_up_and_decays(shard: Path, tmp_path: Path) -> None
         inner.step()
         inner.zero_grad()
 
-    for ours, plain in zip(trained(NEW, shard, tmp_path)[0], by_hand(shard, step), strict=True):
+    for ours, plain in zip(trained(NEW, shard, tmp_path, is_adaptive=True)[0], by_hand(shard, step), strict=True):
         np.testing.assert_allclose(ours, plain, rtol=1e-4, atol=1e-7)
 
 
