@@ -223,7 +223,7 @@ leaving: setup #: a real peer leaves with a bundle, which is believed without a 
 builds: setup #: whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
 	$(BIN)/python -m tests.lab.builds
 
-scaling: setup #: the worth of 1 to 32 peers in long and short runs, with three seeds (about eight hours of processor time)
+scaling: setup #: the worth of 1 to 32 peers in long and short runs, with three seeds (many hours)
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --rough --out benchmarks/results
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --size short --out benchmarks/results/short
 
