@@ -5,7 +5,6 @@ forgets no more than the swarm. `continued_task.py` has the model and the texts.
 """
 
 import asyncio
-import hashlib
 import math
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 from benchmarks.harness import Say, fingerprint
 from benchmarks.home import charters
 from benchmarks.scaling import continued_report as report
-from benchmarks.scaling.continued_task import AdoptedTask, Losses, Work, documents_of, write_tokens
+from benchmarks.scaling.continued_task import Losses, Work, adopted_task
 from benchmarks.scaling.pool import Job, Pool
 from benchmarks.scaling.setting import (
     DEFAULTS,
@@ -25,21 +24,18 @@ from benchmarks.scaling.setting import (
     OPTIMIZERS,
     RELEASE_0_8,
     Setting,
-    cache_folder,
     device_for,
     options,
     pool_on,
 )
 from benchmarks.scaling.worth import MOST_RATES, Worth, against_the_better, search_worth
-from peers.data.tokens import boundary_of, read_tokenizer
 from peers.founding.corpora import REPLAY_SHARE
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
 from peers.machine.device import Choice
 from peers.models.locate import resolve
-from peers.models.weights import flat, load_model
 from swarm.charter.manifest import Charter
-from swarm.errors import DataError, UsageError
+from swarm.errors import UsageError
 
 PEERS, SEEDS, LANGUAGE = (1, 8), (1,), "id"
 """By default. The recipe was chosen on German fortunes with seed 0, so it is judged on others."""
@@ -70,19 +66,7 @@ def run(
     peers, seeds = sorted(set(peers or PEERS)), list(dict.fromkeys(seeds or SEEDS))
     language, work, machine, device = next(iter(languages), LANGUAGE), WORKS[size], fingerprint(), device_for(size, on)
     located = resolve(model)
-    words, whole = read_tokenizer(located.folder), load_model(located.folder)
-    if getattr(whole.config, "max_position_embeddings", math.inf) < work.sequence_length:
-        raise UsageError(f"--adopt: this size needs a model with a context of {work.sequence_length} tokens or more")
-    try:
-        documents, corpus = documents_of(language, cache_folder(), say)
-        tokens = write_tokens(documents, words, boundary_of(whole.config), work, cache_folder())
-    except OSError as error:
-        raise DataError(f"the cache {cache_folder()} cannot be used: {error.strerror or error}") from None
-    digest = hashlib.sha256(flat(whole).data).hexdigest()
-    task = AdoptedTask(
-        folder=str(located.folder), weights_digest=digest, tokens=str(tokens), work=work, device=device.kind
-    )
-    del whole
+    task, corpus = adopted_task(located.folder, language, work, device.kind, say)
     trained = task.model()
     original, vocabulary = task.score(trained), len(trained.get_input_embeddings().weight)
     shape = sum(each.numel() for each in trained.parameters()), work.batch_size, work.sequence_length

@@ -29,14 +29,14 @@ from torch.nn import functional
 
 from benchmarks.harness import Say
 from benchmarks.scaling.jobs import Task
-from benchmarks.scaling.setting import corpus_with
+from benchmarks.scaling.setting import cache_folder, corpus_with
 from benchmarks.scaling.training import Batch
 from peers.data.batches import own_seed
-from peers.data.tokens import TextTokenizer
+from peers.data.tokens import TextTokenizer, boundary_of, read_tokenizer
 from peers.demo.text.debian import unpack
 from peers.founding.corpora import REPLAY_SHARE
-from peers.models.weights import load_model
-from swarm.errors import DataError
+from peers.models.weights import flat, load_model
+from swarm.errors import DataError, UsageError
 
 _HELD_OUT_FORTUNES = 600
 _WINDOWS_AT_ONCE = 16
@@ -103,6 +103,20 @@ class AdoptedTask(Task, frozen=True, kw_only=True):
 
     def _read(self, name: str) -> Batch:
         return safetensors.numpy.load_file(self.tokens)[name].astype(np.int64)
+
+
+def adopted_task(folder: Path, language: str, work: Work, device: str, say: Say) -> tuple[AdoptedTask, str]:
+    """The task of the model in a folder, and the source of its new text. Raises TapestryError."""
+    words, whole = read_tokenizer(folder), load_model(folder)
+    if getattr(whole.config, "max_position_embeddings", math.inf) < work.sequence_length:
+        raise UsageError(f"--adopt: this size needs a model with a context of {work.sequence_length} tokens or more")
+    try:
+        documents, corpus = documents_of(language, cache_folder(), say)
+        tokens = write_tokens(documents, words, boundary_of(whole.config), work, cache_folder())
+    except OSError as error:
+        raise DataError(f"the cache {cache_folder()} cannot be used: {error.strerror or error}") from None
+    digest = hashlib.sha256(flat(whole).data).hexdigest()
+    return AdoptedTask(folder=str(folder), weights_digest=digest, tokens=str(tokens), work=work, device=device), corpus
 
 
 def documents_of(language: str, cache: Path, say: Say) -> tuple[dict[str, list[str]], str]:

@@ -24,7 +24,7 @@ from torch.func import functional_call, vmap
 
 from benchmarks.harness import say
 from peers.models.loss import Loss, causal_loss
-from peers.models.model import load_vector
+from peers.models.model import load_vector, vector_parameters
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
@@ -32,7 +32,6 @@ from swarm.charter.manifest import Charter, RateDecay, Training
 from swarm.clock import process_s
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.hyperparameters import follow_outer_step
-from swarm.vector.flatten import named_parameters
 from swarm.vector.outer import OuterStep
 
 Batch = NDArray[np.int64]
@@ -91,7 +90,7 @@ class Trainers:
 
     def __init__(self, model: Any, training: Training, count: int, loss: Loss = causal_loss) -> None:
         self._model, self._training, self._loss_of = model, training, loss
-        self._named = named_parameters(model)
+        self._named = vector_parameters(model)
         self.weights_MN = torch.cat([each.detach().flatten() for each in self._named.values()]).repeat(count, 1)
         """Each peer's parameters, in the order of the Shared Base."""
         self._rows = list(self.weights_MN)

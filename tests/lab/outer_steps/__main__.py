@@ -1,0 +1,37 @@
+"""Trains the trials for one kind of model, and writes their held-out losses."""
+
+import argparse
+from pathlib import Path
+
+from benchmarks.harness import fingerprint, say, to_json
+from benchmarks.scaling.pool import Pool
+from benchmarks.scaling.setting import cache_folder
+from tests.lab.outer_steps import trials
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("kind", choices=("scratch", "adopted", "adapter"))
+    parser.add_argument("--out", type=Path, required=True, help="a folder for KIND.json")
+    given, machine = parser.parse_args(), fingerprint()
+    names, jobs = zip(*getattr(trials, given.kind)(), strict=True)
+    with Pool(say, cache_folder()) as pool:
+        results = [
+            {
+                "name": name,
+                "peers": len(job.swarm.speeds),
+                "inner_steps": job.charter.training.inner_steps,
+                "outer_steps": job.swarm.rounds // job.charter.training.fragments,
+                "rate": job.charter.training.inner_lr,
+                "losses": trained.scores,
+            }
+            for name, job, trained in zip(names, jobs, pool.results(jobs), strict=True)
+        ]
+    task, command = jobs[0].task, f"python -m tests.lab.outer_steps {given.kind}"
+    document = {"machine": machine, "command": command, "before": task.score(task.model()), "results": results}
+    given.out.mkdir(parents=True, exist_ok=True)
+    (given.out / f"{given.kind}.json").write_text(to_json(document) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,76 @@
+"""The trials behind `found`'s outer steps, on a text and a seed that `tapestry bench scaling` does not judge."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import asdict, replace
+
+from benchmarks.harness import say
+from benchmarks.scaling.continued import WORKS, of_found
+from benchmarks.scaling.continued_task import AdoptedTask, adopted_task
+from benchmarks.scaling.jobs import SIZES, SwarmJob
+from benchmarks.scaling.setting import Setting
+from peers.founding.pacing import ADAPTER, LONG, PRETRAINED
+from peers.founding.presets import FROM_SCRATCH
+from peers.models.locate import resolve
+from peers.models.lora.adapter import add_adapter, targets_in
+from peers.models.lora.options import Lora
+from peers.models.model import vector_parameters
+from swarm.charter.manifest import Mean, Nesterov, Reduce
+from swarm.charter.model import Adapter
+
+MODEL, LANGUAGE, SEED, LORA = "EleutherAI/pythia-14m", "de", 0, Lora(16)
+_OPEN_STEPS = 640
+"""With eight between syncs, the run is long enough for all the momentum that its peers allow."""
+
+Trials = Iterator[tuple[str, SwarmJob]]
+
+
+class AdapterTask(AdoptedTask, frozen=True, kw_only=True):
+    def model(self) -> Any:
+        model = super().model()
+        add_adapter(model, Adapter(rank=LORA.rank, alpha=LORA.alpha, targets=targets_in(model)), self.seed)
+        return model
+
+
+def scratch() -> Trials:
+    size = SIZES["long"]
+    setting = Setting.of(size, [LANGUAGE], say)
+    jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16, 32)}
+    yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH, state_dtype="float32"))
+    yield from (("adaptive", job) for job in jobs.values())
+    members = _of_members(setting, size.steps // 3, 20)
+    yield "adaptive, trainers wait", members
+    yield "momentum 0.7, trainers wait", _with(members, LONG)
+
+
+def adopted() -> Trials:
+    setting = _open_setting(AdoptedTask)
+    job = setting.job(*setting.paced(4, _OPEN_STEPS, 8), SEED)
+    yield from (("plain mean", _with(job, PRETRAINED, inner_lr=rate)) for rate in (3e-5, 6e-5))
+    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (7.5e-6, 1.5e-5, 3e-5))
+
+
+def adapter() -> Trials:
+    job = _of_members(_open_setting(AdapterTask), _OPEN_STEPS, 8)
+    yield from (("rate 1.4", _with(job, ADAPTER, inner_lr=rate)) for rate in (5e-4, 1e-3))
+    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (1.25e-4, 2.5e-4, 1e-3))
+
+
+def _open_setting(kind: type[AdoptedTask]) -> Setting:
+    work = WORKS["short"]
+    whole, corpus = adopted_task(resolve(MODEL).folder, LANGUAGE, work, "cpu", say)
+    task = kind(**asdict(whole))
+    parameters = sum(each.numel() for each in vector_parameters(task.model()).values())
+    return Setting.scaled_down(task, corpus, of_found, (parameters, work.batch_size, work.sequence_length), _OPEN_STEPS)
+
+
+def _of_members(setting: Setting, steps: int, inner_steps: int) -> SwarmJob:
+    """Three members with the rounds of `found --secure`. Updates in int8 stand in for the finer masked ones."""
+    training = replace(setting.defaults.training, inner_steps=inner_steps, fragments=1, waits=True)
+    charter = replace(setting.defaults, training=training, aggregation=Mean(), reduce=Reduce(codec="int8"))
+    return setting.job(charter, replace(setting.swarm(3), rounds=steps // inner_steps, delay_steps=0), SEED)
+
+
+def _with(job: SwarmJob, outer: Nesterov, **training: float) -> SwarmJob:
+    return replace(job, charter=replace(job.charter, outer=outer, training=replace(job.charter.training, **training)))
