@@ -25,14 +25,11 @@ def become_root_of_a_user_namespace() -> None:
         raise TapestryError("`unshare` is not installed: it comes with the package util-linux")
     probe = subprocess.run([*_UNSHARE, "unshare", "--net", "true"], capture_output=True, text=True, check=False)
     if probe.returncode != 0:
-        raise TapestryError(
-            "this system lets only root make network namespaces "
-            f"({probe.stderr.strip().splitlines()[0] if probe.stderr.strip() else 'no reason given'}): run as root, "
-            "or allow unprivileged user namespaces"
-        )
+        cause, *_ = probe.stderr.strip().splitlines() or ["no reason given"]
+        remedy = "run as root, or allow unprivileged user namespaces"
+        raise TapestryError(f"this system lets only root make network namespaces ({cause}): {remedy}")
     if not os.access(namespace.TUN_DEVICE, os.R_OK | os.W_OK):
         raise TapestryError(
             f"{namespace.TUN_DEVICE} is open to root only: run as root, or `chmod 666` it as most systems do"
         )
-    arguments = sys.orig_argv[1:]
-    os.execvp(_UNSHARE[0], [*_UNSHARE, sys.executable, *arguments])
+    os.execvp(_UNSHARE[0], [*_UNSHARE, sys.executable, *sys.orig_argv[1:]])

@@ -61,11 +61,9 @@ def round_trip_s(lab: Lab, source: int, target: int, *, tries: int = 5) -> float
 def transfer(lab: Lab, pairs: Sequence[tuple[int, int]], *, seconds: float) -> Transfer:
     """Streams zeros from each source to its target, all pairs at once."""
     with ExitStack() as stack:
-        receivers, senders = list[tuple[int, Callable[[], float]]](), list[tuple[int, Callable[[], float]]]()
-        for source, target in pairs:
-            listener = stack.enter_context(_listen(lab, target))
-            receivers.append((target, partial(_receive, listener, seconds)))
-            senders.append((source, partial(_send, listener, target, seconds)))
+        streams = [(source, target, stack.enter_context(_listen(lab, target))) for source, target in pairs]
+        receivers = [(target, partial(_receive, listener, seconds)) for _, target, listener in streams]
+        senders = [(source, partial(_send, listener, target, seconds)) for source, target, listener in streams]
         meter = Meter(lab)
         bps = sum(_at_once(lab, receivers + senders))
     return Transfer(

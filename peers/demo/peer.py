@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -93,20 +93,11 @@ def rounds_seen(peers: Iterable[Peer]) -> tuple[RoundRecord, ...]:
 
 def peer_privacy(member: str, happened: Iterable[events.AnyEvent]) -> PeerPrivacy:
     """One peer's protections and their cost, from its events."""
-    demanded: tuple[str, ...] = ()
-    spent, ended = None, None
-    for event in happened:
-        match event:
-            case events.PolicyInForce():
-                demanded = event.privacy
-            case events.PrivacySpent():
-                spent = msgspec.convert(event, Spending, from_attributes=True)
-            case events.PrivacyBudgetSpent():
-                ended = event.round
-            case _:
-                pass
-    protections = demanded or (Privacy.LICENCE.value,)
-    return PeerPrivacy(member=member, protections=protections, spent=spent, ended_in_round=ended)
+    last: dict[type, Any] = {type(event): event for event in happened}
+    policy, end = last.get(events.PolicyInForce), last.get(events.PrivacyBudgetSpent)
+    protections = policy.privacy if policy and policy.privacy else (Privacy.LICENCE.value,)
+    spent = msgspec.convert(last.get(events.PrivacySpent), Spending | None, from_attributes=True)
+    return PeerPrivacy(member=member, protections=protections, spent=spent, ended_in_round=end and end.round)
 
 
 class Place(StrEnum):

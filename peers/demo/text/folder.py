@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from peers.data.accounting import Accounting, accounting_of
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, parts_of
 from peers.demo.text import store
 from peers.demo.text.regions import REGIONS, PilotRegion
@@ -62,7 +61,9 @@ def read_folder(folder: Path, cache: Path) -> FolderText:
         home = next(iter(region.jurisdictions.values()))
         regions.append(PilotRegion(region.name, {name: region.jurisdictions.get(name, home) for name in found}))
         for language, files in found.items():
-            lines[language] = [line for file in files for line in _read_lines(file, accounting.remarks)]
+            read = (parts_of(DataFile.of(file), remarks=accounting.remarks) for file in files)
+            texts = (b"".join(part for part, _ in parts).decode() for parts in read)
+            lines[language] = [line for text in texts for line in text.splitlines()]
             content.update("\n".join((language, *lines[language], "")).encode())
     raw = RawText(
         source="folder",
@@ -102,7 +103,3 @@ def _languages(folder: Path, region: PilotRegion, files: Sequence[LabelledFile])
         name = file.path.relative_to(folder / region.name).parts[0].partition(".")[0]
         found.setdefault(name if _LANGUAGE.fullmatch(name) else region.name, []).append(file)
     return found
-
-
-def _read_lines(file: LabelledFile, remarks: Remarks) -> Sequence[str]:
-    return b"".join(part for part, _ in parts_of(DataFile.of(file), remarks=remarks)).decode().splitlines()

@@ -48,16 +48,9 @@ def paragraphs(page: str) -> list[str]:
     """The prose of one manual page, in order, one string per paragraph, white space not yet normalised."""
     if _MDOC.search(page):
         return []
-    found: list[str] = []
-    current: list[str] = []
+    found: list[list[str]] = [[]]
     skip_until: str | None = None
     open_braces = 0
-
-    def end_paragraph() -> None:
-        if current:
-            found.append(" ".join(current))
-            current.clear()
-
     for line in page.splitlines():
         macro, rest = _macro(line)
         if open_braces:
@@ -68,22 +61,21 @@ def paragraphs(page: str) -> list[str]:
                 skip_until = None
         elif macro is None:
             if line.strip():
-                current.append(_plain(line))
+                found[-1].append(_plain(line))
             else:
-                end_paragraph()
+                found.append([])
         elif macro in {"if", "ie", "el", "while"}:
             open_braces = max(0, rest.count(r"\{") - rest.count(r"\}"))
         elif macro in _SKIPPED_UNTIL:
-            end_paragraph()
+            found.append([])
             skip_until = _SKIPPED_UNTIL[macro]
         elif macro in _TEXT_MACROS:
-            current.append(" ".join(_arguments(rest)))
+            found[-1].append(" ".join(_arguments(rest)))
         elif macro in _JOINED_TEXT_MACROS:
-            current.append("".join(_arguments(rest)))
+            found[-1].append("".join(_arguments(rest)))
         elif macro in _BREAKS:
-            end_paragraph()
-    end_paragraph()
-    return found
+            found.append([])
+    return [" ".join(lines) for lines in found if lines]
 
 
 def _macro(line: str) -> tuple[str | None, str]:

@@ -20,21 +20,19 @@ def paragraphs(page: str) -> list[str]:
     reader = _Reader()
     reader.feed(page)
     reader.close()
-    reader.end_block()
-    return reader.found
+    return [text for text in reader.blocks if text.strip()]
 
 
 class _Reader(HTMLParser):
     def __init__(self) -> None:
         super().__init__(convert_charrefs=True)
-        self.found: list[str] = []
-        self._current: list[str] = []
+        self.blocks = [""]
         self._dropped: list[str] = []
         """Open elements from the outermost dropped one inwards."""
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         if tag in _BLOCKS:
-            self.end_block()
+            self.blocks.append("")
         if tag in _VOID:
             return
         classes = (dict(attrs).get("class") or "").split()
@@ -47,14 +45,8 @@ class _Reader(HTMLParser):
             while self._dropped.pop() != tag:
                 pass
         if tag in _BLOCKS:
-            self.end_block()
+            self.blocks.append("")
 
     def handle_data(self, data: str) -> None:
         if not self._dropped:
-            self._current.append(data)
-
-    def end_block(self) -> None:
-        text = "".join(self._current)
-        self._current.clear()
-        if text.strip():
-            self.found.append(text)
+            self.blocks[-1] += data

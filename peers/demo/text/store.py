@@ -71,13 +71,10 @@ def load(cache: Path, source: str, version: str) -> Corpus | None:
         return None
     if not intact:
         return None
-    return Corpus(
-        source=index.source,
-        train=_by_language(folder, index, "train"),
-        held_out=_by_language(folder, index, "held_out"),
-        notes=index.notes,
-        licences=index.licences,
-    )
+    paths = [folder / name for name in sorted(index.sha256)]
+    train = {path.stem: path for path in paths if path.parent.name == "train"}
+    held_out = {path.stem: path for path in paths if path.parent.name == "held_out"}
+    return Corpus(source=index.source, train=train, held_out=held_out, notes=index.notes, licences=index.licences)
 
 
 def save(cache: Path, raw: RawText) -> Corpus:
@@ -123,8 +120,3 @@ def _select(language: str, raw: RawText, paragraphs: Sequence[str]) -> list[str]
 
 def _digest(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest()
-
-
-def _by_language(folder: Path, index: _Index, kind: str) -> dict[str, Path]:
-    names = (Path(name) for name in sorted(index.sha256))
-    return {name.stem: folder / name for name in names if name.parent.name == kind}

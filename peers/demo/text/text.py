@@ -6,7 +6,9 @@ A paragraph is one line of text in Unicode NFC without surrounding space. This m
 import hashlib
 import re
 import unicodedata
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 
 _HAN_OR_KANA = "\u3000-\u30ff\u3400-\u9fff\uff00-\uffef"
 _SPACE_INSIDE_JAPANESE = re.compile(rf"(?<=[{_HAN_OR_KANA}]) (?=[{_HAN_OR_KANA}])")
@@ -87,16 +89,10 @@ def without_copies(paragraphs: Sequence[str], held_out: Iterable[str], run_chars
     return [text for text in paragraphs if not copied(text)]
 
 
-def capped(paragraphs: Iterable[str], limit_bytes: int) -> list[str]:
+def capped(paragraphs: Sequence[str], limit_bytes: int) -> list[str]:
     """The first paragraphs whose lines fit into the limit together, in UTF-8 with their newlines."""
-    kept: list[str] = []
-    used_bytes = 0
-    for text in paragraphs:
-        used_bytes += len(text.encode()) + 1
-        if used_bytes > limit_bytes:
-            break
-        kept.append(text)
-    return kept
+    ends = list(accumulate(len(text.encode()) + 1 for text in paragraphs))
+    return list(paragraphs[: bisect_right(ends, limit_bytes)])
 
 
 def in_held_out_tenth(key: str) -> bool:
