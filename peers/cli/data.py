@@ -34,11 +34,6 @@ _MOST_LISTED = 20
 """Files that the text lists for each cause of leaving them out."""
 
 
-@app.callback()
-def _root() -> None:  # pyright: ignore[reportUnusedFunction]
-    """See what a peer would train on, before it does."""
-
-
 @app.command("show")
 def show_data(
     folder: Annotated[Path, typer.Argument(help="Data folder, as for `tapestry peer --data`.")],

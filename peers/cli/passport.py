@@ -14,7 +14,7 @@ from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
 from swarm.charter.admission import Reason, Refused
 from swarm.charter.documents import write_document
-from swarm.charter.epochs import revocation_signers
+from swarm.charter.epochs import Rules, revocation_signers
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import Revocation, SignedRevocation, revocation_digest, scope
 from swarm.clock import unix_s
@@ -124,21 +124,21 @@ def issue(
     json: JsonFlag = False,
 ) -> None:
     """Sign a passport with a member's key: this peer is ours, and stands here."""
-    now_s = unix_s()
     arguments.new_file(out)
     rules = governed(charter, documents)
-    signed = passports.issue(
-        Identity.load(identity),
-        rules.charter,
-        arguments.peer_id(peer, "--peer"),
-        countries.code_of(jurisdiction, "--jurisdiction", rules.charter.jurisdictions),
-        passports.RUN_END if valid_days is None else now_s + valid_days * arguments.DAY_S,
-        now_s,
-        "observer" if observer else "peer",
-        run=rules.run_id,
-    )
+    member, peer_id = Identity.load(identity), arguments.peer_id(peer, "--peer")
+    signed = _issued(rules, member, peer_id, jurisdiction, valid_days, observer=observer)
     write_document(out, passports.encode(signed), PassportError)
     show(_document(signed) | {"file": str(out)}, f"{_line(signed)}, written to {out}", as_json=json)
+
+
+def _issued(
+    rules: Rules, member: Identity, peer: PeerId, country: str, days: int | None, *, observer: bool = False
+) -> SignedPassport:
+    code = countries.code_of(country, "--jurisdiction", rules.charter.jurisdictions)
+    now_s, role = unix_s(), "observer" if observer else "peer"
+    until_s = passports.RUN_END if days is None else now_s + days * arguments.DAY_S
+    return passports.issue(member, rules.charter, peer, code, until_s, now_s, role, run=rules.run_id)
 
 
 @app.command("verify")
@@ -193,17 +193,10 @@ def admit(
     import uvloop
 
     from peers.running.visiting import hand_over
-    from swarm.chain.run import Run
 
     member = Identity.load(identity)
-
-    def sign(run: Run) -> SignedPassport:
-        now_s = unix_s()
-        until_s = passports.RUN_END if valid_days is None else now_s + valid_days * arguments.DAY_S
-        code = countries.code_of(jurisdiction, "--jurisdiction", run.charter.jurisdictions)
-        return passports.issue(member, run.charter, peer_id, code, until_s, now_s, run=run.id)
-
-    payload = uvloop.run(hand_over(found, sign)).payload
+    signing = hand_over(found, lambda run: _issued(run.rules, member, peer_id, jurisdiction, valid_days))
+    payload = uvloop.run(signing).payload
     document = {"peer_id": payload.peer_id, "member": payload.member, "region": payload.region}
     where = countries.named(payload.jurisdiction)
     text = f"{payload.peer_id} takes part as a peer of {payload.member} from now on, under the law of {where}"

@@ -6,7 +6,8 @@ Checks only options and small files, and loads nothing slow. The node later chec
 import shlex
 import shutil
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 from peers.data.policy_help import faults, policy_text, unlabelled
@@ -109,16 +110,13 @@ def _addresses(typed: Options) -> Iterator[TapestryError]:
         yield UsageError("give an invite, or --join with the address that the run's bootstrap node or any peer printed")
     if typed.invited and typed.run_id not in (None, typed.invited.run_id):
         yield UsageError(f"--run-id {typed.run_id} is not the run of the invite, {typed.invited.run_id}")
-    for parse, texts in ((parse_join_address, typed.addresses), (parse_listen_address, typed.listen or ())):
-        for text in texts:
-            try:
-                parse(text)
-            except UsageError as error:
-                yield error
-    try:
-        parse_announced(typed.announce or ())
-    except UsageError as error:
-        yield error
+    checks: list[Callable[[], object]] = [partial(parse_join_address, text) for text in typed.addresses]
+    checks += [partial(parse_listen_address, text) for text in typed.listen or ()]
+    for check in (*checks, partial(parse_announced, typed.announce or ())):
+        try:
+            check()
+        except UsageError as error:
+            yield error
 
 
 def _papers(typed: Options) -> Iterator[TapestryError]:

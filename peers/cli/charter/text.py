@@ -1,8 +1,8 @@
 """Prints a charter as a table, with notes about rules that a reader may not expect."""
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
 
+from peers.terminal.figures import in_date_and_time
 from swarm.charter import countries
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov, NoFloor, Quality, RateDecay, Recipe
@@ -81,8 +81,8 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
     crossing = "single updates may cross borders" if reduce.least_members == 1 else "to cross a border"
     return [
         ("valid", "yes" if cause is None else f"no: {cause}"),
-        ("created", _day(charter.run.created)),
-        ("expires", _day(charter.run.expires)),
+        ("created", in_date_and_time(charter.run.created)),
+        ("expires", in_date_and_time(charter.run.expires)),
         ("model", f"{charter.model.parameters:,} parameters, state {charter.model.state_digest[:16]}..."),
         *_adopted(charter),
         (
@@ -205,7 +205,3 @@ def _quality(rule: Quality) -> str:
         f"members score every new base on their own data; {rule.tolerance_percent:g} % more loss is worse, and saying "
         f"nothing counts as to {rule.silence}"
     )
-
-
-def _day(unix_s: int) -> str:
-    return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%d %H:%M UTC")

@@ -18,7 +18,6 @@ import typer
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import show
 from peers.terminal.figures import counted
-from swarm.charter import passport as passports
 from swarm.charter import proposal
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules
@@ -83,11 +82,8 @@ class Visit:
     @property
     def servers(self) -> list[PeerId]:
         """The members' auxiliary peers that are online."""
-        return sorted(
-            peer
-            for peer, told in self.entrance.known.items()
-            if told.phase == "auxiliary" and passports.decode(told.passport).payload.member != OPEN_MEMBER
-        )
+        auxiliary = (peer for peer, told in self.entrance.known.items() if told.phase == "auxiliary")
+        return sorted(peer for peer in auxiliary if self.entrance.member(peer) != OPEN_MEMBER)
 
 
 def visit(

@@ -2,6 +2,7 @@
 secrets."""
 
 from collections.abc import Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -10,6 +11,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
+from peers.privacy import extraction as gate
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from swarm.errors import ModelError, StateError, UsageError
 
@@ -30,11 +32,10 @@ def canaries(
     json: JsonFlag = False,
 ) -> None:
     """Make secrets to plant in training text: put each printed line into the text once, and keep the file."""
-    from peers.privacy.extraction import new_canaries, write_canaries
 
     arguments.new_file(out)
-    made = new_canaries(count)
-    write_canaries(out, made)
+    made = gate.new_canaries(count)
+    gate.write_canaries(out, made)
     lines = [canary.text for canary in made]
     show({"file": str(out), "canaries": lines}, "\n".join(lines), as_json=json)
 
@@ -53,8 +54,6 @@ def extraction(
     Exit 1 when one reaches the threshold. A folder without a tokenizer holds a model whose tokens are bytes.
     """
     from peers.models.files import ADAPTER_CONFIG_NAME
-    from peers.privacy import extraction as gate
-    from peers.privacy.extraction import score_of
 
     planted = gate.read_canaries(arguments.existing_file(canaries, "--canaries"))
     adapted = None
@@ -62,7 +61,7 @@ def extraction(
         from peers.tools.export.loading import open_folder
 
         adapted = open_folder(str(checkpoint)).model
-    score = score_of(checkpoint, adapted)
+    score = gate.score_of(checkpoint, adapted)
     verdict = gate.judge(gate.measure(score, planted, references), references, threshold_bits)
     if json or verdict.passed:
         show(msgspec.to_builtins(verdict), f"canary extraction: {verdict.text}", as_json=json)
@@ -142,13 +141,9 @@ def _text(document: dict[str, Any]) -> str:
 
 def _spans(rounds: "Sequence[int]") -> str:
     """Sorted numbers as spans: 1-3, 7."""
-    spans: list[list[int]] = []
-    for number in rounds:
-        if spans and spans[-1][1] == number - 1:
-            spans[-1][1] = number
-        else:
-            spans.append([number, number])
-    return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)
+    steps = groupby(enumerate(rounds), lambda pair: pair[1] - pair[0])  # equal for numbers in a row
+    spans = ([number for _, number in pairs] for _, pairs in steps)
+    return ", ".join(str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in spans)
 
 
 @app.command("verify")

@@ -14,6 +14,7 @@ from peers.cli.output import JsonFlag, show
 from swarm.errors import UsageError
 
 _WRITE = "write"
+_CHECKING = "unpacking the bundle and verifying its records, from the charter on"
 
 
 class ExitGroup(TyperGroup):
@@ -89,7 +90,8 @@ def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFla
     from peers.tools.exit.check import check_bundle
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
-    with ended_by_signals(), _checking(), temporary_folder("tapestry-exit-") as scratch:
+    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-exit-") as scratch:
+        doing.say(_CHECKING)
         found = check_bundle(bundle, _run_id(run_id), witnesses, Path(scratch))
     _show(found, {"bundle": str(bundle)}, found.text, as_json=json)
 
@@ -107,18 +109,13 @@ def restore(
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
     arguments.new_file(out)
-    with ended_by_signals(), _checking(), TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch:
+    with ended_by_signals(), Doing() as doing, TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch:
         unpacked = Path(scratch) / "bundle"
         unpacked.mkdir()
+        doing.say(_CHECKING)
         found = check_bundle(bundle, _run_id(run_id), witnesses, unpacked)
         unpacked.rename(out)
     _show(found, {"bundle": str(bundle), "folder": str(out)}, f"{found.text}\nunpacked to {out}", as_json=json)
-
-
-def _checking() -> Doing:
-    doing = Doing()
-    doing.say("unpacking the bundle and verifying its records, from the charter on")
-    return doing
 
 
 def _show(found: Any, more: dict[str, object], text: str, *, as_json: bool) -> None:
