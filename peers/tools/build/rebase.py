@@ -220,9 +220,7 @@ def _came_from(record: BuildRecord, result: Result, scores: tuple[LanguageScore,
     """The bases on which the stages were trained. Each stage is trained once, however often its build is rebased."""
     count, before = len(record.accepted), sum(len(stages) for _, stages in record.moves)
     earlier = record.rebased if before else None
-    if earlier is None:
-        return Rebased(base=record.base, build=result.digest, scores=scores, stages=count)
-    if before == count:
+    if earlier is not None and before == count:
         return msgspec.structs.replace(earlier, scores=scores, stages=count)
-    earlier = msgspec.structs.replace(earlier, stages=before)
+    earlier = earlier and msgspec.structs.replace(earlier, stages=before)
     return Rebased(base=record.base, build=result.digest, scores=scores, stages=count, earlier=earlier)

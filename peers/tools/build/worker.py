@@ -13,6 +13,7 @@ import socket
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -100,14 +101,10 @@ def language_scores(model: Any, reading: Reading, held_out: HeldOut, window: int
     """Bits per byte by language, without languages that cannot be measured."""
     found: dict[str, float] = {}
     for language, paths in held_out.items():
-        score = reading.scorer(paths, window)
-        try:
-            value = math.nan if score is None else score(model)
-        except ValueError:  # the text is too short to be scored
-            value = math.nan
-        if math.isfinite(value):
-            found[language] = value
-    return found
+        if (score := reading.scorer(paths, window)) is not None:
+            with suppress(ValueError):  # the text is too short to be scored
+                found[language] = score(model)
+    return {language: value for language, value in found.items() if math.isfinite(value)}
 
 
 def canary_scores(model: Any, reading: Reading, scoring: Scoring) -> tuple[CanaryScore, ...]:
@@ -189,8 +186,7 @@ def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable
             if done is None and (out / _TRAINED).exists():
                 tell(Doing(what="loading", is_damaged=True))
                 (out / _TRAINED).unlink()
-            if done is None:
-                done = _train(job, tell, is_asked_to_stop)
+            done = done or _train(job, tell, is_asked_to_stop)
             if isinstance(done, Stopped):
                 return done
             final_loss = done.final_loss

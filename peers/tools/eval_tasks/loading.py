@@ -93,7 +93,7 @@ def load_own(task: OwnTask, scratch: Path, encoding: str = "", *, allows_code: b
     if task.has_code and not allows_code:
         raise CodeError(f"{task.path} names Python functions (`!function`)")
     with confined(str(task.path), allows_code=allows_code, is_private=True):
-        if not task.is_yaml:
+        if not task.described_in:
             data = {"test": datasets.Dataset.from_list(read_questions(task.path, encoding))}
             config = {**AS_TASK, "task": task.name, "custom_dataset": _giving(data)}
         else:

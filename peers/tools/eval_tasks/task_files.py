@@ -36,10 +36,6 @@ class OwnTask:
     """Whether the file names Python functions."""
 
     @property
-    def is_yaml(self) -> bool:
-        return bool(self.described_in)
-
-    @property
     def files(self) -> tuple[Path, ...]:
         return tuple(dict.fromkeys(path for paths in self.splits.values() for path in paths))
 

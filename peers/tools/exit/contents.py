@@ -87,9 +87,7 @@ def state_pieces(state: Path) -> list[Piece]:
     found += [*_log(state, TRAINED_NAME), *_log(state, LEDGER_NAME)]
     found += [piece for name in _REPLACED for piece in _whole(state, name)]
     found += [*_folder(state, "governance"), *_folder(state, POLICIES_NAME)]
-    for name in _WRITTEN_ONCE:
-        found += _named(state, name)
-    return found
+    return found + [piece for name in _WRITTEN_ONCE for piece in _named(state, name)]
 
 
 def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:

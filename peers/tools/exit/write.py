@@ -43,11 +43,11 @@ from swarm.sync.folder import end_of, walk
 _TEXT = """# How to use this bundle
 
 Somebody who took part in training one shared model together with others has left, and this is what they took along.
-{completeness} It was made by `tapestry exit` of {distribution} {version}.
+{completeness} It was made by `tapestry exit` of {distribution} {leaving.code.version}.
 
-- Run: {name}, run id `{run_id}`
-- Peer: `{peer}`
-- Shared Base: round {round}, state digest `{state}`
+- Run: {base.run_name}, run id `{base.run_id}`
+- Peer: `{leaving.peer}`
+- Shared Base: round {base.round}, state digest `{base.state}`
 - {key}
 
 **Keep it private.** `state/trained.jsonl` and the policies name the data sets that were trained on, and builds may be
@@ -78,7 +78,7 @@ or any reader of safetensors.
 
 On any machine with `pip install {distribution}`, without network:
 
-    tapestry exit verify BUNDLE --run-id {run_id}
+    tapestry exit verify BUNDLE --run-id {base.run_id}
 
 Get the run id from somebody you trust, not from this file. What is checked: the charter has that id and its founders'
 signatures; every record follows from it by the votes of its quorum; the state is the one they signed; the ledger is the
@@ -86,7 +86,7 @@ one its heads were signed over; each policy is the one that its digest names; ev
 
 ## Go on with it
 
-    tapestry exit restore BUNDLE --run-id {run_id} --out FOLDER
+    tapestry exit restore BUNDLE --run-id {base.run_id} --out FOLDER
 
 checks it all and unpacks it. Then, as the same peer:
 
@@ -119,34 +119,25 @@ def guide(leaving: Leaving, model: Model) -> bytes:
     """The text for one bundle. `model` is the charter's."""
     has_tokenizer = bool(model.tokenizer_digest)
     has_key = leaving.has_private_key
+    licence, size = as_code(model.licence) if model.licence else NOT_KNOWN, in_bytes(model.adapter.frozen_bytes)
+    frozen = _FROZEN.format(
+        origin=as_code(model.origin), licence=licence, size=size, digest=model.adapter.frozen_digest
+    )
     return _TEXT.format(
         distribution=DISTRIBUTION,
-        version=leaving.code.version,
-        name=leaving.base.run_name,
-        run_id=leaving.base.run_id,
-        peer=leaving.peer,
-        round=leaving.base.round,
-        state=leaving.base.state,
+        leaving=leaving,
+        base=leaving.base,
         tokenizer_row=_TOKENIZER_ROW if has_tokenizer else "",
         adopt=f" --adopt FOLDER/state/{TOKENIZER_FOLDER}" if has_tokenizer and not model.is_adapter else "",
         completeness="It has everything but the frozen weights (see the last section)."
         if model.is_adapter
         else "It is complete: nothing has to be fetched from anybody.",
-        frozen=_frozen(model) if model.is_adapter else "",
+        frozen=frozen if model.is_adapter else "",
         key="It holds the peer's private key (`state/identity.key`): whoever has this file can act as that peer."
         if has_key
         else "It holds no private key.",
         key_hint=" (here `FOLDER/state/identity.key`, found by itself)" if has_key else ", which is not in this bundle",
     ).encode()
-
-
-def _frozen(model: Model) -> str:
-    return _FROZEN.format(
-        origin=as_code(model.origin),
-        licence=as_code(model.licence) if model.licence else NOT_KNOWN,
-        size=in_bytes(model.adapter.frozen_bytes),
-        digest=model.adapter.frozen_digest,
-    )
 
 
 @dataclass(frozen=True)

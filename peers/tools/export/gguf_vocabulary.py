@@ -113,9 +113,7 @@ def _scores(tokens: Mapping[str, TokenType], merges: Sequence[Sequence[str]]) ->
     allowed = {tuple(pair) for pair in merges}
     if _BYTE_TOKENS - tokens.keys() or any(pieces.issuperset(pair) and pair not in allowed for pair in halves):
         raise not_written("a BPE with byte fallback that SentencePiece has not made")
-    ranks: dict[str, int] = {}
-    for pair in merges:
-        ranks.setdefault("".join(pair), len(ranks))
+    ranks = {text: rank for rank, text in enumerate(dict.fromkeys(map("".join, merges)))}
     return [-float(ranks.get(text, len(ranks))) for text in tokens]
 
 

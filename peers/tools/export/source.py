@@ -24,7 +24,6 @@ from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Refused
-from swarm.charter.documents import read_document
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
 from swarm.corpora.folder import CorpusFolder
@@ -120,7 +119,7 @@ class BaseFetcher:
                 yield Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
             return
         with state_folders.lock(joined):
-            kept = passports.decode(read_document(joined / PASSPORT_NAME, passports.MAX_PASSPORT_BYTES, PassportError))
+            kept = passports.read(joined / PASSPORT_NAME)
             yield Visitor(joined / IDENTITY_NAME, lambda run: self._admitted(run, kept), joined / LEDGER_NAME)
 
     def _admitted(self, run: Run, signed: SignedPassport) -> SignedPassport:

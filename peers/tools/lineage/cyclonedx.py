@@ -6,6 +6,7 @@ digest, so the same statement gives the same document.
 """
 
 import json
+from collections.abc import Iterator
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
@@ -54,7 +55,7 @@ def validate(data: str) -> None:
 def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
     lineage = statement.predicate
     place = f"urn:tapestry-swarm:model:{describing.fingerprint(statement)}"
-    frozen = [_frozen(lineage)] if lineage.base.frozen else []
+    components = list(_components(lineage))
     return {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
         "bomFormat": "CycloneDX",
@@ -68,27 +69,9 @@ def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
             },
             "component": _model(statement, place, signer),
         },
-        "components": [
-            *({"type": "machine-learning-model", "bom-ref": f"parent-{n}", "name": parent.name,
-               "properties": [_property("relation", parent.relation),
-                              *(_property(key, value) for key, value in parent.digest.items())]}
-              for n, parent in enumerate(lineage.parents)),
-            *frozen,
-            *({"type": "data", "bom-ref": _data_ref(n), "name": describing.source_name(source), "data": [_data(source)],
-               "licenses": _licences(source.rights)}
-              for n, source in enumerate(lineage.data)),
-        ],
-        "dependencies": [
-            {
-                "ref": place,
-                "dependsOn": [
-                    *(f"parent-{n}" for n in range(len(lineage.parents))),
-                    *(each["bom-ref"] for each in frozen),
-                    *(_data_ref(n) for n in range(len(lineage.data))),
-                ],
-            },
-        ],
-    }  # fmt: skip
+        "components": components,
+        "dependencies": [{"ref": place, "dependsOn": [each["bom-ref"] for each in components]}],
+    }
 
 
 def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
@@ -134,19 +117,23 @@ def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
                 ]
             },
         },
-        "properties": [_property(name, value) for name, value in facts],
+        "properties": _properties(*facts),
     }
 
 
-def _frozen(lineage: Lineage) -> dict[str, Any]:
-    base = lineage.base
-    return {
-        "type": "machine-learning-model",
-        "bom-ref": "frozen",
-        "name": base.origin,
-        "licenses": _licences((base.licence,)) if base.licence else [],
-        "properties": [_property("relation", lineage.frozen_relation), _property(FROZEN_DIGEST, base.frozen)],
-    }
+def _components(lineage: Lineage) -> Iterator[dict[str, Any]]:
+    """All that the model depends on: its parents, the frozen model, and the data sets."""
+    base, model = lineage.base, {"type": "machine-learning-model"}
+    for n, parent in enumerate(lineage.parents):
+        properties = _properties(("relation", parent.relation), *parent.digest.items())
+        yield {**model, "bom-ref": f"parent-{n}", "name": parent.name, "properties": properties}
+    if base.frozen:
+        licences = _licences((base.licence,)) if base.licence else []
+        properties = _properties(("relation", lineage.frozen_relation), (FROZEN_DIGEST, base.frozen))
+        yield {**model, "bom-ref": "frozen", "name": base.origin, "licenses": licences, "properties": properties}
+    for n, source in enumerate(lineage.data):
+        name, licences = describing.source_name(source), _licences(source.rights)
+        yield {"type": "data", "bom-ref": _data_ref(n), "name": name, "data": [_data(source)], "licenses": licences}
 
 
 def _licences(rights: tuple[str, ...]) -> list[dict[str, Any]]:
@@ -173,7 +160,7 @@ def _data(source: DataSource) -> dict[str, Any]:
         "type": "dataset",
         "name": describing.source_name(source),
         "classification": source.visibility,
-        "contents": {"properties": [_property(name, value) for name, value in shown]},
+        "contents": {"properties": _properties(*shown)},
     }
     if source.owner:
         data["governance"] = {"owners": [{"organization": {"name": source.owner}}]}
@@ -184,8 +171,8 @@ def _metric(measure: Measure) -> dict[str, Any]:
     return {"type": f"{measure.name}{measure.unit and f' ({measure.unit})'}", "value": f"{measure.value:.9g}"}
 
 
-def _property(name: str, value: str) -> dict[str, str]:
-    return {"name": f"tapestry:{name}", "value": value}
+def _properties(*facts: tuple[str, str]) -> list[dict[str, str]]:
+    return [{"name": f"tapestry:{name}", "value": value} for name, value in facts]
 
 
 def _data_ref(n: int) -> str:

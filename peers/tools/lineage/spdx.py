@@ -184,16 +184,13 @@ class _Document:
 
     def _licence(self, place: str, text: str) -> Any:
         """A licence expression. Rights without an SPDX name get a name of their own, which refers to their text."""
-        fields: dict[str, Any] = {"simplelicensing_licenseExpression": spdx_expression(text)}
-        if fields["simplelicensing_licenseExpression"] is None:
-            kind = self._spdx.simplelicensing_SimpleLicensingText
-            told = self._keep(kind, f"{place}-text", name=text, simplelicensing_licenseText=text)
-            name = f"LicenseRef-{place}"
-            fields = {
-                "simplelicensing_licenseExpression": name,
-                "simplelicensing_customIdToUri": [self._spdx.DictionaryEntry(key=name, value=told.spdxId)],
-            }
-        return self._keep(self._spdx.simplelicensing_LicenseExpression, place, name=text, **fields)
+        keep = partial(self._keep, self._spdx.simplelicensing_LicenseExpression, place, name=text)
+        if (expression := spdx_expression(text)) is not None:
+            return keep(simplelicensing_licenseExpression=expression)
+        kind = self._spdx.simplelicensing_SimpleLicensingText
+        told = self._keep(kind, f"{place}-text", name=text, simplelicensing_licenseText=text)
+        entry = self._spdx.DictionaryEntry(key=f"LicenseRef-{place}", value=told.spdxId)
+        return keep(simplelicensing_licenseExpression=entry.key, simplelicensing_customIdToUri=[entry])
 
     def _relate(self, name: str, start: Any, kind: str, to: list[Any]) -> None:
         kinds = self._spdx.RelationshipType
