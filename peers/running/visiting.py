@@ -23,11 +23,10 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.net.transport import StreamLostError
-from swarm.node.discovery.charters import ask_charter, ask_documents, governed
+from swarm.node.discovery.charters import ask_run
 from swarm.node.discovery.entry import by_peer, no_way_in, reach
 from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
 from swarm.sovereignty.ledger import Ledger
-from swarm.storage.memory_store import MemoryStore
 
 _PASSPORT_S = 86_400
 T = TypeVar("T")
@@ -94,8 +93,7 @@ async def _sign_and_give(invite: Invite, sign: Sign, network: Network) -> Signed
         raise no_way_in(network.transport, addresses, cause, "is the run's bootstrap node running?")
     with Ledger(None, unix_s) as ledger:
         caller = Caller(strangers_door(network.transport, ledger))
-        _, charter = await ask_charter(caller, entries, invite.run_id)
-        signed = sign(await governed(Run(charter), await ask_documents(caller, entries), MemoryStore()))
+        signed = sign(await ask_run(caller, entries, invite.run_id))
         answers = await asyncio.gather(*(_give(caller, peer_of(each), signed) for each in entries))
     if True in answers:
         return signed

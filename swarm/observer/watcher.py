@@ -13,6 +13,9 @@ from contextlib import closing, suppress
 from dataclasses import astuple, dataclass
 from itertools import count
 
+from msgspec import convert
+from msgspec.structs import replace
+
 from swarm import growing
 from swarm.chain.committee import barred
 from swarm.chain.electorate import few_of
@@ -280,6 +283,7 @@ def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
         raise ProtocolError("a summary with a figure that is out of range")
     if max(len(summary.rounds), len(summary.links), len(summary.sent)) > _MOST_LISTED:
         raise ProtocolError("a summary that is too long")
+    parts = {part.round: convert(part, seen.RoundPart, from_attributes=True) for part in summary.rounds}
     return seen.Told(
         peer=peer,
         at=now_s,
@@ -295,21 +299,7 @@ def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
         lost=summary.lost,
         epsilon=summary.epsilon,
         delta=summary.delta,
-        rounds={
-            part.round: seen.RoundPart(
-                at=part.at,
-                committed=True,
-                seconds=part.seconds,
-                form_s=part.form_s,
-                reduce_s=part.reduce_s,
-                inside_bytes=part.inside_bytes,
-                across_bytes=part.across_bytes,
-                loss=part.loss,
-                held_out=part.held_out,
-                tokens=part.tokens,
-            )
-            for part in summary.rounds
-        },
+        rounds={number: replace(part, committed=True) for number, part in parts.items()},
         links=tuple(
             seen.Recipient(peer=_text(each.peer), region=_text(each.region), bytes=each.bytes) for each in summary.links
         ),

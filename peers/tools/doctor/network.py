@@ -22,29 +22,22 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import peer_of
 from swarm.net.calls import Caller
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.discovery.charters import ask_charter, ask_documents, governed
+from swarm.node.discovery.charters import ask_run
 from swarm.node.discovery.clocks import MAX_ERROR_S, ClockCheck
 from swarm.node.discovery.entry import by_peer, connects
 from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
 from swarm.node.discovery.reachability import Reaching
 from swarm.sovereignty.ledger import Ledger
-from swarm.storage.memory_store import MemoryStore
 
 Say = Callable[[Finding], None]
 Days = Callable[[Charter, RunPeers], Sequence[Finding]]
 """Findings about a day in a run among these peers."""
 
 
-async def run_at(caller: Caller, address: Multiaddr) -> Run:
-    """The node's run under its newest amendment. Raises NetworkError or CharterError."""
-    _, founding = await ask_charter(caller, [address])
-    return await governed(Run(founding), await ask_documents(caller, [address]), MemoryStore())
-
-
 async def charter_of(caller: Caller, address: Multiaddr) -> Finding:
     """Whether the node at this address serves a valid charter of a run that has not expired by its newest amendment."""
     try:
-        run = await run_at(caller, address)
+        run = await ask_run(caller, [address])
         charter = run.charter
         check_not_expired(charter, unix_s())
     except (NetworkError, CharterError) as error:
@@ -118,7 +111,7 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, netw
         await Reaching(network.transport, heard.append).ask(peers)
         say(reachability(heard))
         with suppress(NetworkError, CharterError, TimeoutError):  # the findings above name what does not answer
-            run = await run_at(caller, reached[0])
+            run = await ask_run(caller, reached[:1])
             if run.charter.training.round_seconds:
                 for finding in days_of(run.charter, await others_in(run, network, peers)):
                     say(finding)

@@ -103,3 +103,9 @@ async def governed(run: Run, documents: Sequence[bytes], store: Store) -> Run:
         shelf.drop_outvoted(theirs)
     await shelf.save(shelf.take(run.rules, documents))
     return run.under(newest_of(run.rules, shelf.held))
+
+
+async def ask_run(caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None) -> Run:
+    """The run of the peers at `addresses`, under its newest amendment. Raises as `ask_charter`."""
+    _, charter = await ask_charter(caller, addresses, run_id)
+    return await governed(Run(charter), await ask_documents(caller, addresses), MemoryStore())

@@ -15,7 +15,7 @@ from swarm.charter import files, signing
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.countries import code_of, listed, named
-from swarm.charter.documents import read_document, write_document
+from swarm.charter.documents import write_document
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import LEAVES
@@ -97,7 +97,7 @@ class Credentials:
         typed = typed and code_of(typed, "--jurisdiction", run.charter.jurisdictions)
         if self.config.passport is not None:
             path = Path(self.config.passport)
-            signed = passports.decode(read_document(path, passports.MAX_PASSPORT_BYTES, PassportError))
+            signed = passports.read(path)
             if signed.payload.role != "peer":
                 raise PassportError(
                     f"{path} is an observer's passport: it is for `tapestry watch` and `dashboard` only"

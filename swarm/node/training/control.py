@@ -7,7 +7,6 @@ ends the connection. Nothing that belongs to the trainer may be open in the proc
 The metrics process (`swarm.node.sinks`) speaks to the node through such a socket too, under the same limits.
 """
 
-import array
 import asyncio
 import os
 import socket
@@ -97,19 +96,13 @@ class ControlSocket:
             self._loop.remove_writer(self._socket.fileno())
 
     def _take(self) -> None:
-        descriptors = array.array("i")
         try:
-            data, ancillary, _, _ = self._socket.recvmsg(
-                _READ_BYTES, socket.CMSG_SPACE(_MAX_DESCRIPTORS * descriptors.itemsize)
-            )
+            data, descriptors, _, _ = socket.recv_fds(self._socket, _READ_BYTES, _MAX_DESCRIPTORS)
         except BlockingIOError:
             return
         except ConnectionError:
             self.close()
             return
-        for level, kind, content in ancillary:
-            if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-                descriptors.frombytes(content[: len(content) - len(content) % descriptors.itemsize])
         for descriptor in descriptors:
             os.close(descriptor)
         if descriptors:

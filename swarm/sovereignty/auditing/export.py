@@ -12,6 +12,7 @@ from itertools import islice
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from swarm.errors import ProtocolError, StateError, disk_errors
 from swarm.identity.peer_id import PeerId
@@ -108,16 +109,13 @@ def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) ->
 
 def reveal(entry: Entry, tier: Tier, proof: tuple[bytes, ...] | None) -> Revealed:
     """An entry with the fields that one tier may see."""
-    event = event_of(entry)
-    if tier is Tier.PUBLIC:
-        return Revealed(entry.n, event, proof)
-    for_consortium = ForConsortium(entry.peer, entry.permit)
-    if tier is Tier.CONSORTIUM:
-        return Revealed(entry.n, event, proof, for_consortium, entry.salts[:SALT_BYTES])
-    for_owner = ForOwner(entry.digest)
-    return Revealed(
-        entry.n, event, proof, for_consortium, entry.salts[:SALT_BYTES], for_owner, entry.salts[SALT_BYTES:]
-    )
+    shown = Revealed(entry.n, event_of(entry), proof)
+    if tier is not Tier.PUBLIC:
+        for_consortium = ForConsortium(entry.peer, entry.permit)
+        shown = replace(shown, consortium=for_consortium, consortium_salt=entry.salts[:SALT_BYTES])
+    if tier is Tier.PRIVATE:
+        shown = replace(shown, private=ForOwner(entry.digest), private_salt=entry.salts[SALT_BYTES:])
+    return shown
 
 
 def is_export(path: Path) -> bool:
