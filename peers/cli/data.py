@@ -15,6 +15,7 @@ from swarm.charter.countries import TAKEN_FOR_CODES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.printable import printable
 from swarm.sovereignty.lattice import join_all, restrictions_of
+from swarm.sovereignty.policy import POLICY_NAME
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy
 
@@ -59,7 +60,6 @@ def show_data(
     from peers.data.choice import choose
     from peers.data.policy_help import unlabelled
     from peers.models.locate import resolve
-    from swarm.sovereignty.policy import POLICY_NAME
 
     if sequence_length is not None and tokenizer is None:
         raise UsageError("--sequence-length counts tokens: name the run's model with --tokenizer")

@@ -1,5 +1,6 @@
 """`tapestry demo`: the three-region pilot on this machine."""
 
+import signal
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -41,8 +42,6 @@ def demo(
     fresh peer join, lowers the rate with `tapestry run set`, kills a peer with SIGKILL, and compares the Shared Base
     with each region training alone. The report is OUT/report.html.
     """
-    import signal
-
     from rich.console import Console
 
     from peers.demo.pilot import run_pilot

@@ -17,6 +17,7 @@ from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import DEFAULT_DISK_GB, IDENTITY_NAME, default_state
 from swarm.sandbox import levels
+from swarm.sovereignty.policy import POLICY_NAME
 
 if TYPE_CHECKING:
     from swarm.net.invite import Invite
@@ -140,8 +141,6 @@ class Options(TrainerOptions, _FirstOptions):
     @property
     def unlabelled_data(self) -> Path | None:
         """The data folder, if a person can be asked for its missing labels."""
-        from swarm.sovereignty.policy import POLICY_NAME
-
         is_asked = not (self.policy or self.yes) and sys.stdin and sys.stdin.isatty()
         return self.data if self.data and is_asked and not os.path.lexists(self.data / POLICY_NAME) else None
 

@@ -14,6 +14,9 @@ from peers.cli.output import JsonFlag, show
 from peers.privacy import extraction as gate
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from swarm.errors import ModelError, StateError, UsageError
+from swarm.sovereignty.entry import Tier
+from swarm.sovereignty.permit import Kind
+from swarm.sovereignty.trained import write_artefacts
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run
@@ -216,9 +219,6 @@ def export(
 ) -> None:
     """Write what one visibility tier may see of a ledger; `tapestry audit verify` checks it against the signed head."""
     from swarm.sovereignty.auditing.export import write_export
-    from swarm.sovereignty.entry import Tier
-    from swarm.sovereignty.permit import Kind
-    from swarm.sovereignty.trained import write_artefacts
 
     path = _ledger(ledger)
     arguments.new_file(out)

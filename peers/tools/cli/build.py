@@ -13,6 +13,10 @@ from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
 from peers.running.options import SANDBOX_HELP
 from peers.terminal.option_names import said_with_options
+from swarm.charter import countries
+from swarm.clock import unix_s
+from swarm.identity.key import Identity
+from swarm.sovereignty.policy import find_policy, read_policy
 
 if TYPE_CHECKING:
     from peers.tools.build.record import StageName
@@ -52,8 +56,6 @@ def new(
     """Verify a Shared Base from the charter on, and begin a build on it."""
     from peers.tools.build import console
     from peers.tools.build.begin import begin
-    from swarm.charter import countries
-    from swarm.sovereignty.policy import find_policy, read_policy
 
     arguments.existing_file(base, "--base")
     arguments.existing_file(data, "--data")
@@ -83,8 +85,6 @@ def run(
     from peers.tools.build import console
     from peers.tools.build.lineage import sign_build
     from peers.tools.build.recipe import read_recipe
-    from swarm.clock import unix_s
-    from swarm.identity.key import Identity
 
     shown_to = arguments.shown_to(tier)
     key = None if identity is None else Identity.load(identity)  # fails now rather than after hours of training

@@ -4,12 +4,15 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
+import msgspec
 import typer
 
 from peers.cli.arguments import compact_json
 from peers.cli.output import FAILED, JsonFlag
 from peers.running.options import memory_limit_bytes
+from swarm.charter import files
 from swarm.errors import UsageError
+from swarm.node.lifecycle.paths import default_state
 
 _MOST_GPU_GB = 1e4
 
@@ -61,18 +64,15 @@ def doctor(
     if gpu_gb is not None:
         _check_described(gpu_gb, memory_gb, is_probed=bool(join or listen or state) or device != "auto")
 
-    import msgspec
     from rich.console import Console
 
     from peers.founding.first_model import llamas, run_of_config
     from peers.machine.fit import described
     from peers.tools.doctor import machine, needs, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good
-    from swarm.charter import files
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import ways_in
     from swarm.node.lifecycle.config import ANY_PORT
-    from swarm.node.lifecycle.paths import default_state
 
     joins = [parse_join_address(text) for text in ways_in(join or ()).addresses]
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]

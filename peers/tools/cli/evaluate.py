@@ -8,7 +8,9 @@ import typer
 
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
+from peers.machine.scratch import temporary_folder
 from peers.tools.cli.export import MemberKey, Round, SourceOrModel, Warnings
+from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 
 _CONTEXT = 1024
@@ -58,7 +60,6 @@ def evaluate(
 ) -> None:
     """Score a model on held-out text or on tasks, beside round 0. Your text stays on this machine."""
     from peers.tools.export.eval_inputs import beside, find_tasks, find_text, load_tasks, task_table
-    from swarm.charter.countries import code_of
 
     warn = Warnings()
     if text is None and not tasks:
@@ -71,8 +72,6 @@ def evaluate(
         code_of(jurisdiction, "--jurisdiction")  # refused also if no policy asks for it
     files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
     wanted = find_tasks(tasks, jurisdiction, warn) if tasks else None
-
-    from peers.machine.scratch import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-eval-") as scratch:
         from peers.models.reading import reading_of

@@ -11,7 +11,10 @@ from typer.core import TyperGroup
 from peers.cli import arguments
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
+from peers.machine.scratch import temporary_folder
+from swarm.clock import unix_s
 from swarm.errors import UsageError
+from swarm.identity.key import Identity
 
 _WRITE = "write"
 _CHECKING = "unpacking the bundle and verifying its records, from the charter on"
@@ -63,8 +66,6 @@ def write(
     Nobody is asked. The bundle has passed `tapestry exit verify` when this ends.
     """
     from peers.tools.exit.write import Extras, write_bundle
-    from swarm.clock import unix_s
-    from swarm.identity.key import Identity
 
     arguments.existing_file(state, "STATE_DIR")
     arguments.new_file(out)
@@ -86,7 +87,6 @@ def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFla
 
     It is unpacked into a temporary folder meanwhile: TMPDIR, or /var/tmp if that is memory.
     """
-    from peers.machine.scratch import temporary_folder
     from peers.tools.exit.check import check_bundle
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]

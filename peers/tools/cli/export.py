@@ -16,6 +16,8 @@ import typer
 from peers.cli import arguments
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, say, show
+from peers.machine.scratch import hidden_beside, temporary_folder
+from peers.terminal.figures import in_bytes
 from swarm import events
 from swarm.errors import StateError, UsageError
 from swarm.printable import printable
@@ -65,8 +67,6 @@ def export(
     arguments.one_of(dtype, ["original", "float32"], "--dtype")
     arguments.new_file(out)
 
-    from peers.machine.scratch import hidden_beside
-    from peers.terminal.figures import in_bytes
     from peers.tools.export.source import BaseFetcher, read_source
     from peers.tools.export.write import Export
 
@@ -152,8 +152,6 @@ def sample(
     if re.search("[\ud800-\udfff]", prompt):
         raise UsageError("the prompt is not UTF-8 text: set the terminal to UTF-8")
     seed, warn = secrets.randbits(32) if seed is None else seed, Warnings()
-
-    from peers.machine.scratch import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
         from peers.tools.export.loading import open_model

@@ -8,7 +8,10 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
+from swarm.clock import unix_s
 from swarm.errors import UsageError
+from swarm.identity.key import Identity
+from swarm.storage.disk import replace_file
 
 app = typer.Typer(help="Where a model comes from: sign it, check it down to the charter, show it to others.")
 
@@ -46,8 +49,6 @@ def sign(
     from peers.tools.build.lineage import sign_build
     from peers.tools.lineage.measured import held_out, held_out_text
     from peers.tools.lineage.sign import sign_export, sign_state
-    from swarm.clock import unix_s
-    from swarm.identity.key import Identity
 
     shown_to = arguments.shown_to(tier)
     if state is not None:
@@ -157,7 +158,6 @@ def export(
     """
     from peers.tools.lineage import cyclonedx, eu_summary, spdx
     from peers.tools.lineage.verify import verify as check
-    from swarm.storage.disk import replace_file
 
     summary = eu_summary.json_document if out.suffix == ".json" else eu_summary.markdown
     formats = {"spdx": spdx.document, "cyclonedx": cyclonedx.document, "eu-summary": summary}

@@ -10,7 +10,9 @@ from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.tools.cli.export import MemberKey, Warnings
 from swarm.errors import StateError, UsageError
+from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import default_state
+from swarm.node.lifecycle.state_lock import StateLock
 
 
 def page(
@@ -45,8 +47,6 @@ def page(
     from peers.tools.page.figures import Figures
     from peers.tools.page.publishing import Folder, Mirror, Publishing, folder_of, invite_of, prepare
     from peers.tools.page.server import open_port
-    from swarm.identity.key import Identity
-    from swarm.node.lifecycle.state_lock import StateLock
 
     named, warn, is_ready = read_source(source), Warnings(), False
     if named is None:

@@ -1,5 +1,6 @@
 """`tapestry watch` and `tapestry dashboard`: show a swarm, or the events in state folders, without taking part."""
 
+import asyncio
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -36,8 +37,6 @@ def watch(
 
     It takes no part and can see no update. Without a passport a members' run shows its charter and DHT entries only.
     """
-    import asyncio
-
     from peers.tools.watch.app import WatchApp, as_text
     from peers.tools.watch.source import Source
 
@@ -64,8 +63,6 @@ def dashboard(
 
     The page is served on loopback only and loads nothing from elsewhere. It takes no part and can see no update.
     """
-    import asyncio
-
     from peers.machine.listening import url_of
     from peers.tools.dashboard.server import open_port, serve
     from peers.tools.watch.source import Source

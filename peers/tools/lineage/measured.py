@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 from peers.data.accounting import Accounting, accounting_of
 from peers.data.formats.remarks import Remarks
+from peers.data.gather import DataFile, as_text_files
 from peers.provenance.statement import Measure
 from swarm.chain.quality import tally_of
 from swarm.chain.run import Run
@@ -84,7 +85,6 @@ def held_out(
         DataError: a file cannot be read.
         ModelError: the tokenizer is not that of the run, or the frozen weights are missing.
     """
-    from peers.data.gather import DataFile, as_text_files
     from peers.data.shards.chat_files import has_conversations
     from peers.models.chat_scoring import bits_per_answer_byte, first_answers
     from peers.models.lora.adapter_folder import on_frozen
