@@ -7,7 +7,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import IO, Any
 
 from swarm.errors import TapestryError
@@ -72,7 +72,7 @@ class Command:
         self._err.close()
 
 
-class Commands:
+class Commands(AbstractContextManager["Commands"]):
     """Starts commands from any thread. As a context manager, it stops those that still run at the end."""
 
     def __init__(self) -> None:
@@ -91,9 +91,6 @@ class Commands:
     def run(self, *words: object, before: Sequence[str] = ()) -> dict[str, Any]:
         """Runs a command to its end. Returns and raises as `Command.document`."""
         return self.start(*words, before=before).document()
-
-    def __enter__(self) -> "Commands":
-        return self
 
     def __exit__(self, *_: object) -> None:
         with self._lock:

@@ -4,7 +4,7 @@ The figures are computed for each request. Nothing is sampled or stored here.
 """
 
 from collections.abc import Iterator
-from typing import Self
+from contextlib import AbstractContextManager
 
 from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -44,7 +44,7 @@ def parse_endpoint(text: str) -> tuple[str, int]:
     return address
 
 
-class Metrics(Collector):
+class Metrics(Collector, AbstractContextManager["Metrics"]):
     """Serves one peer's figures while it is open. Pass every event to `see`. Use as a context manager."""
 
     def __init__(self, endpoint: tuple[str, int]) -> None:
@@ -61,9 +61,6 @@ class Metrics(Collector):
 
     def _take(self, seen: Seen) -> None:
         self._facts = apply(self._facts, seen)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_: object) -> None:
         self._server.shutdown()

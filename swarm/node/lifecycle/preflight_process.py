@@ -5,8 +5,8 @@ once.
 """
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Self
 
 import msgspec
 
@@ -42,7 +42,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     """None if this machine's clock agrees with the others."""
 
 
-class PreflightProcess(Child):
+class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
     """The process that looks at the run, and later becomes the node. As a context manager, it ends one that has not."""
 
     def __init__(self, settings: NodeConfig, data: Sequence[Path]) -> None:
@@ -69,9 +69,6 @@ class PreflightProcess(Child):
         """Returns once a member has admitted this peer. Raises as `found`."""
         self._order(Look(waits=True))
         return self.found()
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()

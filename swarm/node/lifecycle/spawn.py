@@ -13,10 +13,9 @@ import tempfile
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Self
 
 import msgspec
 
@@ -132,7 +131,7 @@ class Child:
                 os.close(descriptor)
 
 
-class NodeProcess:
+class NodeProcess(AbstractContextManager["NodeProcess"]):
     """A running node. `control`, `shared_fd` and `file_fd` belong to its trainer; `next_event` returns its events."""
 
     def __init__(
@@ -221,9 +220,6 @@ class NodeProcess:
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_TICK_S)
         self._child.close_vectors()
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()

@@ -4,8 +4,8 @@ import errno
 import fcntl
 import hashlib
 import os
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Self
 
 from swarm.errors import StateError
 
@@ -15,7 +15,7 @@ _LOCAL = Path("/tmp")
 """Not TMPDIR: all processes of a machine must agree on it, and batch systems give each job its own."""
 
 
-class StateLock:
+class StateLock(AbstractContextManager["StateLock"]):
     """Holds a state folder until `close`, or until the last process that was handed `descriptor` has ended."""
 
     def __init__(self, state: Path, descriptor: int = -1) -> None:
@@ -54,9 +54,6 @@ class StateLock:
         if self.descriptor >= 0:
             os.close(self.descriptor)
             self.descriptor = -1
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
