@@ -11,9 +11,13 @@ from typer.core import TyperGroup
 from peers.cli import arguments
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
+from peers.machine.scratch import temporary_folder
+from swarm.clock import unix_s
 from swarm.errors import UsageError
+from swarm.identity.key import Identity
 
 _WRITE = "write"
+_CHECKING = "unpacking the bundle and verifying its records, from the charter on"
 
 
 class ExitGroup(TyperGroup):
@@ -62,8 +66,6 @@ def write(
     Nobody is asked. The bundle has passed `tapestry exit verify` when this ends.
     """
     from peers.tools.exit.write import Extras, write_bundle
-    from swarm.clock import unix_s
-    from swarm.identity.key import Identity
 
     arguments.existing_file(state, "STATE_DIR")
     arguments.new_file(out)
@@ -85,11 +87,11 @@ def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFla
 
     It is unpacked into a temporary folder meanwhile: TMPDIR, or /var/tmp if that is memory.
     """
-    from peers.machine.scratch import temporary_folder
     from peers.tools.exit.check import check_bundle
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
-    with ended_by_signals(), _checking(), temporary_folder("tapestry-exit-") as scratch:
+    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-exit-") as scratch:
+        doing.say(_CHECKING)
         found = check_bundle(bundle, _run_id(run_id), witnesses, Path(scratch))
     _show(found, {"bundle": str(bundle)}, found.text, as_json=json)
 
@@ -107,18 +109,13 @@ def restore(
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
     arguments.new_file(out)
-    with ended_by_signals(), _checking(), TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch:
+    with ended_by_signals(), Doing() as doing, TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch:
         unpacked = Path(scratch) / "bundle"
         unpacked.mkdir()
+        doing.say(_CHECKING)
         found = check_bundle(bundle, _run_id(run_id), witnesses, unpacked)
         unpacked.rename(out)
     _show(found, {"bundle": str(bundle), "folder": str(out)}, f"{found.text}\nunpacked to {out}", as_json=json)
-
-
-def _checking() -> Doing:
-    doing = Doing()
-    doing.say("unpacking the bundle and verifying its records, from the charter on")
-    return doing
 
 
 def _show(found: Any, more: dict[str, object], text: str, *, as_json: bool) -> None:
