@@ -28,6 +28,7 @@ from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, EnterAnew
+from swarm.node.discovery.announcements import LONGEST_REST_S
 from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.presence import LookupTransport, Presence
 from swarm.node.discovery.reachability import Reach
@@ -204,7 +205,7 @@ class Engine:
             if known not in (None, taken):  # it has slept through a rollback to a round that it had not reached
                 say_rollback(self.run_info, taken, self._sink)
         self.keeping = [
-            asyncio.create_task(self._presence.keep_looking(self._leads, self._looked)),
+            asyncio.create_task(self._presence.keep_looking(self._leads_soon, self._looked)),
             asyncio.create_task(self._presence.keep_announcing()),
             asyncio.create_task(self.checkpoints.run()),
             *([] if self._evidence is None else [asyncio.create_task(self._evidence.run(self.caller))]),
@@ -372,9 +373,9 @@ class Engine:
         ctx = self.ctx
         return ctx is not None and (ctx.is_voter or ctx.peer.is_auxiliary)
 
-    def _leads(self) -> bool:
+    def _leads_soon(self) -> bool:
         ctx = self._context
-        return ctx.ballot(max(1, ctx.open.attempt)).leader == ctx.me
+        return ctx.due.left_s <= LONGEST_REST_S and ctx.ballot(max(1, ctx.open.attempt)).leader == ctx.me
 
     def _looked(self) -> None:
         if self.training is not None:

@@ -11,7 +11,7 @@ from swarm.sovereignty.privacy import fault_of
 
 ANNOUNCEMENT_LIFETIME_S = 30.0
 _RENEWALS_A_ROUND = 5
-_LONGEST_REST_S = 60.0
+LONGEST_REST_S = 60.0
 _RESTS_A_LIFETIME = 3
 MAX_CLOCK_SKEW_S = 600.0
 """An entry further from this machine's clock is ignored; its peer may still join."""
@@ -22,7 +22,7 @@ _REMEMBERED = 2
 def rest_s(run: Run) -> float:
     """Seconds that a peer may leave the DHT alone; 0 without `round_seconds`. Long rounds need little news."""
     # By the genesis charter, so that authors and DHT nodes agree on lifetimes while an amendment spreads.
-    return min(run.genesis.charter.training.round_seconds / _RENEWALS_A_ROUND, _LONGEST_REST_S)
+    return min(run.genesis.charter.training.round_seconds / _RENEWALS_A_ROUND, LONGEST_REST_S)
 
 
 def lifetime_s(run: Run) -> float:

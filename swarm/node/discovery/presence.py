@@ -131,7 +131,8 @@ class Presence:
     async def keep_looking(self, leads: Callable[[], bool], looked: Callable[[], None]) -> None:
         """Reads the DHT again and again, and calls `looked` each time.
 
-        A leader looks often: it has to know which peers to wait for. Other peers keep a view in case they lead next.
+        A leader looks often when its round is nearly due: it has to know which peers to wait for. Other peers keep a
+        view in case they lead next.
         """
         while True:
             rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
