@@ -100,6 +100,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
 
     from peers.founding.first_weights import first_weights  # imports numpy
     from peers.models.state0_file import new_state0
+    from swarm.chain.run import outer_rule
 
     with new_state0(state0_beside(out)) as file:
         charter, start = first_weights(drafted, options, lora, file.room, say)
@@ -108,7 +109,13 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
             say("trying a training step")
             start.try_with(charter)
         say("writing state 0")
-        charter = _with_state_digest(charter, drafted, start.base_N, say)
+        # State 0 was hashed for the draft. A preset may have changed its chunks, or the vectors of its outer step.
+        has_other_vectors = outer_rule(charter.outer).dtypes != outer_rule(drafted.outer).dtypes
+        if has_other_vectors or charter.reduce.chunk_elements != drafted.reduce.chunk_elements:
+            from peers.models.model import state0_digest  # imports torch
+
+            digest = state0_digest(start.base_N, charter.outer, charter.reduce, say)
+            charter = replace(charter, model=replace(charter.model, state_digest=digest))
         with said_with_options(OPTIONS):
             check_charter(charter)
         file.finish(start.files)
@@ -269,18 +276,3 @@ def _model(options: RunOptions) -> manifest.Model:
         state_digest="0" * 64,
         tokenizer_digest=tokenizer_digest,
     )
-
-
-def _with_state_digest(
-    charter: manifest.Charter, drafted: manifest.Charter, base_N: Any, say: "Say"
-) -> manifest.Charter:
-    """State 0 was hashed for the draft. A preset may have changed its chunks, or the vectors of its outer step."""
-    from swarm.chain.run import outer_rule
-
-    has_same_vectors = outer_rule(charter.outer).dtypes == outer_rule(drafted.outer).dtypes
-    if has_same_vectors and charter.reduce.chunk_elements == drafted.reduce.chunk_elements:
-        return charter
-    from peers.models.model import state0_digest  # imports torch
-
-    digest = state0_digest(base_N, charter.outer, charter.reduce, say)
-    return replace(charter, model=replace(charter.model, state_digest=digest))

@@ -100,7 +100,13 @@ def with_first_model(charter: Charter, options: RunOptions) -> Charter:
     if is_for_cpus(options):  # their time runs out before their memory
         in_time = [one for one in drafts if possible_tokens(one, options) >= TOKENS_A_PARAMETER * one.model.parameters]
         drafts = in_time or drafts[-1:]
-    return next((each for each in drafts if _holds_with_ease(with_settings(each, options), options.gpu_gb)), drafts[-1])
+    pc = described(options.gpu_gb, usual_memory_gb(options.gpu_gb) * 5 / 8)
+    for draft in drafts:
+        run = with_settings(draft, options)
+        ways = [pc.on("float32"), *([pc.on("lean")] if run.model.parameters >= _LEAST_LEAN else [])]
+        if any(way.fit(run) is Fit.GOOD and way.needs(run).placement == IN_MEMORY for way in ways):
+            return draft
+    return drafts[-1]
 
 
 def among_peers(charter: Charter) -> Charter:
@@ -111,12 +117,6 @@ def among_peers(charter: Charter) -> Charter:
 
 def usual_memory_gb(gpu_gb: float) -> int:
     return max(memory_gb for least_gb, memory_gb in _USUAL_MEMORY_GB.items() if gpu_gb >= least_gb)
-
-
-def _holds_with_ease(charter: Charter, gpu_gb: float) -> bool:
-    pc = described(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8)
-    ways = [pc.on("float32"), *([pc.on("lean")] if charter.model.parameters >= _LEAST_LEAN else [])]
-    return any(way.fit(charter) is Fit.GOOD and way.needs(charter).placement == IN_MEMORY for way in ways)
 
 
 def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw") -> Charter:

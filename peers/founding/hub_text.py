@@ -24,7 +24,7 @@ from peers.data.shards.chat_files import ConversationsError, Row, has_conversati
 from peers.data.shards.pieces import Parts, TextFile, Told
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
-from swarm.errors import DataError, TapestryError, UsageError
+from swarm.errors import DataError, UsageError
 from swarm.sovereignty.files.data_folder import ABOUT_DATA, HIDDEN, LeftOut, card_word, causes, unknown_format
 from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.files.patterns import Patterns
@@ -147,26 +147,23 @@ class HubDataset:
         try:
             with quietly():
                 yield
+        except errors.GatedRepoError:
+            raise DataError(
+                f"{self.repo} is gated: accept its terms at {constants.ENDPOINT}/datasets/{self.repo}, then log in "
+                "with `hf auth login` or set HF_TOKEN"
+            ) from None
+        except errors.RevisionNotFoundError:
+            remedy = "give a branch, tag or commit, or none"
+            raise UsageError(f"{self.repo} has no revision {self.revision}: {remedy}") from None
         except errors.HfHubHTTPError as error:
-            raise self._refusal(error) from None
+            status = error.response.status_code
+            if status in (401, 403, 404):  # the hub does not tell missing sets from private ones
+                remedy = "check the spelling, or log in with `hf auth login` if it is private"
+                raise UsageError(f"Hugging Face gives no data set {self.repo}: {remedy}") from None
+            raise DataError(f"Hugging Face answers {status} for {self.repo}: try again later") from None
         except (HTTP_ERROR, OSError, ValueError, KeyError, TypeError):  # the last three: a hotel's login page answered
             remedy = "unset HF_HUB_OFFLINE" if constants.HF_HUB_OFFLINE else "check the network"
             raise DataError(f"Hugging Face cannot be reached for {self.repo}: {remedy}, and try again") from None
-
-    def _refusal(self, error: errors.HfHubHTTPError) -> TapestryError:
-        if isinstance(error, errors.GatedRepoError):
-            return DataError(
-                f"{self.repo} is gated: accept its terms at {constants.ENDPOINT}/datasets/{self.repo}, then log in "
-                "with `hf auth login` or set HF_TOKEN"
-            )
-        if isinstance(error, errors.RevisionNotFoundError):
-            return UsageError(f"{self.repo} has no revision {self.revision}: give a branch, tag or commit, or none")
-        if error.response.status_code in (401, 403, 404):  # the hub does not tell missing sets from private ones
-            return UsageError(
-                f"Hugging Face gives no data set {self.repo}: check the spelling, or log in with `hf auth login` if it "
-                "is private"
-            )
-        return DataError(f"Hugging Face answers {error.response.status_code} for {self.repo}: try again later")
 
 
 class HubFile(io.RawIOBase):
@@ -284,7 +281,11 @@ def find(typed: str) -> HubText:
     dataset = HubDataset(named.repo, info.sha)
     address = f"hf://datasets/{named.repo}" + ("" if named.revision == MAIN else f"@{named.revision}")
     config = config_for(path, card, address)
-    entries = _entries(dataset, folder_of(config.patterns if config else [path]))
+    folder = folder_of(config.patterns if config else [path]) or None
+    entries: dict[str, RepoFile] = {}
+    with dataset.asked(), suppress(errors.RemoteEntryNotFoundError):  # no such folder
+        tree = HfApi().list_repo_tree(dataset.repo, folder, recursive=True, revision=info.sha, repo_type="dataset")
+        entries = {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
     names, left_out = chosen({name: entry.size for name, entry in entries.items()}, path, config)
     if not names and not left_out and path:
         there = listed(sorted({file.rfilename.partition("/")[0] for file in info.siblings or ()}))
@@ -313,16 +314,6 @@ def _parsed(typed: str) -> tuple[HubDataset, str]:
     if uri is None or uri.type != "dataset":
         raise UsageError(f"{typed} names no data set of Hugging Face: write {_FORM}")
     return HubDataset(uri.id, uri.revision or MAIN), uri.path_in_repo.strip("/")
-
-
-def _entries(dataset: HubDataset, folder: str) -> dict[str, RepoFile]:
-    """The files below a folder by their paths; none if there is no such folder."""
-    with dataset.asked(), suppress(errors.RemoteEntryNotFoundError):
-        tree = HfApi().list_repo_tree(
-            dataset.repo, folder or None, recursive=True, revision=dataset.revision, repo_type="dataset"
-        )
-        return {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
-    return {}
 
 
 def _words(card: Mapping[str, Any], key: str) -> tuple[str, ...]:
