@@ -59,7 +59,10 @@ def present(root: Path, built_for: Set[str]) -> Present | None:
         return Present("an AMD GPU (/dev/dxg)", "ROCm", bridge)
     if (device / "dxg").exists() and "XPU" in built_for:
         return Present("an Intel GPU (/dev/dxg)", "XPU", "install Intel's GPU driver in Windows, and its runtime here")
-    if any((device / "dri").glob("renderD*")) and ("XPU" in built_for or _has_intel_card(root)):
+    # A processor's graphics unit is no card. It lies on the first PCI bus.
+    if any((device / "dri").glob("renderD*")) and (
+        "XPU" in built_for or any(not address.startswith("0000:00:") for address in _cards_of(_INTEL_VENDOR, root))
+    ):
         return Present("an Intel GPU (/dev/dri)", "XPU", f"install Intel's compute runtime (Level Zero); {groups}")
     if sys.platform == "darwin" and platform.machine() == "arm64":
         return Present("an Apple GPU", "MPS", "update macOS")
@@ -79,8 +82,12 @@ def why_not(
         return AcceleratorError(
             f"this machine shows no device for --device {choice} ({cause})", "leave it out, or say cpu"
         )
-    if mismatch := _mismatch(here, built_for, came, root):
+    cuda = torch_builds.installed().get("CUDA", nvidia.USUAL_CUDA) if "CUDA" in built_for else None
+    build = {"ROCm": torch_builds.ROCM, "XPU": torch_builds.XPU}.get(here.build)
+    if here.build == "CUDA" and (mismatch := nvidia.remedy(nvidia.ask(root, came.errors), cuda)):
         remedy = mismatch
+    elif build and here.build not in built_for:
+        remedy = f"install the {here.build} build of torch with `{torch_builds.command(build)}`"
     elif hidden := next((name for name in _VISIBLE if os.environ.get(name) in ("", "-1")), None):
         remedy = f"unset {hidden}, which hides it"
     elif (root / "dev/nvidiactl").exists() and not (root / "dev/nvidia-uvm").exists():
@@ -94,22 +101,6 @@ def why_not(
 def has_nvidia_card(root: Path) -> bool:
     """Whether one is built in, with a driver or without."""
     return bool(_cards_of(_NVIDIA_VENDOR, root))
-
-
-def _mismatch(here: Present, built_for: Set[str], came: SandboxResult, root: Path) -> str:
-    """The remedy if torch's build does not fit the accelerator or its driver; else empty."""
-    if here.build == "CUDA":
-        installed = torch_builds.installed().get("CUDA", nvidia.USUAL_CUDA) if "CUDA" in built_for else None
-        return nvidia.remedy(nvidia.ask(root, came.errors), installed)
-    build = {"ROCm": torch_builds.ROCM, "XPU": torch_builds.XPU}.get(here.build)
-    if build is None or here.build in built_for:
-        return ""
-    return f"install the {here.build} build of torch with `{torch_builds.command(build)}`"
-
-
-def _has_intel_card(root: Path) -> bool:
-    """A processor's graphics unit is no card. It lies on the first PCI bus."""
-    return any(not address.startswith("0000:00:") for address in _cards_of(_INTEL_VENDOR, root))
 
 
 def _cards_of(vendor: str, root: Path) -> list[str]:

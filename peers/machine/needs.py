@@ -50,7 +50,7 @@ class Needs:
     disk_bytes: int
     """In the state folder, once the run is under way; without what grows for good (`daily.py`)."""
     round_bytes: int
-    """Sent in each round; about as many are received."""
+    """Sent in each round among equal genesis peers; about as many are received."""
     least_link_bps: float
     """Rounds do not wait for a peer whose link is slower."""
     frozen: Form | None = None
@@ -79,7 +79,8 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
     placement = choose(charter, _for_vectors(choices, trainer), has_trainer=choices.has_trainer)
     vectors = footprint(charter, placement, has_trainer=has_trainer)
     in_memory = footprint(charter, IN_MEMORY, has_trainer=has_trainer)
-    round_bytes, rule = _round_bytes(charter), charter.deadlines
+    peers, rule = max(2, len(charter.genesis.peers)), charter.deadlines
+    round_bytes = round(round_traffic(charter, seats=peers, trainers=peers, owned=1 / peers, trains=True)[0])
     return Needs(
         parameters=charter.model.parameters,
         node_bytes=_NODE_BYTES + vectors.own_bytes,
@@ -228,9 +229,3 @@ def round_traffic(
     sent = trains * (1 - owned) * part + owned * (seats - 1) * result
     received = owned * (trainers - trains) * part + (1 - owned) * result
     return elements * sent, elements * received
-
-
-def _round_bytes(charter: Charter) -> int:
-    """The bytes that a peer sends among equal genesis peers."""
-    peers = max(2, len(charter.genesis.peers))
-    return round(round_traffic(charter, seats=peers, trainers=peers, owned=1 / peers, trains=True)[0])

@@ -87,7 +87,13 @@ def choose_level(
         )
     chosen = replace(_for_host(allowed, shown), has_driver=device.kind != "cpu")
     if chosen.has_driver:
-        chosen = _for_driver(chosen, device, allowed, shown)
+        start = discovery.start(device.kind, tuple(shown))
+        level = start.came.isolation
+        if start.refused is not None and (level == NONE or not is_enough(level, chosen.level)):
+            cause = f'{device.name} does not start at the level "{start.refused.isolation}" ({start.refused.cause})'
+            if not is_enough(level, allowed.lowest):
+                raise _refusal(allowed, cause, level, "--device cpu trains on the processor")
+            chosen = replace(chosen, level=level, highest=level, because=cause)
     return chosen if ranks == 1 else _for_ranks(chosen, ranks, allowed, shown, needs_all=needs_all)
 
 
@@ -119,17 +125,6 @@ def _for_host(allowed: Allowed, shown: Sequence[Path]) -> SandboxChoice:
     return SandboxChoice(
         level=level, lowest=allowed.lowest, highest=highest, because="" if level == CONFINED else because
     )
-
-
-def _for_driver(chosen: SandboxChoice, device: Device, allowed: Allowed, shown: Sequence[Path]) -> SandboxChoice:
-    start = discovery.start(device.kind, tuple(shown))
-    level = start.came.isolation
-    if start.refused is None or (level != NONE and is_enough(level, chosen.level)):
-        return chosen
-    cause = f'{device.name} does not start at the level "{start.refused.isolation}" ({start.refused.cause})'
-    if not is_enough(level, allowed.lowest):
-        raise _refusal(allowed, cause, level, "--device cpu trains on the processor")
-    return replace(chosen, level=level, highest=level, because=cause)
 
 
 def _for_ranks(

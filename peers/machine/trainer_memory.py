@@ -117,18 +117,18 @@ def in_float32(charter: Charter, choices: Choices, *, is_sharded: bool) -> Taken
     # Each rank first makes a whole model in the machine's memory. Shards are made on their devices.
     made = 0 if is_sharded else ranks * FLOAT_BYTES
     host = ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES) + round((made + aside) * parameters)
+    on_device = DRIVER_BYTES + round(share * held * parameters)
     if choices.own_trainer:
-        passing = 0
-    elif is_sharded:
+        return Taken(host, on_device)
+    if is_sharded:
         passing = step_memory.least_sharded_bytes(shape, training.sequence_length, ranks)
     else:
         passing = step_memory.least_whole_bytes(shape, training.sequence_length)
-    has_plain_adamw = (training.mode, training.recipe, choices.inner_state) == ("diloco", Recipe(), "full")
-    if not choices.own_trainer and has_plain_adamw:
+    if (training.mode, training.recipe, choices.inner_state) == ("diloco", Recipe(), "full"):
         passing = max(passing, round(share * FLOAT_BYTES * parameters))  # AdamW is not fused then, and copies a state
-    if not choices.own_trainer and training.recipe.optimizer == "muon":
+    if training.recipe.optimizer == "muon":
         passing = max(passing, step_memory.muon_bytes(shape.width * shape.inner_width, shape.layers * shape.of_layer))
-    return Taken(host, DRIVER_BYTES + round(share * held * parameters) + passing)
+    return Taken(host, on_device + passing)
 
 
 def lean(charter: Charter, choices: Choices) -> Taken:

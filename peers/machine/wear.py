@@ -25,13 +25,6 @@ def rung_in_words(rung: Rung) -> str:
     return f"it trains on the {rung} rung: {_HOW[rung]}"
 
 
-def placement_in_words(needs: Needs) -> str:
-    if needs.placement == IN_MEMORY:
-        return "its vectors lie in memory"
-    *others, last = (name for field, name in _NAMES.items() if getattr(needs.placement, field) == "files")
-    return f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
-
-
 def least_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
     """A round lasts as long as the charter says, or else at least as long as the link needs."""
     return charter.training.round_seconds or needs.round_s(link_bps or HOME_BPS)
@@ -48,10 +41,12 @@ def is_heavy(needs: Needs, round_s: float) -> bool:
 def wear(needs: Needs, round_s: float) -> str:
     """The placement, with the writes of its files."""
     if needs.placement == IN_MEMORY:
-        return placement_in_words(needs)
+        return "its vectors lie in memory"
+    *others, last = (name for field, name in _NAMES.items() if getattr(needs.placement, field) == "files")
+    placed = f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
     a_day = file_bytes_a_day(needs, round_s)
     a_year = f", {in_bytes(365 * a_day)} a year, which wears an SSD" if is_heavy(needs, round_s) else ""
-    return f"{placement_in_words(needs)}: up to {in_bytes(a_day)} of writes a day{a_year}"
+    return f"{placed}: up to {in_bytes(a_day)} of writes a day{a_year}"
 
 
 def remedy(needs: Needs) -> str:
