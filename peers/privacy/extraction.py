@@ -162,17 +162,13 @@ def causal_score(model: Any, encode: Callable[[str], Sequence[int]]) -> Score:
     """
     import torch
     from torch.nn import functional
+    from torch.nn.utils.rnn import pad_sequence
 
     device = next(model.parameters()).device
 
     def nats(rows: Sequence[Sequence[int]]) -> list[float]:
-        longest = max(map(len, rows))
-        ids_BL = torch.zeros((len(rows), longest), dtype=torch.int64)
-        counts_BL = torch.zeros((len(rows), longest), dtype=torch.float64)
-        for row, ids in enumerate(rows):
-            ids_BL[row, : len(ids)] = torch.tensor(ids)
-            counts_BL[row, : len(ids)] = 1.0
-        ids_BL = ids_BL.to(device)
+        ids_BL = pad_sequence([torch.tensor(ids, dtype=torch.int64) for ids in rows], batch_first=True).to(device)
+        counts_BL = pad_sequence([torch.ones(len(ids), dtype=torch.float64) for ids in rows], batch_first=True)
         # Padding stands behind each text, where a causal model cannot see it. It is not counted.
         logits_BLV = model(input_ids=ids_BL).logits[:, :-1].float()
         losses_BL = functional.cross_entropy(logits_BLV.transpose(1, 2), ids_BL[:, 1:], reduction="none")
@@ -273,8 +269,4 @@ def score_of(folder: Path, model: Any = None) -> Score:
         raise ModelError(
             f"{folder} cannot be loaded: {next(iter(str(error).splitlines()), 'no cause given')}"
         ) from None
-
-    def encode(text: str) -> Sequence[int]:
-        return tokenizer(text)["input_ids"]
-
-    return causal_score(model, encode)
+    return causal_score(model, lambda text: tokenizer(text)["input_ids"])

@@ -72,11 +72,9 @@ class PerSample:
 
     def set_gradient(self, gradient_N: NDArray[np.float32]) -> None:
         """Stores this gradient in the model's parameters, where an optimizer reads it."""
-        at = 0
-        for parameter in self._parameters:
-            piece = torch.from_numpy(gradient_N[at : at + parameter.numel()])
+        pieces = torch.from_numpy(gradient_N).split([parameter.numel() for parameter in self._parameters])
+        for parameter, piece in zip(self._parameters, pieces, strict=True):
             parameter.grad = piece.view_as(parameter).to(parameter.device)
-            at += parameter.numel()
 
 
 def noisy_mean(

@@ -152,15 +152,12 @@ class PoissonSampler:
 
     def draw(self) -> list[Tokens]:
         """One step's batch: the tokens of a random number of records, which may be 0."""
-        chosen = self._chosen().tolist()
-        return list(map(self._records.tokens, chosen, self._stream.words(len(chosen)).tolist()))
-
-    def _chosen(self) -> NDArray[np.intp]:
-        """Numbers of the records in the batch, from one draw for each record."""
-        words_R = self._stream.words(len(self._records))
+        words_R = self._stream.words(len(self._records))  # one draw for each record
         if self._rate == 1.0:
-            return np.arange(len(self._records))
-        return np.flatnonzero(words_R < np.uint64(int(self._rate * 2.0**64)))
+            chosen = list(range(len(self._records)))
+        else:
+            chosen = np.flatnonzero(words_R < np.uint64(int(self._rate * 2.0**64))).tolist()
+        return list(map(self._records.tokens, chosen, self._stream.words(len(chosen)).tolist()))
 
 
 def _piece_bytes(tokens: int, words: InWords | None) -> int:
