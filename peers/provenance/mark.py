@@ -5,7 +5,7 @@ marks do not stop a person who removes both by hand.
 """
 
 import struct
-from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -41,8 +41,8 @@ def mark_weights(folder: Path) -> None:
             header = _read_header(file)
             if header is None:
                 raise ModelError(f"{path} is not a safetensors file")
-            marked = {**header, _METADATA: {**_metadata_of(header), DOMAIN_KEY: SOVEREIGN}}
-            text = msgspec.json.encode(marked, order="deterministic")
+            header[_METADATA][DOMAIN_KEY] = SOVEREIGN
+            text = msgspec.json.encode(header, order="deterministic")
             text += b" " * (-len(text) % _ALIGNMENT)
             tensors = iter(partial(file.read, _PIECE_BYTES), b"")
             replace_file(path, chain([struct.pack("<Q", len(text)) + text], tensors))
@@ -56,42 +56,28 @@ def is_sovereign(path: Path) -> bool:
     place = (path if path.is_dir() else path.parent).absolute()
     if place.name != BASE_FOLDER and (place.parent / RECORD_NAME).is_file():
         return True
-    files = path.glob("*.safetensors") if path.is_dir() else [path]
-    return _is_marked_config(place / "config.json") or any(map(_is_marked, files))
-
-
-def _is_marked_config(path: Path) -> bool:
-    try:
-        config = msgspec.json.decode(path.read_bytes(), type=dict[str, object])
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
-        return False
-    return config.get(DOMAIN_KEY) == SOVEREIGN
-
-
-def _is_marked(path: Path) -> bool:
-    """Whether a file has the mark. A file that is not safetensors has none, and loaders refuse it."""
-    try:
-        with path.open("rb") as file:
-            header = _read_header(file)
-    except OSError:
-        return False
-    return header is not None and _metadata_of(header).get(DOMAIN_KEY) == SOVEREIGN
+    with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
+        config = msgspec.json.decode((place / "config.json").read_bytes(), type=dict[str, object])
+        if config.get(DOMAIN_KEY) == SOVEREIGN:
+            return True
+    for weights in path.glob("*.safetensors") if path.is_dir() else [path]:
+        with suppress(OSError), weights.open("rb") as file:
+            # A file that is not safetensors has no mark, and loaders refuse it.
+            if (header := _read_header(file)) and header[_METADATA].get(DOMAIN_KEY) == SOVEREIGN:
+                return True
+    return False
 
 
 def _read_header(file: BinaryIO) -> dict[str, Any] | None:
-    """The header of a safetensors file, read up to its tensors; None for another file."""
+    """The header of a safetensors file, read up to its tensors and always with metadata; None for another file."""
     length = file.read(8)
     if len(length) < 8 or (size := int.from_bytes(length, "little")) > _MAX_HEADER_BYTES:
         return None
     try:
-        return msgspec.json.decode(file.read(size), type=dict[str, Any])
+        header = msgspec.json.decode(file.read(size), type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
-
-
-def _metadata_of(header: Mapping[str, Any]) -> Mapping[str, Any]:
-    found = header.get(_METADATA)
-    return found if isinstance(found, dict) else {}  # pyright: ignore[reportUnknownVariableType]
+    return header if isinstance(header.get(_METADATA), dict) else header | {_METADATA: {}}
 
 
 def require_shareable(weights: Path) -> None:
