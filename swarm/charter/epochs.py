@@ -29,7 +29,7 @@ from swarm.charter.amendment import (
     check_amendment,
     content_of_amendment,
 )
-from swarm.charter.cosigning import Signature, check_quorum, is_plain, signers
+from swarm.charter.cosigning import check_quorum, is_plain, signers
 from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, RateDecay
 from swarm.charter.needs import check_readable_amendment
@@ -70,16 +70,16 @@ class RulesId(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 GENESIS_RULES = RulesId()
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True)
 class Rules:
     """The rules of a run at one point. Two are equal if they say the same and came into force in the same round."""
 
     run_id: str
-    charter: Charter
+    charter: Charter = field(compare=False)
     """The charter in force. After an amendment `run_id` is not its digest."""
     in_force: RulesId = GENESIS_RULES
-    revoked: Revoked = NOTHING_REVOKED
-    before: "Rules | None" = field(default=None, repr=False)
+    revoked: Revoked = field(default=NOTHING_REVOKED, compare=False)
+    before: "Rules | None" = field(default=None, repr=False, compare=False)
     """The rules that the newest amendment replaced."""
     since: int = 0
     """The last round whose record brought governance documents; 0 if none has."""
@@ -135,16 +135,6 @@ class Rules:
             return self if epoch == self.epoch else None
         return None if self.before is None else self.before.of_epoch(epoch)
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Rules) and self._key == other._key
-
-    def __hash__(self) -> int:
-        return hash(self._key)
-
-    @property
-    def _key(self) -> tuple[str, RulesId, int, int]:
-        return self.run_id, self.in_force, self.since, self.finish_from
-
 
 # --- documents --------------------------------------------------------------------------------------------------------
 
@@ -190,16 +180,14 @@ def digest_of(data: bytes) -> str:
 
 def amendment_signers(signed: SignedAmendment, among: Container[PeerId]) -> frozenset[PeerId]:
     """The keys in `among` with a valid signature."""
-    return signers(_plain(signed.signatures), among, AMENDMENT_DOMAIN, amendment_bytes(signed.amendment))
+    plain = (entry for entry in signed.signatures if is_plain(entry.signature))
+    return signers(plain, among, AMENDMENT_DOMAIN, amendment_bytes(signed.amendment))
 
 
 def revocation_signers(signed: SignedRevocation, among: Container[PeerId]) -> frozenset[PeerId]:
     """The keys in `among` with a valid signature."""
-    return signers(_plain(signed.signatures), among, REVOCATION_DOMAIN, revocation_bytes(signed.revocation))
-
-
-def _plain(signatures: Sequence[Signature]) -> list[Signature]:
-    return [entry for entry in signatures if is_plain(entry.signature)]
+    plain = (entry for entry in signed.signatures if is_plain(entry.signature))
+    return signers(plain, among, REVOCATION_DOMAIN, revocation_bytes(signed.revocation))
 
 
 # --- judging ----------------------------------------------------------------------------------------------------------
@@ -234,7 +222,8 @@ def _amended(rules: Rules, signed: SignedAmendment) -> Rules:
             f"({amendment.previous[:16]!r}) than the one in force ({rules.digest[:16]!r})"
         )
     check_amendment(amendment, rules.charter)
-    _check_quorum(rules, amendment_signers(signed, rules.voters), "the amendment")
+    found = amendment_signers(signed, rules.voters)
+    check_quorum("the amendment", len(found), rules.threshold, f"{len(rules.voters)} members in force")
     known = {member.key for member in rules.charter.members}
     for member in amendment.charter.members:
         if member.key not in known and rules.revoked.has_key(member.key):
@@ -253,15 +242,11 @@ def _revoked(rules: Rules, signed: SignedRevocation) -> Rules:
         raise CharterError(f"the list has {MAX_REVOCATIONS} revocations, and that is the most")
     found = revocation_signers(signed, rules.voters)
     if revocation.key not in found:
-        _check_quorum(rules, found, "a revocation that its key did not sign as a member in force")
+        what = "a revocation that its key did not sign as a member in force"
+        check_quorum(what, len(found), rules.threshold, f"{len(rules.voters)} members in force")
     revoked = rules.revoked.plus(revocation)
     in_force = RulesId(rules.epoch, rules.in_force.amendment, revoked.digest)
     return replace(rules, revoked=revoked, in_force=in_force)
-
-
-def _check_quorum(rules: Rules, signed_by: frozenset[PeerId], what: str) -> None:
-    voters = rules.voters
-    check_quorum(what, len(signed_by & voters), rules.threshold, f"{len(voters)} members in force")
 
 
 def followed(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rules:
