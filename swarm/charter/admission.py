@@ -60,9 +60,16 @@ def admit(
         return Refused(Reason.WRONG_RUN)
     if passport.peer_id != remote:
         return Refused(Reason.WRONG_PEER)
-    refusal = _judge_signer(signed, charter)
-    if refusal is not None:
-        return Refused(refusal)
+    if charter.admits_volunteers and passport.member == OPEN_MEMBER:
+        expected = passport.peer_id
+    elif signed.signer == passport.peer_id:
+        return Refused(Reason.SELF_SIGNED)
+    else:
+        expected = next((member.key for member in charter.members if member.name == passport.member), None)
+    if expected is None:
+        return Refused(Reason.UNKNOWN_MEMBER)
+    if signed.signer != expected or not signature_holds(signed):
+        return Refused(Reason.BAD_SIGNATURE)
     if revoked.withdraws(signed):
         return Refused(Reason.REVOKED)
     if now_s < passport.not_before:
@@ -72,20 +79,3 @@ def admit(
     if charter.region_of(passport.jurisdiction) != passport.region:
         return Refused(Reason.WRONG_REGION)
     return Admitted(passport)
-
-
-def _judge_signer(signed: SignedPassport, charter: Charter) -> Reason | None:
-    passport = signed.payload
-    self_signed = signed.signer == passport.peer_id
-    if charter.admits_volunteers and passport.member == OPEN_MEMBER:
-        expected = passport.peer_id
-    elif self_signed:
-        return Reason.SELF_SIGNED
-    else:
-        keys = [member.key for member in charter.members if member.name == passport.member]
-        if not keys:
-            return Reason.UNKNOWN_MEMBER
-        expected = keys[0]
-    if signed.signer != expected or not signature_holds(signed):
-        return Reason.BAD_SIGNATURE
-    return None

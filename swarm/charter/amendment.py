@@ -111,7 +111,14 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
     if len(amendment.previous) != _DIGEST_HEX:
         raise CharterError("the amendment does not name the epoch before by its digest")
     check_reason(amendment.reason)
-    _check_regions(before, amendment.charter)
+    # Regions may be added, but not changed: single updates travel inside one, and members joined under that rule.
+    now = {region.name: set(region.jurisdictions) for region in amendment.charter.regions}
+    for region in before.regions:
+        if now.get(region.name) != set(region.jurisdictions):
+            raise CharterError(
+                f"the amendment changes what belongs to region {region.name}, inside which single updates travel: "
+                "add another region for it"
+            )
     if bool(before.training.round_seconds) != bool(amendment.charter.training.round_seconds):
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
     if changed := dict.fromkeys(filter(None, (_fixed_part(each.key) for each in changes(before, amendment.charter)))):
@@ -119,22 +126,6 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
             f"the amendment changes {', '.join(changed)}, and that is the same in every epoch of a run: "
             "found another run for it"
         )
-
-
-def _check_regions(before: Charter, after: Charter) -> None:
-    """Lets an amendment add regions, and refuses changes to an existing one. Single updates travel inside a region, and
-    members joined under that rule.
-
-    Raises:
-        CharterError: a region is gone, or has other jurisdictions.
-    """
-    now = {region.name: set(region.jurisdictions) for region in after.regions}
-    for region in before.regions:
-        if now.get(region.name) != set(region.jurisdictions):
-            raise CharterError(
-                f"the amendment changes what belongs to region {region.name}, inside which single updates travel: "
-                "add another region for it"
-            )
 
 
 def check_reason(reason: str) -> None:

@@ -131,27 +131,23 @@ def _judge_amendment(
     rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedAmendment
 ) -> Taken | Known | Rejected | Equivocation:
     newest = newest_of(rules, held)
-    epoch = signed.amendment.epoch
+    epoch, digest = signed.amendment.epoch, digest_of(data)
     here = newest.of_epoch(epoch)
     before = newest.of_epoch(epoch - 1) if epoch > 0 else None
     if before is None:
         return Rejected("gap", f"an amendment of epoch {epoch}, and epoch {newest.epoch} is the newest here")
-    if here is not None and here.digest == amendment_digest(signed.amendment):
+    if here is not None and here.digest == digest:
         return Known()
     try:
         plus(before, data)
     except CharterError as error:
         return Rejected("refused", str(error))
     is_open = epoch > rules.epoch
-    if here is None or (is_open and amendment_digest(signed.amendment) < here.digest):
+    if here is None or (is_open and digest < here.digest):
         return Taken(data)
     both = amendment_signers(signed, before.voters)
     for known in map(decode, held):
         if isinstance(known, SignedAmendment) and amendment_digest(known.amendment) == here.digest:
             both &= amendment_signers(known, before.voters)
-    return Equivocation(
-        epoch,
-        both,
-        f"a second amendment of epoch {epoch} ({amendment_digest(signed.amendment)[:16]}): the first one "
-        f"({here.digest[:16]}) stands",
-    )
+    reason = f"a second amendment of epoch {epoch} ({digest[:16]}): the first one ({here.digest[:16]}) stands"
+    return Equivocation(epoch, both, reason)

@@ -5,7 +5,6 @@ A charter without newer fields than the first release's needs none. `stated` fil
 """
 
 import re
-from collections.abc import Iterator
 
 import msgspec
 
@@ -22,15 +21,12 @@ _READS_ALL_SCRIPTS = "0.9"
 def stated(charter: Charter) -> Charter:
     """The charter, with the oldest release that reads all of it in `needs`; empty for the first release."""
     release = growing.needed(msgspec.structs.replace(charter, needs=""))
-    if growing.is_newer(_READS_ALL_SCRIPTS, release) and any(map(SPELLING.search, _names(charter))):
+    names = [charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences]
+    names += (each.name for each in (*charter.members, *charter.regions, *charter.data.corpora))
+    names += (licence for corpus in charter.data.corpora for licence in corpus.licences)
+    if growing.is_newer(_READS_ALL_SCRIPTS, release) and any(map(SPELLING.search, names)):
         release = _READS_ALL_SCRIPTS
     return msgspec.structs.replace(charter, needs="" if release == growing.FIRST else release)
-
-
-def _names(charter: Charter) -> Iterator[str]:
-    yield from (charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences)
-    yield from (each.name for each in (*charter.members, *charter.regions, *charter.data.corpora))
-    yield from (licence for corpus in charter.data.corpora for licence in corpus.licences)
 
 
 def check_needs(charter: Charter) -> None:

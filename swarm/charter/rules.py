@@ -142,13 +142,9 @@ def _check_run_and_model(charter: manifest.Charter) -> None:
     check_number("model.parameters", charter.model.parameters, 1, MAX_PARAMETERS)
     check_digest("model.schema_digest", charter.model.schema_digest)
     check_digest("model.state_digest", charter.model.state_digest)
-    for key, digest in (
-        ("model.checkpoint_digest", charter.model.checkpoint_digest),
-        ("model.tokenizer_digest", charter.model.tokenizer_digest),
-        ("model.files_digest", charter.model.files_digest),
-    ):
-        if digest and HEX_DIGEST.fullmatch(digest) is None:
-            raise CharterError(f"{key} must be empty or 64 lowercase hexadecimal digits")
+    for key in ("checkpoint_digest", "tokenizer_digest", "files_digest"):
+        if (digest := getattr(charter.model, key)) and HEX_DIGEST.fullmatch(digest) is None:
+            raise CharterError(f"model.{key} must be empty or 64 lowercase hexadecimal digits")
     for key, text in (("model.origin", charter.model.origin), ("model.licence", charter.model.licence)):
         if len(text) > MAX_ORIGIN_CHARACTERS or not is_printable(text):
             raise CharterError(f"{key} must be at most {MAX_ORIGIN_CHARACTERS} printable characters")

@@ -128,11 +128,13 @@ class Board:
             if status == "here":
                 with suppress(CharterError):
                     found.setdefault((each := _admitting(self.now()[0], invited, key)).id, each)
-        return [
-            OpenProposal(name, each.documents, self._signers(name))
-            for name, each in found.items()
-            if not _is_overtaken(each, head)
-        ]
+        still_open: list[OpenProposal] = []
+        for name, each in found.items():
+            first = each.documents[0]
+            if isinstance(first, SignedRestart) and not first.restart.undoes and head > first.restart.round:
+                continue  # it would recover a run that has gone on by itself
+            still_open.append(OpenProposal(name, each.documents, self._signers(name)))
+        return still_open
 
     def with_signatures(self, documents: Sequence[proposal.Document]) -> list[proposal.Document]:
         """The documents with their own valid signatures, and with all that are known here."""
@@ -236,12 +238,6 @@ class _Admission:
 def id_of(documents: Sequence[proposal.Document]) -> str:
     """Names a proposal, whatever signatures it has."""
     return hashlib.sha256(b"".join(proposal.encode(replace(each, signatures=())) for each in documents)).hexdigest()
-
-
-def _is_overtaken(found: OpenProposal, head: int) -> bool:
-    """Whether it would recover a run that has gone on by itself."""
-    first = found.documents[0]
-    return isinstance(first, SignedRestart) and not first.restart.undoes and head > first.restart.round
 
 
 def _id_of(sealed: wire.Sealed) -> bytes:

@@ -84,11 +84,11 @@ class Draft:
         for name, known in (*((name, kept) for name in renew), *((name, self._drafted.members) for name in drop)):
             if all(folded(name) != folded(each.name) for each in known):
                 raise UsageError(f"{name!r} is not invited: the members are {', '.join(each.name for each in kept)}")
-        self.invitees = [
-            self._invited(each) if folded(each.name) in map(folded, renew) or self._has_expired(each) else each
-            for each in kept
-            if folded(each.name) not in map(folded, drop)
-        ]
+        self.invitees = [each for each in kept if folded(each.name) not in map(folded, drop)]
+        for at, each in enumerate(self.invitees):
+            if folded(each.name) in map(folded, renew) or self._has_expired(each):
+                secret, expires = secrets.token_bytes(SECRET_BYTES), int(wall_clock()) + VALID_S
+                self.invitees[at] = Invitee(name=each.name, country=each.country, secret=secret, expires=expires)
         self._tickets = {ticket_of(each.secret).peer_id: at for at, each in enumerate(self.invitees)}
         self._compose()
         try:
@@ -130,10 +130,6 @@ class Draft:
                 self._save()
         is_new = self.run_id not in ("", request.known)
         return wire.Signing(self.statuses, self._text if is_new else b"", self.invitees[at].signature)
-
-    def _invited(self, invitee: Invitee) -> Invitee:
-        secret, expires = secrets.token_bytes(SECRET_BYTES), int(self._wall_clock()) + VALID_S
-        return Invitee(name=invitee.name, country=invitee.country, secret=secret, expires=expires)
 
     def _has_expired(self, invitee: Invitee) -> bool:
         return not invitee.key and self._wall_clock() >= invitee.expires

@@ -60,8 +60,14 @@ class Identity:
             raise UsageError(f"identity file {path} does not exist: make one with `tapestry keys new`") from None
         except OSError as error:
             raise IdentityError(f"cannot read the identity file {path}: {error.strerror}") from None
-        key = _decode(raw, path)  # first, so that nobody is told to hide a file that is no key
-        if status.st_mode & _OTHERS:
+        if len(raw) != _FILE_BYTES or not raw.startswith(_PREFIX):
+            remedy = "give the key file, or a whole copy of it"
+            raise IdentityError(f"{path} is not an Ed25519 key file of libp2p: {remedy}")
+        pair = raw.removeprefix(_PREFIX)
+        key = Ed25519PrivateKey.from_private_bytes(pair[:_SEED_BYTES])
+        if key.public_key().public_bytes_raw() != pair[_SEED_BYTES:]:
+            raise IdentityError(f"{path} is damaged: its public key does not belong to its private key")
+        if status.st_mode & _OTHERS:  # last, so that nobody is told to hide a file that is no key
             raise IdentityError(f"others can read the key file {path}: run `chmod 600 {path}`")
         return cls(key)
 
@@ -117,13 +123,3 @@ class Identity:
 
     def __repr__(self) -> str:
         return f"Identity({self.peer_id})"
-
-
-def _decode(raw: bytes, path: Path) -> Ed25519PrivateKey:
-    if len(raw) != _FILE_BYTES or not raw.startswith(_PREFIX):
-        raise IdentityError(f"{path} is not an Ed25519 key file of libp2p: give the key file, or a whole copy of it")
-    seed, public_key = raw[len(_PREFIX) :][:_SEED_BYTES], raw[len(_PREFIX) + _SEED_BYTES :]
-    key = Ed25519PrivateKey.from_private_bytes(seed)
-    if key.public_key().public_bytes_raw() != public_key:
-        raise IdentityError(f"{path} is damaged: its public key does not belong to its private key")
-    return key

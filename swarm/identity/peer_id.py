@@ -137,7 +137,9 @@ class AuthorCache(Generic[R]):
             mine = self._authors[author] = _Author[R]()
         mine.asked_at = self._asked
         self._authors.move_to_end(author)
-        self._forget()
+        silent_before = self._asked - max(_LEAST_PATIENCE, _PATIENCE * len(self._authors))
+        while len(self._authors) > self._most or next(iter(self._authors.values())).asked_at < silent_before:
+            self._authors.popitem(last=False)
         if args in mine.found:
             mine.found.move_to_end(args)
             return mine.found[args]
@@ -148,12 +150,3 @@ class AuthorCache(Generic[R]):
 
     def __len__(self) -> int:
         return len(self._authors)
-
-    def _forget(self) -> None:
-        patience = max(_LEAST_PATIENCE, _PATIENCE * len(self._authors))
-        while True:
-            oldest = next(iter(self._authors))
-            is_gone = self._asked - self._authors[oldest].asked_at > patience
-            if not is_gone and len(self._authors) <= self._most:
-                return
-            del self._authors[oldest]
