@@ -103,8 +103,7 @@ def commitment(salt: bytes, revealed: ForConsortium | ForOwner) -> str:
 
 def to_the_millisecond(unix_s: float) -> float:
     """A time as the ledger keeps it."""
-    at_ms = int(unix_s * 1000)
-    return at_ms / 1000 if at_ms % 1000 else at_ms // 1000
+    return _canonical(int(unix_s * 1000) / 1000)
 
 
 class Line(msgspec.Struct, frozen=True):

@@ -12,7 +12,6 @@ from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.sovereignty import statements
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.merkle import EMPTY_ROOT
 from swarm.sovereignty.signed import Signed, TreeHead
 
 HEADS_NAME = "heads.jsonl"
@@ -34,17 +33,15 @@ class OwnHeads:
         self.newest: Signed | None = None
         self.size = 0
         """Entries under the newest head."""
-        root = EMPTY_ROOT
         for signed, head in statements.newest_first(self._path, TreeHead.read):
             if signed.author == identity.peer_id and head.run_id == run_id:
+                if ledger.root(head.size) != head.root:
+                    raise StateError(
+                        f"the ledger in {folder} is not the one whose first {head.size} entries this peer has signed: "
+                        "put the signed one back, or begin with an empty state folder and a new identity"
+                    )
                 self.newest, self.size = signed, head.size
-                root = head.root
                 break
-        if self.newest is not None and ledger.root(self.size) != root:
-            raise StateError(
-                f"the ledger in {folder} is not the one whose first {self.size} entries this peer has signed: put the "
-                "signed one back, or begin with an empty state folder and a new identity"
-            )
 
     async def sign(self, round_number: int, at: float) -> Signed | None:
         """A head over everything recorded until now, durable like the ledger under it; None for an empty ledger.

@@ -15,8 +15,9 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Generator, Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import BinaryIO, Self
+from typing import BinaryIO
 
 import blake3
 
@@ -83,8 +84,7 @@ class TreeFile:
 
     def add(self, nodes: list[bytes]) -> None:
         """Appends the nodes that one leaf completes. Raises OSError."""
-        for node in nodes:
-            self._fresh += node
+        self._fresh += b"".join(nodes)
         if len(self._fresh) >= _FLUSH_BYTES:
             self.flush()
 
@@ -101,9 +101,7 @@ class TreeFile:
         """Hands new nodes to the system. Raises OSError."""
         while self._fresh:
             self._file.seek(self._flushed * HASH_BYTES)
-            written = self._file.write(self._fresh) // HASH_BYTES
-            if not written:  # a part of a node: it is written again, whole
-                continue
+            written = self._file.write(self._fresh) // HASH_BYTES  # a part of a node is written again, whole
             del self._fresh[: written * HASH_BYTES]
             self._flushed += written
 
@@ -111,7 +109,7 @@ class TreeFile:
         self._file.close()
 
 
-class Ledger:
+class Ledger(AbstractContextManager["Ledger", None]):
     """One peer's ledger; `totals` counts bytes by kind since it was opened."""
 
     def __init__(self, path: Path | None, clock: WallClock) -> None:
@@ -159,9 +157,7 @@ class Ledger:
 
     def record_digest(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
         """As `record`, for a payload that another process of this peer holds."""
-        if self._file is not None:
-            at = to_the_millisecond(self._clock())
-            self._append(self._file, Line(self.size, at, peer, kind, size, digest, permit_id, self._salt()))
+        self._append(peer, kind, size, digest, permit_id)
         self.totals[kind] += size
         self.sent_to[peer] += size
 
@@ -170,9 +166,7 @@ class Ledger:
 
         Raises StateError when the disk refuses: then the decision must not be acted on.
         """
-        if self._file is not None:
-            at, digest = to_the_millisecond(self._clock()), blake3.blake3(content).hexdigest()
-            self._append(self._file, Line(self.size, at, DECIDED_BY, Kind.DECISION, 0, digest, line, self._salt()))
+        self._append(DECIDED_BY, Kind.DECISION, 0, blake3.blake3(content).hexdigest(), line)
 
     def received(self, peer: PeerId, payload: Buffer) -> None:
         """Notes a frame that arrived, for the receipt its sender gets."""
@@ -206,19 +200,19 @@ class Ledger:
             return []
         return consistency_proof(self._log.tree.node, old_size, new_size)
 
-    def _salt(self) -> bytes:
-        """Two salts for an entry, from the system's generator. Many are drawn at once, since each call is slow."""
-        if not self._salts:
+    def _append(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
+        if self._file is None:
+            return
+        if not self._salts:  # two for an entry; many are drawn at once, since each call to the system is slow
             drawn = os.urandom(_SALTS_AT_ONCE * 2 * SALT_BYTES)
             self._salts = [drawn[at : at + 2 * SALT_BYTES] for at in range(0, len(drawn), 2 * SALT_BYTES)]
-        return self._salts.pop()
-
-    def _append(self, file: BinaryIO, line: Line) -> None:
+        now_s = to_the_millisecond(self._clock())
+        line = Line(self.size, now_s, peer, kind, size, digest, permit_id, self._salts.pop())
         data, check = encode_line(line, self._check)
         left = b"\n" + data if self._is_torn else data
         try:
             while left:
-                written = file.write(left)  # an unbuffered write may take only a part; the next one says why
+                written = self._file.write(left)  # an unbuffered write may take only a part; the next one says why
                 self._is_torn = not left[:written].endswith(b"\n")
                 left = left[written:]
         except OSError as error:
@@ -232,9 +226,6 @@ class Ledger:
             self._file.close()
         if self._log is not None:
             self._log.close()
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
@@ -257,8 +248,7 @@ class _Log:
 
     def grow(self) -> Generator[None]:
         """Takes in what was appended, some lines at a time. Raises OSError or StateError."""
-        taken = 0
-        while line := self._lines.readline():
+        for taken, line in enumerate(self._lines, 1):
             entry = whole(line)
             if entry is not None:
                 if entry.n != self.edge.size:
@@ -267,7 +257,6 @@ class _Log:
                     )
                 self.tree.add(self.edge.append(event_of(entry).leaf()))
                 self.last = entry
-            taken += 1
             if not taken % _LINES_AT_ONCE:
                 yield
         self.tree.flush()
@@ -281,8 +270,7 @@ class _Log:
         if number < 0:
             return None
         self._lines.seek(max(0, self._lines.seek(0, os.SEEK_END) - _NEAR_BYTES))
-        while line := self._lines.readline():
-            entry = whole(line)
+        for entry in map(whole, self._lines):
             if entry is not None and entry.n == number:
                 return entry if event_of(entry).leaf() == self.tree.node(0, number) else None
         return None

@@ -47,10 +47,8 @@ class Frontier:
 
     def root(self) -> bytes:
         """The root of the tree as it is."""
-        if not self._peaks:
-            return EMPTY_ROOT
-        root = self._peaks[-1]
-        for peak in reversed(self._peaks[:-1]):
+        *larger, root = self._peaks or [EMPTY_ROOT]
+        for peak in reversed(larger):
             root = node_hash(peak, root)
         return root
 
@@ -69,13 +67,7 @@ class Levels:
 
 def peaks_of(node: ReadNode, size: int) -> list[bytes]:
     """The complete subtrees that a tree of `size` leaves consists of, largest first."""
-    peaks: list[bytes] = []
-    first = 0
-    for level in reversed(range(size.bit_length())):
-        if size >> level & 1:
-            peaks.append(node(level, first >> level))
-            first += 1 << level
-    return peaks
+    return [node(level, (size >> level) - 1) for level in reversed(range(size.bit_length())) if size >> level & 1]
 
 
 def root_of(node: ReadNode, size: int) -> bytes:

@@ -82,16 +82,13 @@ class Inbox:
         if waiting is None:
             return []
         sizes = waiting.sizes[:MAX_RECEIPT_FRAMES].tolist()
-        taken = [
-            (bytes(waiting.digests[at : at + _DIGEST_BYTES]), size)
-            for at, size in zip(range(0, len(waiting.digests), _DIGEST_BYTES), sizes, strict=False)
-        ]
-        del waiting.digests[: len(sizes) * _DIGEST_BYTES]
+        digests = bytes(waiting.digests[: len(sizes) * _DIGEST_BYTES])
+        del waiting.digests[: len(digests)]
         del waiting.sizes[: len(sizes)]
         self._waiting -= len(sizes)
         if not waiting.sizes:
             del self._senders[sender]
-        return taken
+        return [(digests[n * _DIGEST_BYTES : (n + 1) * _DIGEST_BYTES], size) for n, size in enumerate(sizes)]
 
     @property
     def senders(self) -> list[PeerId]:
@@ -140,12 +137,14 @@ class Receipts:
         unsent = self._unsent.get(sender, [])
         fresh: list[Signed] = []
         while len(unsent) + len(fresh) < MAX_AT_ONCE and (frames := inbox.take(sender)):
-            number = self._number(sender) + 1
+            if sender not in self._numbers:
+                given = statements.newest_first(self._given / f"{sender}.jsonl", Receipt.read)
+                self._numbers[sender] = next((receipt.number for _, receipt in given), 0)
+            self._numbers[sender] += 1
             digests = b"".join(digest for digest, _ in frames)
             total = sum(size_bytes for _, size_bytes in frames)
-            receipt = Receipt(self._run_id, sender, number, total, digests, at)
+            receipt = Receipt(self._run_id, sender, self._numbers[sender], total, digests, at)
             fresh.append(receipt.sign(self._identity))
-            self._numbers[sender] = number
         if fresh:
             statements.append(self._given / f"{sender}.jsonl", fresh)
             self._unsent[sender] = unsent = [*unsent, *fresh]
@@ -182,12 +181,6 @@ class Receipts:
             count.unsaved = 0
             with suppress(OSError):
                 path.with_suffix(".count").write_text(f"{path.stat().st_size} {count.newest} {count.frames}\n")
-
-    def _number(self, sender: PeerId) -> int:
-        if sender not in self._numbers:
-            given = statements.newest_first(self._given / f"{sender}.jsonl", Receipt.read)
-            self._numbers[sender] = next((receipt.number for _, receipt in given), 0)
-        return self._numbers[sender]
 
 
 def _read_count(path: Path) -> _Count:

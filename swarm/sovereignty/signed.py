@@ -114,9 +114,6 @@ def decode_line(line: bytes) -> Signed:
         ProtocolError: the line is no signed statement.
     """
     try:
-        return _DECODER.decode(line)
+        return msgspec.json.decode(line, type=Signed)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError(f"not a signed statement: {error}") from None
-
-
-_DECODER = msgspec.json.Decoder(Signed)

@@ -57,22 +57,17 @@ def opened(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[t
 
 def newest_first(path: Path, of: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
     """As `opened`, from the end of the file. Only as much is read as the caller takes."""
-    for line in _lines_backwards(path):
-        with suppress(ProtocolError):
-            signed = decode_line(line)
-            yield signed, of(signed)
-
-
-def _lines_backwards(path: Path) -> Iterator[bytes]:
-    end, rest = size_bytes(path), b""
-    while end:
+    rest = b""
+    for end in range(size_bytes(path), 0, -_BLOCK_BYTES):
         start = max(0, end - _BLOCK_BYTES)
         with disk_errors(path), path.open("rb") as file:
             file.seek(start)
-            rest, *lines = (file.read(end - start) + rest).split(b"\n")
-        yield from reversed(lines)
-        end = start
-    yield rest
+            lines = (file.read(end - start) + rest).split(b"\n")
+        rest = lines.pop(0) if start else b""  # it may begin in the block before
+        for line in reversed(lines):
+            with suppress(ProtocolError):
+                signed = decode_line(line)
+                yield signed, of(signed)
 
 
 def size_bytes(path: Path) -> int:

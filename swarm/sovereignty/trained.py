@@ -61,16 +61,11 @@ def begin(
     """Puts a session on record, here and in the ledger, before anything made in it can leave. Raises StateError."""
     before = read_sessions(folder)
     known = {(each.source, each.version): each.salt for session in before for each in session.data}
-    artefacts = tuple(
-        record_of(
-            each,
-            restrictions_of(each, isolation),
-            owner=owner,
-            salt=known.get((each.name, each.digest)) or os.urandom(SALT_BYTES),
-        )
-        for each in data
-    )
-    session = Session(at=at, entry=ledger.size, policy=policy, data=artefacts)
+    artefacts: list[Artefact] = []
+    for each in data:
+        salt = known.get((each.name, each.digest)) or os.urandom(SALT_BYTES)
+        artefacts.append(record_of(each, restrictions_of(each, isolation), owner=owner, salt=salt))
+    session = Session(at=at, entry=ledger.size, policy=policy, data=tuple(artefacts))
     line = growing.to_json(session)
     path = folder / TRAINED_NAME
     try:
@@ -100,11 +95,8 @@ def read_lines(folder: Path) -> list[tuple[Session, str]]:
     found: list[tuple[Session, str]] = []
     for line in lines:
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            found.append((_DECODER.decode(line), blake3.blake3(line).hexdigest()))
+            found.append((msgspec.json.decode(line, type=Session), blake3.blake3(line).hexdigest()))
     return found
-
-
-_DECODER = msgspec.json.Decoder(Session)
 
 
 def write_artefacts(state: Path, out: Path, tier: Tier) -> int:
