@@ -49,9 +49,12 @@ def check_dispatch(policy: InForce, request: Request) -> Denied | None:
         homes = " and of ".join(sorted(bound.residency or ())) or "different jurisdictions"
         reason = f"{bound.label} data of {homes} may not be used by a peer in {request.jurisdiction}"
         return deny(Reason.OUTSIDE_RESIDENCY, reason)
-    needs = None if request.charter is None else _needs_open(request.charter)
-    if needs is not None and bound.label is not Label.OPEN:
-        return deny(Reason.NEEDS_OPEN_DATA, f"{needs}, so it takes open data only, and this peer's is {bound.label}")
+    if request.charter is not None and bound.label is not Label.OPEN:
+        effect = f"so it takes open data only, and this peer's is {bound.label}"
+        if request.charter.quorum.kind == "available":
+            return deny(Reason.NEEDS_OPEN_DATA, f"in this run whoever is there goes on (quorum available), {effect}")
+        if request.charter.training.mode == "gradient":
+            return deny(Reason.NEEDS_OPEN_DATA, f"this run averages gradients (training.mode gradient), {effect}")
     missing = sorted(bound.privacy - request.protections)
     if missing and request.use is Use.SHARED_BASE:
         reason = f"the policy demands {' and '.join(missing)}, which this run and this machine do not give"
@@ -62,11 +65,3 @@ def check_dispatch(policy: InForce, request: Request) -> Denied | None:
 def protections_of(charter: Charter) -> frozenset[Privacy]:
     """Protections that a run gives to every update."""
     return frozenset({Privacy.SECAGG}) if isinstance(charter.aggregation, SecureSum) else frozenset()
-
-
-def _needs_open(charter: Charter) -> str | None:
-    if charter.quorum.kind == "available":
-        return "in this run whoever is there goes on (quorum available)"
-    if charter.training.mode == "gradient":
-        return "this run averages gradients (training.mode gradient)"
-    return None

@@ -271,7 +271,6 @@ class Gate:
         `may_tell_change` says whether the vote may tell more than one bit.
         """
         bound = self._scored_on
-        denied = None
         if Use.EVALUATION not in bound.uses:
             denied = self._deny(
                 Reason.PURPOSE_MISMATCH, f"the policy allows {', '.join(sorted(bound.uses))}, not {Use.EVALUATION}"

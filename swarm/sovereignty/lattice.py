@@ -37,9 +37,10 @@ class Restrictions:
 
     def join(self, other: "Restrictions") -> "Restrictions":
         """The restrictions on anything made from both."""
+        bounds = [each for each in (self.residency, other.residency) if each is not None]
         return Restrictions(
             label=strictest((self.label, other.label)),
-            residency=_both(self.residency, other.residency),
+            residency=bounds[0].intersection(*bounds[1:]) if bounds else None,
             uses=self.uses & other.uses,
             licences=self.licences | other.licences,
             isolation=max(self.isolation, other.isolation, key=LADDER.index),
@@ -97,9 +98,3 @@ def restrictions_of(dataset: Labelled, isolation: str) -> Restrictions:
         privacy=frozenset({dataset.privacy} - {Privacy.LICENCE}),
         votes=dataset.privacy is Privacy.LICENCE and (dataset.label is not Label.PRIVATE or dataset.votes),
     )
-
-
-def _both(one: frozenset[str] | None, other: frozenset[str] | None) -> frozenset[str] | None:
-    if one is None or other is None:
-        return other if one is None else one
-    return one & other

@@ -184,14 +184,21 @@ def _decode(data: bytes, path: Path) -> Policy:
         raise PolicyError(f"{path}, {error}: save it as UTF-8", Reason.NOT_TOML) from None
     try:
         version = msgspec.toml.decode(text, type=_Versioned).version
+        if version == 1:
+            remedy = f"write version = {POLICY_VERSION}, and in every [[dataset]] uses = [...] out of {', '.join(Use)}"
+            cause = f"{path}: policy version 1 does not say what data may be used for"
+            raise PolicyError(f"{cause}: {remedy}", Reason.UNKNOWN_VERSION)
         if version != POLICY_VERSION:
-            raise PolicyError(_other_version(path, version), Reason.UNKNOWN_VERSION)
+            cause = f"{path}: version {version} is not one this program knows ({POLICY_VERSION})"
+            raise PolicyError(f"{cause}, so nothing in it is used", Reason.UNKNOWN_VERSION)
         parsed = msgspec.toml.decode(text, type=_PolicyFile)
     except msgspec.ValidationError as error:
         cause = f"{path}, {explained(text, error)}"
         if "missing required field `label`" in cause:
             raise UnlabelledDataError(f"{cause}: data without a label is refused") from None
-        raise PolicyError(cause + _words_for(cause), _code_of(cause)) from None
+        at = re.search(r"Invalid enum value.*\b(label|uses|privacy|quoting|unit)(\[\d+\])?`$", cause)
+        permitted = f": expected {' | '.join(_WORDS[at[1]])}" if at else ""
+        raise PolicyError(cause + permitted, _code_of(cause)) from None
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         is_curly = re.search("[=,[] *[\u2018\u201a\u201c-\u201e\u00ab]", text)
         remedy = '; write straight quotation marks (") instead of curly ones' if is_curly else ""
@@ -213,21 +220,6 @@ def _code_of(cause: str) -> Reason:
     if "unknown field" in cause:
         return Reason.UNKNOWN_KEY
     return Reason.UNKNOWN_LABEL if cause.endswith("].label`") else Reason.BAD_VALUE
-
-
-def _words_for(cause: str) -> str:
-    """The permitted words, if the error is about one of them."""
-    at = re.search(r"Invalid enum value.*\b(label|uses|privacy|quoting|unit)(\[\d+\])?`$", cause)
-    return f": expected {' | '.join(_WORDS[at[1]])}" if at else ""
-
-
-def _other_version(path: Path, version: int) -> str:
-    if version == 1:
-        return (
-            f"{path}: policy version 1 does not say what data may be used for: write version = {POLICY_VERSION}, and "
-            f"in every [[dataset]] uses = [...] out of {', '.join(Use)}"
-        )
-    return f"{path}: version {version} is not one this program knows ({POLICY_VERSION}), so nothing in it is used"
 
 
 def _check(policy: Policy, path: Path) -> None:

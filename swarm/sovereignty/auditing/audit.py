@@ -7,7 +7,7 @@ every entry under it. Entries after the newest witnessed head are not bound.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -17,9 +17,9 @@ from swarm.identity.peer_id import PeerId, parse_peer_id
 from swarm.printable import printable
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
-from swarm.sovereignty.entry import Entry, decode_line, event_of, follows
+from swarm.sovereignty.entry import Entry, event_of, follows
 from swarm.sovereignty.heads import HEADS_NAME
-from swarm.sovereignty.ledger import read_lines
+from swarm.sovereignty.ledger import read_lines, whole
 from swarm.sovereignty.merkle import Frontier
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
@@ -181,7 +181,8 @@ def audit(
         raise StateError(f"nothing says whose ledger {ledger} is: give --peer")
     held: list[HeldHead] = []
     for path in witnesses:
-        found, unsigned = read_heads(_statement_files(path))
+        folder = path / WITNESS_NAME if (path / WITNESS_NAME).is_dir() else path  # a state folder, or one of heads
+        found, unsigned = read_heads(sorted(folder.glob("*.jsonl")) if path.is_dir() else [path])
         notes += unsigned
         held += [each for each in found if each.author == owner and (not run_ids or each.head.run_id in run_ids)]
     later = [each for each in held if each.head.at > until_s]
@@ -196,6 +197,9 @@ def audit(
         notes.append("no witness holds a head of this peer")
     if own and own[-1].head.size < replay.entries:
         notes.append(f"entries from {own[-1].head.size} on are under no head of its own yet")
+    named = [fault.text for fault in faults[:_MOST_NAMED]]
+    if len(faults) > _MOST_NAMED:
+        named.append(f"and {len(faults) - _MOST_NAMED} more")
     verdict = "refuted" if faults else "witnessed" if held else "self-consistent, unwitnessed"
     return Audit(
         ledger=str(ledger),
@@ -212,7 +216,7 @@ def audit(
         witnessed_entries=min(witnessed, replay.entries),
         unwitnessed_entries=max(0, replay.entries - witnessed),
         notes=tuple(notes),
-        faults=tuple(_few([fault.text for fault in faults])),
+        faults=tuple(named),
         codes=tuple(dict.fromkeys(fault.code.value for fault in faults)),
         summary=REFUTED if faults else replay.disclosure.of_ledger(replay.entries, witnessed),
         disclosure=replay.disclosure,
@@ -236,15 +240,21 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
     """Reads every line, and the roots at `sizes`. Raises StateError when the file cannot be read."""
     replay, edge, wanted, check = Replay(), Frontier(), set(sizes), 0
     for number, line in enumerate(read_lines(path), 1):
-        try:
-            entry = decode_line(line)
-        except ValueError:
+        if (entry := whole(line)) is None:
             replay.torn += 1
             if line.rstrip().endswith(b"}"):  # a line that a crash cut short has no end
                 text = f"line {number}: not as a ledger writes its lines, so it was edited"
                 replay.faults.append(Fault(Code.EDITED, text))
             continue
-        replay.faults += _line_faults(number, line, entry, replay.entries, check)
+        if entry.n > replay.entries:
+            text = f"line {number}: entries {replay.entries} to {entry.n - 1} are missing"
+            replay.faults.append(Fault(Code.MISSING, text))
+        elif entry.n < replay.entries:
+            text = f"line {number}: entry {entry.n} stands where entry {replay.entries} should: inserted or reordered"
+            replay.faults.append(Fault(Code.REORDERED, text))
+        elif not follows(line, entry, check):
+            text = f"line {number}: entry {entry.n} was edited, or the one before it"
+            replay.faults.append(Fault(Code.EDITED, text))
         check = entry.check
         replay.entries = entry.n + 1
         replay.totals[entry.kind] += entry.bytes
@@ -262,40 +272,25 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
     return replay
 
 
-def _line_faults(number: int, line: bytes, entry: Entry, expected: int, check: int) -> list[Fault]:
-    if entry.n > expected:
-        return [Fault(Code.MISSING, f"line {number}: entries {expected} to {entry.n - 1} are missing")]
-    if entry.n < expected:
-        text = f"line {number}: entry {entry.n} stands where entry {expected} should: inserted or reordered"
-        return [Fault(Code.REORDERED, text)]
-    if not follows(line, entry, check):
-        return [Fault(Code.EDITED, f"line {number}: entry {entry.n} was edited, or the one before it")]
-    return []
-
-
-def _against(held: Iterable[HeldHead], replay: Replay, what: str) -> list[Fault]:
-    faults: list[Fault] = []
+def _against(held: Iterable[HeldHead], replay: Replay, what: str) -> Iterator[Fault]:
     for each in held:
         size = each.head.size
         if size > replay.entries:
             text = f"{what} in {each.file} is over {size} entries, the ledger has {replay.entries}: truncated"
-            faults.append(Fault(Code.TRUNCATED, text))
+            yield Fault(Code.TRUNCATED, text)
         elif replay.roots[size] != each.head.root:
             text = f"{what} in {each.file} says otherwise about the first {size} entries: rewritten"
-            faults.append(Fault(Code.REWRITTEN, text))
-    return faults
+            yield Fault(Code.REWRITTEN, text)
 
 
-def _forks(held: Sequence[HeldHead]) -> list[Fault]:
+def _forks(held: Sequence[HeldHead]) -> Iterator[Fault]:
     """Faults for two signed histories of one length. The two heads prove the fork without any ledger."""
     first: dict[tuple[str, int], HeldHead] = {}
-    faults: list[Fault] = []
     for each in held:
         other = first.setdefault((each.head.run_id, each.head.size), each)
         if other.head.root != each.head.root:
             text = f"forked: {other.file} and {each.file} hold different heads over {each.head.size} entries"
-            faults.append(Fault(Code.FORKED, text))
-    return faults
+            yield Fault(Code.FORKED, text)
 
 
 def _owner(own: Sequence[HeldHead], ledger: Path) -> PeerId | None:
@@ -324,16 +319,3 @@ def read_heads(files: Iterable[Path]) -> tuple[list[HeldHead], list[str]]:
         if unsigned:
             notes.append(f"{unsigned} heads in {file} do not carry their author's signature and count for nothing")
     return held, notes
-
-
-def _statement_files(path: Path) -> list[Path]:
-    """The files of heads in a state folder, in a folder of such files, or the file itself."""
-    if not path.is_dir():
-        return [path]
-    inside = path / WITNESS_NAME
-    return sorted((inside if inside.is_dir() else path).glob("*.jsonl"))
-
-
-def _few(faults: Sequence[str]) -> list[str]:
-    left = len(faults) - _MOST_NAMED
-    return [*faults[:_MOST_NAMED], f"and {left} more"] if left > 0 else list(faults)

@@ -133,7 +133,7 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
     try:
         with disk_errors(path, "read"), path.open("rb") as lines:
             header = msgspec.json.decode(next(lines), type=Header)
-            revealed = [_LINE.decode(line) for line in lines]
+            revealed = [msgspec.json.decode(line, type=Revealed) for line in lines]
         head = TreeHead.read(header.head)
     except (StopIteration, msgspec.DecodeError, UnicodeDecodeError, RecursionError, ProtocolError) as error:
         raise StateError(f"{path} is not an export: {error}") from None
@@ -144,7 +144,13 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
     totals: Counter[str] = Counter()
     disclosure = Disclosure()
     for each in revealed:
-        faults += _commitment_faults(each)
+        for committed, salt, fields in (
+            (each.event.consortium, each.consortium_salt, each.consortium),
+            (each.event.private, each.private_salt, each.private),
+        ):
+            is_hidden = salt is None and fields is None
+            if not is_hidden and (salt is None or fields is None or commitment(salt, fields) != committed):
+                faults.append(f"entry {each.n} reveals what it was not committed to")
         totals[each.event.kind] += each.event.bytes
         disclosure.add(each.event.kind, each.event.bytes, each.consortium.permit if each.consortium else "")
     return ExportCheck(
@@ -174,19 +180,3 @@ def _against_head(revealed: Sequence[Revealed], head: TreeHead) -> list[str]:
         for each, leaf in zip(revealed, leaves, strict=True)
         if not includes(leaf, each.n, head.size, head.root, each.proof or ())
     ]
-
-
-def _commitment_faults(each: Revealed) -> list[str]:
-    pairs = (
-        (each.event.consortium, each.consortium_salt, each.consortium),
-        (each.event.private, each.private_salt, each.private),
-    )
-    return [
-        f"entry {each.n} reveals what it was not committed to"
-        for committed, salt, fields in pairs
-        if (salt is None) != (fields is None)
-        or (salt is not None and fields is not None and commitment(salt, fields) != committed)
-    ]
-
-
-_LINE = msgspec.json.Decoder(Revealed)

@@ -6,6 +6,7 @@ counted. Every base from the first affected round on is affected, since each is 
 known which peer some records belong to, all its updates count, so that no affected round is missed.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -87,9 +88,9 @@ def impact(dataset: str, trails: Sequence[Trail], chain: Sequence[Round], zero: 
         for trail in trails
         if _is_affected(dataset, trail, round_)
     )
-    first = min((each.round for each in contributions), default=None)
-    affected = [round_ for round_ in chain if first is not None and round_.number >= first]
-    clean = [zero, *(_base(round_) for round_ in chain if first is None or round_.number < first)]
+    first = min((each.round for each in contributions), default=math.inf)
+    bases = [Base(round_.number, round_.record, round_.state) for round_ in chain]
+    clean = [zero, *(base for base in bases if base.round < first)]
     ids = {
         artefact.artifact_id
         for trail in trails
@@ -102,8 +103,8 @@ def impact(dataset: str, trails: Sequence[Trail], chain: Sequence[Round], zero: 
         artefacts=tuple(sorted(ids)),
         contributions=contributions,
         last_clean=clean[-1],
-        affected=tuple(_base(round_) for round_ in affected),
-        holders=tuple(sorted({peer for round_ in affected for peer in round_.peers})),
+        affected=tuple(base for base in bases if base.round >= first),
+        holders=tuple(sorted({peer for round_ in chain if round_.number >= first for peer in round_.peers})),
         faults=tuple(fault for trail in trails for fault in trail.faults),
     )
 
@@ -119,7 +120,3 @@ def _is_affected(dataset: str, trail: Trail, round_: Round) -> bool:
         if session is None or session.uses(dataset):  # an update outside every session may be of any data
             return True
     return False
-
-
-def _base(round_: Round) -> Base:
-    return Base(round_.number, round_.record, round_.state)

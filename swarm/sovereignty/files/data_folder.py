@@ -147,7 +147,11 @@ def list_folder(folder: Path, *, enter_hidden: bool, endings: Container[str] = (
     waiting = [("", folder)]
     while waiting:
         above, place = waiting.pop()
-        for entry in _entries(place):
+        try:
+            entries = list(os.scandir(place))
+        except OSError as error:
+            raise DataError(f"cannot read {place}: {error.strerror}") from None
+        for entry in entries:
             path = place / entry.name
             if entry.is_symlink() and not Path(os.path.realpath(path)).is_relative_to(root):
                 raise DataError(f"{path} is a link that leads out of the data folder: copy the files, as `cp -rL` does")
@@ -156,23 +160,13 @@ def list_folder(folder: Path, *, enter_hidden: bool, endings: Container[str] = (
                     waiting.append((f"{above}{entry.name}/", path))
                 else:
                     left_out.append(LeftOut(path, HIDDEN))
-                continue
-            found = _look_at(entry, path, above + entry.name, endings)
-            if isinstance(found, DataFile):
+            elif isinstance(found := _look_at(entry, path, above + entry.name, endings), DataFile):
                 files.append(found)
             else:
                 left_out.append(found)
     files.sort(key=lambda file: file.path.parts)  # the order of paths, several times faster
     left_out.sort(key=lambda each: each.path.parts)
     return Listing(tuple(files), tuple(left_out))
-
-
-def _entries(place: Path) -> list[os.DirEntry[str]]:
-    try:
-        with os.scandir(place) as entries:
-            return list(entries)
-    except OSError as error:
-        raise DataError(f"cannot read {place}: {error.strerror}") from None
 
 
 def _look_at(entry: os.DirEntry[str], path: Path, name: str, endings: Container[str]) -> DataFile | LeftOut:
@@ -190,14 +184,10 @@ def _look_at(entry: os.DirEntry[str], path: Path, name: str, endings: Container[
         return LeftOut(path, HIDDEN)
     form = format_of(entry.name)
     if form is None and path.suffix.lower() not in endings:
-        pointed = _pointed_bytes(path) if status.st_size in _POINTER_BYTES else None
+        try:
+            pointed = pointed_bytes(path.read_bytes()) if status.st_size in _POINTER_BYTES else None
+        except OSError:
+            pointed = None  # the file is left out anyway
         left_out = unknown_format(path, pointed or status.st_size)
         return left_out if pointed is None else LeftOut(path, LFS_POINTER, left_out.data_bytes)
     return DataFile(path, name, form, status.st_size, (status.st_dev, status.st_ino))
-
-
-def _pointed_bytes(path: Path) -> int | None:
-    try:
-        return pointed_bytes(path.read_bytes())
-    except OSError:
-        return None  # the file is left out anyway

@@ -74,7 +74,8 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
     for file in listing.files:
         matching = assigned.matching[file.name]
         owners = sorted({owner for owner, _ in matching})
-        is_seen = shows_all and alike(file.path.suffix) in ALWAYS_DATA
+        ending = alike(file.path.suffix)
+        is_seen = shows_all and ending in ALWAYS_DATA
         if not is_seen and _is_unnamed_card(file, [pattern for _, pattern in matching]):
             left_out.append(LeftOut(file.path, ABOUT_DATA))
             continue
@@ -82,11 +83,12 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
             both = " and ".join(policy.datasets[owner].name for owner in owners[:2])
             raise UnlabelledDataError(f"{file.path} has no clear label: data sets {both} both cover it")
         if not owners:
-            if alike(file.path.suffix) in ALWAYS_DATA:
+            if ending in ALWAYS_DATA:
                 said = "".join(f"; {hint}" for hint in hints[:1])
                 raise UnlabelledDataError(f"{file.path} has no label: no data set in {policy.origin} covers it{said}")
             left_out.append(LeftOut(file.path, "no data set of the policy covers it", file.size_bytes))
-        elif not _is_meant(file, [pattern for _, pattern in matching]):
+        elif ending in _OFTEN_ABOUT_DATA and not any(alike(pattern).endswith(ending) for _, pattern in matching):
+            # Notes and settings with these endings lie in many folders.
             why = f'no pattern names its ending, such as "*{file.path.suffix.lower()}"'
             left_out.append(LeftOut(file.path, why, 0 if card_word(file.path.name) else file.size_bytes))
         else:
@@ -116,12 +118,6 @@ def _is_unnamed_card(file: DataFile, patterns: Sequence[str]) -> bool:
     last_parts = (pattern.rpartition("/")[2] for pattern in patterns)
     folders = file.name.split("/")[:-1]
     return not any(word in last.lower() and last not in folders for last in last_parts)
-
-
-def _is_meant(file: DataFile, patterns: Sequence[str]) -> bool:
-    """Whether a covered file is certainly data, unlike the notes and settings that lie in many folders."""
-    ending = alike(file.path.suffix)
-    return ending not in _OFTEN_ABOUT_DATA or any(alike(pattern).endswith(ending) for pattern in patterns)
 
 
 def _require_one_label_each(files: Sequence[DataFile], labelled: Sequence[LabelledFile]) -> None:

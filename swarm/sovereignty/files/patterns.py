@@ -44,20 +44,18 @@ class Patterns:
         """Finds the owners of each name, in time that grows with the names and not with names times patterns."""
         names = list(names)
         written = Counter(alike(path) for path in _with_folders(names))
-        matching = {name: frozenset((*self._by_name(name, written), *self._by_wildcard(name))) for name in names}
+        matching = {name: frozenset(self._matching(name, written)) for name in names}
         used: set[Owned] = set().union(*matching.values())
         every = (*chain.from_iterable(self._exact.values()), *(each[:2] for each in self._wild))
         return Assigned(matching, tuple(one for one in every if one not in used))
 
-    def _by_name(self, name: str, written: Counter[str]) -> Iterator[Owned]:
+    def _matching(self, name: str, written: Counter[str]) -> Iterator[Owned]:
         for path in _itself_and_above(name):
             if path != name and "/." in name[len(path) :]:  # hidden below that folder
                 continue
             yield from self._exact.get(path, ())
             if self._alike and written[other := alike(path)] == 1:
                 yield from self._alike.get(other, ())
-
-    def _by_wildcard(self, name: str) -> Iterator[Owned]:
         if self._wild:
             other = alike(name)
             for owner, pattern, exact, loose in self._wild:
