@@ -127,8 +127,15 @@ class ShardSupply:
             self._wait_for(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
         trained = mailbox.trained(self.scratch)
-        scored = await self._keep_scored(trained)
-        at_once = self._at_once(spared=len(scored))
+        largest = max(one.shard_bytes(n) for one in self._folders.values() for n in range(len(one.contents.shards)))
+        scored = await self._keep_scored(trained, largest)
+        if 2 * largest > self.limit_bytes:
+            raise DataError(
+                f"shards of this run take up to {largest / 1e9:.2f} GB and two must fit, but --data-disk allows "
+                f"{self.limit_bytes / 1e9:g} GB{' for each corpus' if self.only else ''}: allow more"
+            )
+        # The shards to draw from at once may fill half of the room that the scored one leaves.
+        at_once = min(MIXED, (self.limit_bytes - len(scored) * largest) // (2 * largest))
         portions = await asyncio.to_thread(self._portions, self.node.corpora(), self.node.head())
         coming = await asyncio.to_thread(self._coming, portions, trained, at_once)
         missing = [turn for turn in coming if not self._has(turn.shard)]
@@ -192,13 +199,13 @@ class ShardSupply:
         shards = ((digest, n) for digest in digests for n in range(len(self._folders[digest].contents.shards)))
         return shuffled(shards, f"{self.caller.peer_id} {epoch}")
 
-    async def _keep_scored(self, trained: Trained) -> list[Turn]:
+    async def _keep_scored(self, trained: Trained, largest_bytes: int) -> list[Turn]:
         """The shard with the run's held-out text, if it can be had and leaves room for two others.
 
         It comes before all others, since a trainer reads held-out text when it starts.
         """
         folder = self._folders.get(self.scored)
-        if folder is None or 3 * self._largest_bytes() > self.limit_bytes:
+        if folder is None or 3 * largest_bytes > self.limit_bytes:
             return []
         turn = self._turn(0, (self.scored, max(range(len(folder.contents.shards)), key=folder.shard_bytes)))
         may_fetch = not self._has(turn.shard) and turn.shard not in self._absent
@@ -234,28 +241,11 @@ class ShardSupply:
 
     # --- room on the disk -----------------------------------------------------------------------------------------
 
-    def _largest_bytes(self) -> int:
-        return max(
-            folder.shard_bytes(number)
-            for folder in self._folders.values()
-            for number in range(len(folder.contents.shards))
-        )
-
-    def _at_once(self, spared: int) -> int:
-        """The number of shards to draw from at once. They may fill half of the room that `spared` shards leave."""
-        largest = self._largest_bytes()
-        if 2 * largest > self.limit_bytes:
-            raise DataError(
-                f"shards of this run take up to {largest / 1e9:.2f} GB and two must fit, but --data-disk allows "
-                f"{self.limit_bytes / 1e9:g} GB{' for each corpus' if self.only else ''}: allow more"
-            )
-        return min(MIXED, (self.limit_bytes - spared * largest) // (2 * largest))
-
     def _make_room(self, wanted: ShardId, kept: set[ShardId]) -> bool:
         """Deletes shards that are not needed, the oldest first. Returns whether the wanted one fits then."""
         held = [(digest, number) for digest, folder in self._folders.items() for number in folder.held_shards()]
         size = {shard: self._folders[shard[0]].shard_bytes(shard[1]) for shard in {*held, wanted}}
-        total = sum(size[shard] for shard in {*held, wanted})
+        total = sum(size.values())
         for shard in sorted(set(held) - kept - {wanted}, key=lambda shard: self._folders[shard[0]].written_s(shard[1])):
             if total <= self.limit_bytes:
                 break
@@ -283,7 +273,13 @@ class ShardSupply:
     async def _fetch(self, turn: Turn) -> bool:
         folder = self._folders[turn.shard[0]]
         began_s = monotonic_s()
-        if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), self._donors_of(turn)):
+        # Asked are the peers that have read from the shard and are still there, and some others.
+        known = list(self.node.donors())
+        likely = [peer for peer in self._queue.holders.get(turn.shard, ()) if peer in known]
+        first, others = known[: _MOST_DONORS // 2], known[_MOST_DONORS // 2 :]
+        self._random.shuffle(others)
+        donors = [peer for peer in dict.fromkeys((*likely, *first, *others)) if peer != self.caller.peer_id]
+        if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), donors[:_MOST_DONORS]):
             return False
         self._since_s, self._said = monotonic_s(), ""
         name, number = self._name(turn.shard), turn.shard[1]
@@ -297,16 +293,6 @@ class ShardSupply:
                 if not await FileFetch(self.caller, folder, number, self._liars, self._report).run(donors):
                     return False
         return True
-
-    def _donors_of(self, turn: Turn) -> list[PeerId]:
-        """The peers that have read from the shard and are still there, and some others."""
-        known = list(self.node.donors())
-        likely = [peer for peer in self._queue.holders.get(turn.shard, ()) if peer in known]
-        first, others = known[: _MOST_DONORS // 2], known[_MOST_DONORS // 2 :]
-        self._random.shuffle(others)
-        found = dict.fromkeys((*likely, *first, *others))
-        found.pop(self.caller.peer_id, None)
-        return list(found)[:_MOST_DONORS]
 
     # --- telling --------------------------------------------------------------------------------------------------
 

@@ -139,14 +139,12 @@ def cached_records(run_id: str) -> Generator[DiskStore]:
     such a folder, and others take the next. The store is temporary if all are in use, or none can be written.
     """
     with ExitStack() as stack:
-        yield _kept(run_id, stack) or DiskStore(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-
-
-def _kept(run_id: str, stack: ExitStack) -> DiskStore | None:
-    for number in range(_FOLDERS):
-        with suppress(StateError, OSError, RuntimeError):  # the last: a user without a home folder
-            place = Path(os.environ.get(PLACE_VARIABLE) or Unix("tapestry").user_cache_path / "records") / run_id
-            place.mkdir(mode=0o700, parents=True, exist_ok=True)  # only members may read a closed run's records
-            stack.enter_context(StateLock(place / str(number)))
-            return DiskStore(place / str(number))
-    return None
+        store = None
+        for number in range(_FOLDERS):
+            with suppress(StateError, OSError, RuntimeError):  # the last: a user without a home folder
+                place = Path(os.environ.get(PLACE_VARIABLE) or Unix("tapestry").user_cache_path / "records") / run_id
+                place.mkdir(mode=0o700, parents=True, exist_ok=True)  # only members may read a closed run's records
+                stack.enter_context(StateLock(place / str(number)))
+                store = DiskStore(place / str(number))
+                break
+        yield store or DiskStore(Path(stack.enter_context(tempfile.TemporaryDirectory())))

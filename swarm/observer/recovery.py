@@ -62,7 +62,12 @@ class Recovery:
         voters = await self._without_quorum(anyway)
         donors = self._chain.donors
         staying = [peer for peer, status in donors.items() if self._may_stay(peer, status)]
-        mark = await self._restorable(staying)
+        self._say("looking for the newest state")
+        mark = None
+        for peer in sorted(staying, key=lambda peer: -donors[peer].head):
+            if await self._offers(peer, head := self._chain.position(donors[peer].head)):
+                mark = head
+                break
         dialable = [peer for peer in staying if peer not in self._announced or self._announced[peer].dialable]
         if mark is None or not dialable:
             raise NetworkError(
@@ -141,15 +146,6 @@ class Recovery:
         is_leaving = peer in self._announced and self._announced[peer].phase == "leaving"
         is_banned = peer in self._chain.end.electorate.withdrawn(self._run.rules)
         return status.phase != BOOTSTRAP and not (is_leaving or is_banned) and self._chain.has(status)
-
-    async def _restorable(self, peers: Collection[PeerId]) -> ChainPosition | None:
-        """The newest point whose state one of these peers offers."""
-        self._say("looking for the newest state")
-        donors = self._chain.donors
-        for peer in sorted(peers, key=lambda peer: -donors[peer].head):
-            if await self._offers(peer, mark := self._chain.position(donors[peer].head)):
-                return mark
-        return None
 
     def _rank(self, peer: PeerId, mark: ChainPosition) -> tuple[bool, bool, int, PeerId]:
         """Admitted peers come first, then holders, then those with the longer service."""

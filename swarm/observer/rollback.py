@@ -80,12 +80,11 @@ class Rollback:
 
     def __init__(self, entrance: Entrance, say: Callable[[str], None]) -> None:
         """`say` gets the current work."""
-        run = entrance.run
-        self._run = run
+        self._run = entrance.run
         self._entrance = entrance
         self._announced = entrance.known
         self._say = say
-        self._chain = VisitorChain(run.genesis, entrance.caller, say, entrance.records)
+        self._chain = VisitorChain(self._run.genesis, entrance.caller, say, entrance.records)
         self._asked: list[PeerId] = []
         self._documents: tuple[bytes, ...] = ()
         self._first_term: int | None = None
@@ -141,8 +140,10 @@ class Rollback:
         most = _MOST_OFFERS if newest_until is None else 1
         answers = await asyncio.gather(*(self._offers_of(holder, last, most) for holder in holders))
         by_round = {past.round: past for found in reversed(answers) for past in found}  # the first holder wins
-        if 0 not in by_round and await self._has_state_zero():
-            by_round[0] = Past(0, holders[0], None)
+        if 0 not in by_round:  # any voter can fetch state 0 from a bootstrap node that does not vote
+            nodes = [peer for peer, status in self._chain.donors.items() if status.phase == BOOTSTRAP]
+            if await shows_state_zero(self._run, self._entrance.caller, nodes, restore_limit_s(self._run)):
+                by_round[0] = Past(0, holders[0], None)
         return [by_round[number] for number in sorted(by_round)]
 
     def figures(self, rounds: Sequence[int]) -> dict[int, Figures]:
@@ -231,11 +232,6 @@ class Rollback:
                         is_age = offer.age_s is not None and 0 <= offer.age_s < wire.MAX_ROUND
                         found.append(Past(below, holder, offer.age_s if is_age else None))
         return found
-
-    async def _has_state_zero(self) -> bool:
-        """Whether a bootstrap node that does not vote shows state 0. Any voter can fetch it there."""
-        nodes = [peer for peer, status in self._chain.donors.items() if status.phase == BOOTSTRAP]
-        return await shows_state_zero(self._run, self._entrance.caller, nodes, restore_limit_s(self._run))
 
     async def _committed(self, restart: Restart, document: bytes) -> int:
         self._say(f"waiting for the first record after round {restart.round}; the rollback stays if you press Ctrl+C")

@@ -155,12 +155,17 @@ class ModelDownload:
         run = self._run
         if len(run.under(self.chain.end.rules).charter.regions) > 1:
             return None  # donors give means by the passport's region, and a visitor's passport names any
-        later: list[Decided] = []
+        later, archive = list[Decided](), Archive(run, self._scratch)
+        holders = [donor for donor, status in self.chain.donors.items() if status.phase != BOOTSTRAP]
         for number in range(wanted, max(0, wanted - 2 * run.kept_rounds), -1):
             decided = self.chain.decided(number)
             # Before the state: its download may take longer than donors keep results.
-            if not decided.value.keeps_base and not await self._fetch_results(decided):
-                return None
+            if not decided.value.keeps_base:
+                value, digest, chunks = decided.value, decided.digest, range(len(decided.value.chunk_digests))
+                found = await fetch_results(run, self._caller, holders, value, digest, chunks, hold=archive.hold)
+                if len(found) < len(chunks):
+                    return None
+                await self._scratch.save_results(value.round, digest, [found[chunk] for chunk in chunks])
             later.insert(0, decided)
             mark = self.chain.position(decided.value.round - 1)
             vectors = await self._download(mark.round, 1 + run.rule.vectors)
@@ -168,7 +173,7 @@ class ModelDownload:
                 break
         else:
             return None
-        head, archive = Head.at(mark, pin_all(vectors)), Archive(run, self._scratch)
+        head = Head.at(mark, pin_all(vectors))
         await self._partials.clear()  # so the outer steps write in place
         for decided in later:
             results = () if decided.value.keeps_base else archive.results(decided.value, decided.digest)
@@ -176,17 +181,6 @@ class ModelDownload:
                 return None
         with head:
             return head.base_N.pin()
-
-    async def _fetch_results(self, decided: Decided) -> bool:
-        """Saves the results of a round in the scratch store. Returns whether donors gave all."""
-        chunks = range(len(decided.value.chunk_digests))
-        holders = [donor for donor, status in self.chain.donors.items() if status.phase != BOOTSTRAP]
-        hold = Archive(self._run, self._scratch).hold
-        found = await fetch_results(self._run, self._caller, holders, decided.value, decided.digest, chunks, hold=hold)
-        if len(found) < len(chunks):
-            return False
-        await self._scratch.save_results(decided.value.round, decided.digest, [found[chunk] for chunk in chunks])
-        return True
 
 
 async def fetch_base(

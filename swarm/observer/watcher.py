@@ -6,7 +6,6 @@ and for amendments and revocations, which are as public as the charter. So no up
 """
 
 import asyncio
-import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
@@ -110,8 +109,11 @@ class Watcher:
     async def look(self, number: int = 0) -> None:
         """Reads the DHT and asks peers for their figures. One peer, if possible one that is ahead, gives
         records."""
-        if number % DOCUMENTS_EVERY == 0:
-            await self._read_documents(number // DOCUMENTS_EVERY)
+        if number % DOCUMENTS_EVERY == 0 and (doors := self._doors):
+            door, most_bytes = doors[number // DOCUMENTS_EVERY % len(doors)], wire.MAX_CONTROL_BYTES
+            answer = await self.caller.try_ask(door, wire.GetDocuments(), wire.DocumentsAre, most_bytes, _ASK_LIMIT_S)
+            if answer:  # a peer that does not answer, or holds nothing valid, is no obstacle
+                self._shelf.take(self.run.rules, answer.documents)
         await self._read_dht()
         few = few_of(self._doors, MOST_ASKED, f"{self.caller.peer_id}/{number}")
         hidden = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]
@@ -126,7 +128,9 @@ class Watcher:
     def _tell_releases(self) -> None:
         """Remarks on different releases while a run is being upgraded."""
         running = Counter(self._releases[peer] for peer in self._heads if peer in self._releases)
-        told = ", ".join(f"{running[release]} on {release}" for release in sorted(running, key=_release_order))
+        # Sorts 0.9 before 0.10. It parses no numbers, because a peer may send any text as its release.
+        in_order = sorted(running, key=lambda release: [(len(part), part) for part in release.split(".")])
+        told = ", ".join(f"{running[release]} on {release}" for release in in_order)
         self._remark("releases", f"nodes run different releases: {told}" if len(running) > 1 else "")
 
     @property
@@ -136,15 +140,6 @@ class Watcher:
         return [*dict.fromkeys((*self.entries, *dialable))]
 
     # --- the rules ----------------------------------------------------------------------------------------------------
-
-    async def _read_documents(self, turn: int) -> None:
-        """Asks one peer for its documents. A peer that does not answer, or holds nothing valid, is no obstacle."""
-        doors = self._doors
-        if not doors:
-            return
-        peer, most_bytes = doors[turn % len(doors)], wire.MAX_CONTROL_BYTES
-        if answer := await self.caller.try_ask(peer, wire.GetDocuments(), wire.DocumentsAre, most_bytes, _ASK_LIMIT_S):
-            self._shelf.take(self.run.rules, answer.documents)
 
     def _follow_rules(self, run: Run, now_s: float) -> None:
         """Drops peers that the rules in force no longer admit, and reports another charter."""
@@ -272,14 +267,14 @@ class Watcher:
 
 def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
     """A signed summary as a value for the projection. Raises ProtocolError for figures that cannot be."""
-    numbers = [summary.tokens_per_s, summary.delta, *_given(summary.loss, summary.epsilon)]
+    numbers: list[float | None] = [summary.tokens_per_s, summary.delta, summary.loss, summary.epsilon]
     for part in summary.rounds:
-        numbers += [part.at, part.seconds, *_given(part.form_s, part.reduce_s, part.loss, part.held_out)]
-        numbers += [part.round, part.tokens, *_given(part.inside_bytes, part.across_bytes)]
+        numbers += [part.at, part.seconds, part.form_s, part.reduce_s, part.loss, part.held_out]
+        numbers += [part.round, part.tokens, part.inside_bytes, part.across_bytes]
     numbers += [*(summary.fault or ()), *(summary.too_slow_s or ())]
     numbers += [summary.round, summary.refused, summary.denied, summary.aborted, summary.lost]
     numbers += [each.bytes for each in (*summary.sent, *summary.links)]
-    if not all(math.isfinite(number) and 0 <= number <= wire.MAX_ROUND * wire.MAX_ROUND for number in numbers):
+    if not all(number is None or 0 <= number <= wire.MAX_ROUND**2 for number in numbers):  # a NaN is in no range
         raise ProtocolError("a summary with a figure that is out of range")
     if max(len(summary.rounds), len(summary.links), len(summary.sent)) > _MOST_LISTED:
         raise ProtocolError("a summary that is too long")
@@ -304,15 +299,6 @@ def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
             seen.Recipient(peer=_text(each.peer), region=_text(each.region), bytes=each.bytes) for each in summary.links
         ),
     )
-
-
-def _release_order(release: str) -> list[tuple[int, str]]:
-    """Sorts 0.9 before 0.10. It parses no numbers, because a peer may send any text as its release."""
-    return [(len(part), part) for part in release.split(".")]
-
-
-def _given(*values: float | None) -> list[float]:
-    return [value for value in values if value is not None]
 
 
 def _text(text: str) -> str:
