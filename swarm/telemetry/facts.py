@@ -22,6 +22,8 @@ KEPT_PEERS = 4096
 
 T = TypeVar("T")
 D = TypeVar("D")
+_content = msgspec.json.Encoder(order="deterministic").encode
+"""A sort key that depends on the value only."""
 
 
 class Stamp(msgspec.Struct, frozen=True):
@@ -117,10 +119,9 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.UpdateReady():
             facts = _with_part(facts, event.round, peer, RoundPart(at=at, loss=finite(event.loss), tokens=event.tokens))
             return _with_peer(facts, peer, at, loss=finite(event.loss), phase="ready")
-        case events.HeldOutLoss(round=0):
-            return _with_peer(facts, peer, at, held_out=event.loss)
         case events.HeldOutLoss():
-            facts = _with_part(facts, event.round, peer, RoundPart(at=at, held_out=event.loss))
+            if event.round:
+                facts = _with_part(facts, event.round, peer, RoundPart(at=at, held_out=event.loss))
             return _with_peer(facts, peer, at, held_out=event.loss)
         case events.PrivacySpent():
             return _with_peer(facts, peer, at, epsilon=event.epsilon, delta=event.delta)
@@ -130,9 +131,15 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             return _with_part(facts, event.round, peer, RoundPart(at=at, form_s=event.form_s))
         case events.Reduced():
             return _with_part(facts, event.round, peer, RoundPart(at=at, reduce_s=event.reduce_s))
-        case events.RoundCommitted():
+        case events.RoundCommitted() | events.RoundRejected():
+            known = facts.rounds.get(event.round, RoundFacts())
+            facts = _with_round(facts, event.round, replace(known, digests=known.digests | {event.state_digest}))
+            facts = _raised(facts, event.round, peers=event.peers, attempt=event.attempt)
+            if isinstance(event, events.RoundCommitted):
+                facts = _raised(facts, event.round, contributors=event.trained, voters=event.voters)
+            else:
+                facts = _raised(facts, event.round, accepting=event.accepting, rejecting=event.rejecting)
             facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
-            facts = _ended(facts, event, contributors=event.trained, voters=event.voters)
             return _with_peer(facts, peer, at, round=event.round, phase="training")
         case events.StateReady():
             return _with_peer(facts, peer, at, round=event.round)
@@ -145,10 +152,6 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             return _with_part(facts, event.round, peer, part) if links else facts
         case events.FrameRefused():
             return _counted(facts, peer, at, "refused")
-        case events.RoundRejected():
-            facts = _ended(facts, event, accepting=event.accepting, rejecting=event.rejecting)
-            facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
-            return _with_peer(facts, peer, at, round=event.round, phase="training")
         case events.RoundEmpty():
             facts = _raised(facts, event.round, peers=event.peers, attempt=event.attempt, is_empty=True)
             facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True))
@@ -182,13 +185,6 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             return _with_peer(facts, peer, at, phase="stopped", tokens_per_s=0.0)
         case _:
             return _with_peer(facts, peer, at)
-
-
-def _ended(facts: Facts, event: events.RoundCommitted | events.RoundRejected, **fields: object) -> Facts:
-    """Adds a log's report on the end of a round, with these further fields."""
-    known = facts.rounds.get(event.round, RoundFacts())
-    facts = _with_round(facts, event.round, replace(known, digests=known.digests | {event.state_digest}))
-    return _raised(facts, event.round, peers=event.peers, attempt=event.attempt, **fields)
 
 
 def _raised(facts: Facts, number: int, **fields: object) -> Facts:
@@ -286,11 +282,3 @@ def _larger(one: T | None, other: T | None) -> T | None:
     if one is None or other is None:
         return other if one is None else one
     return max(one, other)  # pyright: ignore[reportArgumentType]  # numbers both
-
-
-def _content(value: object) -> bytes:
-    """A sort key that depends on the value only."""
-    return _ENCODER.encode(value)
-
-
-_ENCODER = msgspec.json.Encoder(order="deterministic")

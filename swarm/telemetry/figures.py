@@ -59,27 +59,23 @@ class Tally:
             case events.BytesOut():
                 self.sent = event
             case events.RoundCommitted():
-                return self._of(at, event, with_loss=with_loss)
+                sent = self.sent
+                update = self.update if self.update is not None and self.update.round == event.round else None
+                return Figures(
+                    round=event.round,
+                    at=at,
+                    seconds=event.seconds,
+                    peers=len(event.peers),
+                    counted=len(event.trained),
+                    loss=update.loss if with_loss and update is not None and isfinite(update.loss) else None,
+                    held_out_loss=self.held_out.loss if with_loss and self.held_out is not None else None,
+                    tokens=0 if update is None else update.tokens,
+                    tokens_per_s=self.tokens_per_s,
+                    sent_bytes=0 if sent is None else sum(sent.by_kind.values()),
+                    inside_bytes=0 if sent is None else sent.inside_bytes,
+                    across_bytes=0 if sent is None else sent.across_bytes,
+                    epsilon=self.epsilon,
+                )
             case _:
                 pass
         return None
-
-    def _of(self, at: float, event: events.RoundCommitted, *, with_loss: bool) -> Figures:
-        sent = self.sent
-        update = self.update if self.update is not None and self.update.round == event.round else None
-        knows_loss = with_loss and update is not None and isfinite(update.loss)
-        return Figures(
-            round=event.round,
-            at=at,
-            seconds=event.seconds,
-            peers=len(event.peers),
-            counted=len(event.trained),
-            loss=update.loss if knows_loss and update is not None else None,
-            held_out_loss=self.held_out.loss if with_loss and self.held_out is not None else None,
-            tokens=0 if update is None else update.tokens,
-            tokens_per_s=self.tokens_per_s,
-            sent_bytes=0 if sent is None else sum(sent.by_kind.values()),
-            inside_bytes=0 if sent is None else sent.inside_bytes,
-            across_bytes=0 if sent is None else sent.across_bytes,
-            epsilon=self.epsilon,
-        )

@@ -151,7 +151,11 @@ def view(facts: Facts, now_s: float) -> View:
     rounds = tuple(_round_rows(facts, regions_of))
     committed = [row for row in rounds if row.committed]
     live = [row for row in peers if row.state not in ("silent", "stopped")]
-    crossings = _crossings(facts)
+    crossings: dict[str, tuple[int, int]] = dict.fromkeys(facts.peers, (0, 0))
+    for number in sorted(facts.rounds):  # running totals, so each peer's newest round counts
+        for peer, part in facts.rounds[number].parts.items():
+            if part.inside_bytes is not None and part.across_bytes is not None:
+                crossings[peer] = (part.inside_bytes, part.across_bytes)
     by_kind = Counter[str]()
     for each in facts.peers.values():
         by_kind.update(value_of(each, "bytes_by_kind", dict, {}))
@@ -177,7 +181,7 @@ def view(facts: Facts, now_s: float) -> View:
             lost=sum(row.lost for row in peers),
             epsilon=max((row.epsilon for row in peers if row.epsilon is not None), default=None),
         ),
-        regions=_region_rows(facts, peers, committed, crossings),
+        regions=tuple(_region_rows(facts, peers, committed, crossings)),
         peers=peers,
         rounds=rounds,
         links=_links(facts, peers),
@@ -281,39 +285,25 @@ def _losses(parts: dict[str, RoundPart], regions_of: dict[str, str]) -> dict[str
 
 def _region_rows(
     facts: Facts, peers: Sequence[PeerRow], rounds: Sequence[RoundRow], crossings: dict[str, tuple[int, int]]
-) -> tuple[RegionRow, ...]:
+) -> Iterable[RegionRow]:
     named = {} if facts.run is None else facts.run.regions
     names = sorted({*named, *(row.region for row in peers)} - {UNPLACED})
-    rows: list[RegionRow] = []
     for name in [*names, *([UNPLACED] if any(row.region == UNPLACED for row in peers) else [])]:
         here = [row for row in peers if row.region == name]
         live = [row for row in here if row.state not in ("silent", "stopped")]
         tells = any(row.tells for row in here)
         losses = [row.loss[name] for row in rounds if name in row.loss]
-        rows.append(
-            RegionRow(
-                name=name,
-                jurisdictions=named.get(name, ()),
-                peers=len(here),
-                live=len(live),
-                members=len({row.member for row in here if row.member}),
-                tokens_per_s=sum(row.tokens_per_s for row in live),
-                loss=losses[-1] if losses else None,
-                inside_bytes=sum(crossings[row.peer][0] for row in here) if tells else None,
-                across_bytes=sum(crossings[row.peer][1] for row in here) if tells else None,
-            )
+        yield RegionRow(
+            name=name,
+            jurisdictions=named.get(name, ()),
+            peers=len(here),
+            live=len(live),
+            members=len({row.member for row in here if row.member}),
+            tokens_per_s=sum(row.tokens_per_s for row in live),
+            loss=losses[-1] if losses else None,
+            inside_bytes=sum(crossings[row.peer][0] for row in here) if tells else None,
+            across_bytes=sum(crossings[row.peer][1] for row in here) if tells else None,
         )
-    return tuple(rows)
-
-
-def _crossings(facts: Facts) -> dict[str, tuple[int, int]]:
-    """For each peer, the bytes sent inside its region and across borders: its newest round's totals."""
-    found: dict[str, tuple[int, int]] = dict.fromkeys(facts.peers, (0, 0))
-    for number in sorted(facts.rounds):
-        for peer, part in facts.rounds[number].parts.items():
-            if part.inside_bytes is not None and part.across_bytes is not None:
-                found[peer] = (part.inside_bytes, part.across_bytes)
-    return found
 
 
 def _links(facts: Facts, peers: Sequence[PeerRow]) -> Links:
