@@ -4,7 +4,8 @@ Each has two implementations: `benchmarks.memory_network` (seeded latency, loss 
 the two adapters to hivemind (`libp2p.py`, `dht/kademlia.py`). Protocol code sees only these types.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple, Protocol
 
 from swarm.identity.peer_id import PeerId
@@ -14,6 +15,16 @@ Buffer = bytes | bytearray | memoryview
 
 class StreamLostError(Exception):
     """The other end is gone or cannot be reached, or the stream was closed. Every call to a peer may raise this."""
+
+
+@contextmanager
+def closed_on_error(close: Callable[[], None]) -> Generator[None]:
+    """Closes a connection that was not handed on yet, if the block fails or is cancelled."""
+    try:
+        yield
+    except BaseException:
+        close()
+        raise
 
 
 class Stream(Protocol):

@@ -18,7 +18,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.tcp.lane import Lane
 from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, Ticket
-from swarm.net.transport import Stream, StreamLostError
+from swarm.net.transport import Stream, StreamLostError, closed_on_error
 
 PUNCH_LIMIT_S = 3.0
 _TRY_LIMIT_S = 1.0
@@ -39,14 +39,11 @@ async def open_lane(lanes: Lanes, arranging: Stream, host: str) -> Lane:
     """A lane to the other end of a relayed stream, for a peer that others see at `host`. Raises StreamLostError."""
     try:
         taken = take_port(host)
-        try:
+        with closed_on_error(taken.close):
             await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], None)))
             there = await _hear(arranging)
             if there.ticket is None:
                 raise ProtocolError("an answer without a ticket")
-        except BaseException:
-            taken.close()
-            raise
         made = await punch(taken, there)
         return await lanes.dial_by(asyncio.open_connection(sock=made), arranging.remote, there.ticket)
     except (OSError, ProtocolError) as error:
@@ -58,12 +55,9 @@ async def give_lane(lanes: Lanes, arranging: Stream, host: str) -> None:
     try:
         there = await _hear(arranging)
         taken = take_port(host)
-        try:
+        with closed_on_error(taken.close):
             ticket = lanes.ticket_for(arranging.remote, ())
             await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], ticket)))
-        except BaseException:
-            taken.close()
-            raise
         lanes.accept(*await asyncio.open_connection(sock=await punch(taken, there)))
     except (OSError, ProtocolError) as error:
         raise StreamLostError(f"no direct connection to {arranging.remote}: {error}") from None
@@ -85,16 +79,13 @@ async def punch(taken: socket.socket, there: Punch) -> socket.socket:
     family, port = taken.family, taken.getsockname()[1]
     while True:
         try:
-            async with asyncio.timeout(min(_TRY_LIMIT_S, until_s - monotonic_s())):
-                await loop.sock_connect(taken, (there.host, there.port))
-                return taken
+            with closed_on_error(taken.close):
+                async with asyncio.timeout(min(_TRY_LIMIT_S, until_s - monotonic_s())):
+                    await loop.sock_connect(taken, (there.host, there.port))
+                    return taken
         except (OSError, TimeoutError) as error:
-            taken.close()
             if monotonic_s() + _PAUSE_S >= until_s:
                 raise OSError(f"no direct connection to {there.host}: {error or 'no answer'}") from None
-        except BaseException:
-            taken.close()
-            raise
         await asyncio.sleep(_PAUSE_S)
         taken = _bound(family, port)
 
@@ -116,9 +107,6 @@ def _bound(family: int, port: int) -> socket.socket:
     made = socket.socket(family, socket.SOCK_STREAM)
     made.setblocking(False)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    try:
+    with closed_on_error(made.close):
         made.bind(("::" if family == socket.AF_INET6 else "0.0.0.0", port))
-    except OSError:
-        made.close()
-        raise
     return made

@@ -29,7 +29,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import spawn
 from swarm.net.tcp.lane import GONE, Connection, Lane
 from swarm.net.tcp.rates import Meter
-from swarm.net.transport import StreamHandler, StreamLostError
+from swarm.net.transport import StreamHandler, StreamLostError, closed_on_error
 
 ID_BYTES = 16
 KEY_BYTES = 32
@@ -97,7 +97,7 @@ class Lanes:
 
     async def dial(self, peer: PeerId, ticket: Ticket) -> Lane:
         """A lane to the peer that gave this ticket. Raises StreamLostError if none of its addresses answers."""
-        return self._begin(self._idle_to(peer) or await self._connect(peer, ticket))
+        return self.again(peer) or self._begin(await self._connect(peer, ticket))
 
     async def _connect(self, peer: PeerId, ticket: Ticket) -> Connection:
         """A connection to the first address that answers. All are dialled at once."""
@@ -123,8 +123,13 @@ class Lanes:
 
     def again(self, peer: PeerId) -> Lane | None:
         """A lane on an idle connection; None if there is none."""
-        connection = self._idle_to(peer)
-        return None if connection is None else self._begin(connection)
+        idle = self._idle.get(peer, [])
+        while idle:
+            since_s, connection = idle.pop()
+            if connection.is_usable and monotonic_s() - since_s < _IDLE_LIMIT_S:
+                return self._begin(connection)
+            self._drop(connection)
+        return None
 
     async def dial_by(
         self, made: Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]], peer: PeerId, ticket: Ticket
@@ -163,16 +168,6 @@ class Lanes:
         for connection in list(self._open):
             self._drop(connection)
 
-    def _idle_to(self, peer: PeerId) -> Connection | None:
-        """An idle connection to a peer, if there is one."""
-        idle = self._idle.get(peer, [])
-        while idle:
-            since_s, connection = idle.pop()
-            if connection.is_usable and monotonic_s() - since_s < _IDLE_LIMIT_S:
-                return connection
-            self._drop(connection)
-        return None
-
     def _begin(self, connection: Connection) -> Lane:
         """Begins a stream on a connection that this peer dialled. After the stream the connection is idle again."""
         lane = Lane(connection)
@@ -181,15 +176,7 @@ class Lanes:
 
     async def _take_back(self, lane: Lane, connection: Connection) -> None:
         await lane.done
-        self._sweep()
-        idle = self._idle.setdefault(connection.remote, [])
-        if connection.is_usable and len(idle) < _MAX_IDLE:
-            idle.append((monotonic_s(), connection))
-        else:
-            self._drop(connection)
-
-    def _sweep(self) -> None:
-        """Drops connections that were idle for too long, to all peers: some have left and are never dialled again."""
+        # Drops connections that were idle for too long, to all peers: some have left and are never dialled again.
         old_s = monotonic_s() - _IDLE_LIMIT_S
         for peer, idle in list(self._idle.items()):
             kept = [(since_s, one) for since_s, one in idle if one.is_usable and since_s > old_s]
@@ -200,6 +187,11 @@ class Lanes:
                 self._idle[peer] = kept
             else:
                 del self._idle[peer]
+        idle = self._idle.setdefault(connection.remote, [])
+        if connection.is_usable and len(idle) < _MAX_IDLE:
+            idle.append((monotonic_s(), connection))
+        else:
+            self._drop(connection)
 
     def _drop(self, connection: Connection) -> None:
         self._dropped_bytes += connection.carried_bytes if connection in self._open else 0
@@ -214,15 +206,12 @@ class Lanes:
         self, peer: PeerId, ticket: Ticket, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> Connection:
         """The dialler's side of the opening."""
-        try:
+        with closed_on_error(writer.close):
             nonce = os.urandom(ID_BYTES)
             writer.write(ticket.id + nonce)
             answer = await reader.readexactly(ID_BYTES)
             outward, inward = _keys(ticket.secret, nonce + answer)
             return self._track(Connection(peer, reader, writer, outward, inward))
-        except BaseException:
-            writer.close()
-            raise
 
     async def _handle(self, lane: Lane) -> None:
         """Hands a stream to the handler. Without one it ends at once, which still shows that this peer is dialable."""
