@@ -30,14 +30,11 @@ def all_own_hosts() -> frozenset[str]:
 def bridged_hosts() -> frozenset[str]:
     """IPv4 addresses at which other machines cannot reach this one; none if the system does not tell."""
     try:
-        bridges = [addresses for name, addresses in psutil.net_if_addrs().items() if _is_bridge(name)]
+        cards = psutil.net_if_addrs()
+        names = [name for name in cards if name.startswith(_BRIDGES) or Path("/sys/class/net", name, "bridge").exists()]
     except OSError:
         return frozenset()
-    return frozenset(each.address for addresses in bridges for each in addresses if each.family == socket.AF_INET)
-
-
-def _is_bridge(name: str) -> bool:
-    return name.startswith(_BRIDGES) or Path("/sys/class/net", name, "bridge").exists()
+    return frozenset(each.address for name in names for each in cards[name] if each.family == socket.AF_INET)
 
 
 def _hosts(family: socket.AddressFamily) -> list[str]:

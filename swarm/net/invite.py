@@ -117,7 +117,10 @@ def decode_any(text: str) -> Invite | Invitation:
     """
     if len(text) > MAX_LETTERS:
         raise UsageError(f"an invite has at most {MAX_LETTERS:,} letters, not {len(text):,}: paste it alone")
-    letters = _bare(text)
+    # Programs and people put characters into and around an invite.
+    pasted = _JOIN_LINE.sub("", text)
+    invisible = (letter for letter in set(pasted) if letter.isspace() or unicodedata.category(letter) == "Cf")
+    letters = _AROUND.sub("", _SOFT_BREAK.sub("", pasted).translate(dict.fromkeys(map(ord, (_QUOTING, *invisible)))))
     strange = set(letters) - _LETTERS
     if len(letters) < _FEWEST_LETTERS or strange - _LOOK_ALIKES:
         raise _no_invite(text)
@@ -192,13 +195,6 @@ def ways_in(texts: Iterable[str], run_id: str | None = None, *, invite: str | No
         run_id = each.run_id
         addresses += each.addresses
     return Ways(run_id, tuple(dict.fromkeys(addresses)))
-
-
-def _bare(text: str) -> str:
-    """The text without characters that programs and people put into or around an invite."""
-    text = _JOIN_LINE.sub("", text)
-    invisible = (letter for letter in set(text) if letter.isspace() or unicodedata.category(letter) == "Cf")
-    return _AROUND.sub("", _SOFT_BREAK.sub("", text).translate(dict.fromkeys(map(ord, (_QUOTING, *invisible)))))
 
 
 def _addresses(data: bytes) -> Iterator[str]:

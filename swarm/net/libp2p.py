@@ -9,6 +9,7 @@ import struct
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -213,18 +214,8 @@ class LibP2PTransport:
         if monotonic_s() < self._no_lane_until_s.get(peer, 0.0):
             return await self.open(peer)
         await self.tunnels.require(peer)
-        lane = await self._lane(peer)
-        if lane is not None:
-            return lane
-        now_s = monotonic_s()
-        self._no_lane_until_s = {each: at_s for each, at_s in self._no_lane_until_s.items() if at_s > now_s}
-        self._no_lane_until_s[peer] = now_s + _NO_LANE_S
-        return await self.open(peer)
-
-    async def _lane(self, peer: PeerId) -> Stream | None:
-        """A lane with the kept ticket, or with a fresh one if the kept ticket fails; None if both fail."""
         kept, has_door = self._tickets.pop(peer, None), False
-        for ticket in (kept, None) if kept is not None else (None,):
+        for ticket in (kept, None) if kept is not None else (None,):  # a fresh ticket if the kept one fails
             current = ticket or await self._ask_ticket(peer)
             has_door = bool(current.addresses)
             try:
@@ -240,7 +231,10 @@ class LibP2PTransport:
             return lane
         if has_door:  # bootstrap nodes of earlier releases have no lanes
             self._say(f"no direct lane to {peer}: its parts go over libp2p, at several times the processor time")
-        return None
+        now_s = monotonic_s()
+        self._no_lane_until_s = {each: at_s for each, at_s in self._no_lane_until_s.items() if at_s > now_s}
+        self._no_lane_until_s[peer] = now_s + _NO_LANE_S
+        return await self.open(peer)
 
     @property
     def rates_bps(self) -> tuple[int, int]:
@@ -370,13 +364,7 @@ def close_failed_calls(control: Any) -> None:
         _opened.get([]).append(writer)
         return reader, writer
 
-    control.daemon_connector.open_connection = noting
-    for name in _CALLS:
-        setattr(control, name, _closing(getattr(control, name)))
-
-
-def _closing(call: _Call) -> _Call:
-    async def closing(*args: object, **kwargs: object) -> Any:
+    async def guarded(call: _Call, /, *args: object, **kwargs: object) -> Any:
         writers: list[asyncio.StreamWriter] = []
         _opened.set(writers)
         try:
@@ -388,4 +376,6 @@ def _closing(call: _Call) -> _Call:
         finally:
             writers.clear()
 
-    return closing
+    control.daemon_connector.open_connection = noting
+    for name in _CALLS:
+        setattr(control, name, partial(guarded, getattr(control, name)))

@@ -87,18 +87,13 @@ class LinkTrials:
         self._is_busy = True
         try:
             async with asyncio.timeout(_SERVE_LIMIT_S):
-                await _answer_loads(stream)
+                received = sent = 0
+                while True:
+                    load = await stream.receive(wire.Load, max(LOADS_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES)
+                    received += len(load.data)
+                    sent += load.wanted
+                    if load.wanted < 0 or sent > received or received > _MOST_BYTES:
+                        raise ProtocolError("a link is tried with a few megabytes, and as many come back as were sent")
+                    await stream.send(wire.Load(memoryview(bytes(load.wanted)), 0))
         finally:
             self._is_busy = False
-
-
-async def _answer_loads(stream: AuditedStream) -> None:
-    most_bytes = max(LOADS_BYTES)
-    received = sent = 0
-    while True:
-        load = await stream.receive(wire.Load, most_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES)
-        received += len(load.data)
-        sent += load.wanted
-        if load.wanted < 0 or sent > received or received > _MOST_BYTES:
-            raise ProtocolError("a link is tried with a few megabytes, and as many come back as were sent")
-        await stream.send(wire.Load(memoryview(bytes(load.wanted)), 0))

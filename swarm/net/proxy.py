@@ -80,12 +80,17 @@ class Proxy:
         """A connection to the target. Raises ProxyError."""
         if not _HOST.fullmatch(target.host):  # peers choose their names, and a line break would begin a header
             raise ForbiddenError(f"{target.host[:60]!r} is no name that a proxy can be asked for")
+        lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}", "User-Agent: tapestry"]
+        if self.credentials:
+            user, _, password = os.fsencode(self.credentials).partition(b":")
+            pair = unquote_to_bytes(user) + b":" + unquote_to_bytes(password)
+            lines.append(f"Proxy-Authorization: Basic {b64encode(pair).decode()}")
         try:
             async with asyncio.timeout(ANSWER_LIMIT_S):
                 reader, writer = await self._connect()
                 try:
-                    writer.write(self._request(target))
-                    self._check(await self._answer(reader), target)
+                    writer.write("\r\n".join((*lines, "", "")).encode())
+                    self._check(*await self._answer(reader), target)
                 except BaseException:
                     writer.close()
                     raise
@@ -106,14 +111,6 @@ class Proxy:
             number = error.errno if isinstance(error, OSError) else -1
             cause = "no connection" if not number else os.strerror(number) if number > 0 else "its name is unknown"
             raise ProxyError(f"{self} is down ({cause}): check HTTPS_PROXY, or ask its administrator") from None
-
-    def _request(self, target: Target) -> bytes:
-        lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}", "User-Agent: tapestry"]
-        if self.credentials:
-            user, _, password = os.fsencode(self.credentials).partition(b":")
-            pair = unquote_to_bytes(user) + b":" + unquote_to_bytes(password)
-            lines.append(f"Proxy-Authorization: Basic {b64encode(pair).decode()}")
-        return "\r\n".join((*lines, "", "")).encode()
 
     async def _answer(self, reader: asyncio.StreamReader) -> tuple[int, bytes]:
         """Status and headers of the final answer. Later bytes belong to the tunnel, and stay in the reader."""
@@ -141,27 +138,25 @@ class Proxy:
                     status, headers = 0, []
         raise ProxyError(f"{self} answers with more than {MAX_ANSWER_BYTES} bytes of headers: check HTTPS_PROXY")
 
-    def _check(self, answer: tuple[int, bytes], target: Target) -> None:
-        status, headers = answer
+    def _check(self, status: int, headers: bytes, target: Target) -> None:
         if status < 300:
             return
         if status == 407:
-            raise ProxyError(self._login_needed(headers))
+            if b"proxy-authenticate:" in headers.lower() and not _BASIC.search(headers):
+                raise ProxyError(
+                    f"{self} wants a login other than Basic, such as NTLM or Kerberos (407): run a local proxy that "
+                    "logs in for you, such as cntlm, and name that in HTTPS_PROXY"
+                )
+            if self.credentials:
+                raise ProxyError(
+                    f"{self} refuses the user or password (407): check them in HTTPS_PROXY, and write a % as %25"
+                )
+            raise ProxyError(f"{self} wants a user and a password (407): set HTTPS_PROXY to {_FORM}")
         if status >= 500:
             raise ProxyError(f"{self} cannot reach {target} ({status}): ask the run's founder whether that node runs")
         if target.port != HTTPS_PORT:
             raise ForbiddenError(f"{self} refuses port {target.port} of {target.host} ({status}): {ASK_FOR_443}")
         raise ForbiddenError(f"{self} refuses {target} ({status}): ask its administrator to allow CONNECT to that host")
-
-    def _login_needed(self, headers: bytes) -> str:
-        if b"proxy-authenticate:" in headers.lower() and not _BASIC.search(headers):
-            return (
-                f"{self} wants a login other than Basic, such as NTLM or Kerberos (407): run a local proxy that logs "
-                "in for you, such as cntlm, and name that in HTTPS_PROXY"
-            )
-        if self.credentials:
-            return f"{self} refuses the user or password (407): check them in HTTPS_PROXY, and write a % as %25"
-        return f"{self} wants a user and a password (407): set HTTPS_PROXY to {_FORM}"
 
 
 def is_exempt(target: Target) -> bool:

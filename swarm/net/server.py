@@ -141,7 +141,15 @@ class Server:
                 del self._open[raw.remote]
 
     async def _serve(self, stream: AuditedStream) -> None:
-        passport, request = await self._greet(stream)
+        try:
+            async with asyncio.timeout(HELLO_LIMIT_S):
+                hello = await stream.receive(wire.Hello, wire.MAX_HELLO_BYTES)
+                passport = self._admit(hello, stream.remote)
+                # A stranger's request must be small.
+                limit_bytes = wire.MAX_REQUEST_BYTES if isinstance(passport, str) else wire.MAX_CONTROL_BYTES
+                request: wire.Request = await stream.receive(wire.Request, limit_bytes)
+        except TimeoutError:
+            raise ProtocolError(f"no hello and request within {HELLO_LIMIT_S:.0f} s") from None
         if isinstance(request, wire.GetCharter):
             await stream.send(wire.CharterIs(self.charter_bytes))
         elif isinstance(request, wire.GetTime):
@@ -171,17 +179,6 @@ class Server:
                 await stream.send(self.proposals.answer(request, len(self.documents())))
         else:
             await self.dispatch(stream, request, passport)
-
-    async def _greet(self, stream: AuditedStream) -> tuple[Passport | str, wire.Request]:
-        """The passport, or the reason why it is refused, and the request. A stranger's request must be small."""
-        try:
-            async with asyncio.timeout(HELLO_LIMIT_S):
-                hello = await stream.receive(wire.Hello, wire.MAX_HELLO_BYTES)
-                passport = self._admit(hello, stream.remote)
-                limit_bytes = wire.MAX_REQUEST_BYTES if isinstance(passport, str) else wire.MAX_CONTROL_BYTES
-                return passport, await stream.receive(wire.Request, limit_bytes)
-        except TimeoutError:
-            raise ProtocolError(f"no hello and request within {HELLO_LIMIT_S:.0f} s") from None
 
     def _admit(self, hello: wire.Hello, remote: PeerId) -> Passport | str:
         """The passport, or the reason why it is refused."""

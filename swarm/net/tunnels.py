@@ -137,7 +137,7 @@ class Tunnels:
         )
         try:
             await asyncio.wait([direct], timeout=0 if self.proxy else DIRECT_FIRST_S)
-            if direct.done() and await self._directly(addresses, direct.result()):
+            if await self._directly(addresses, direct):
                 return
             try:
                 target = await self._passable(proxy, peer, addresses)
@@ -145,18 +145,18 @@ class Tunnels:
                 if peer in self._worked and not self.open:
                     self._tell(f"{error}. This peer keeps trying")
                 await asyncio.wait([direct], timeout=DIRECT_FIRST_S if self.proxy else None)
-                if not (direct.done() and await self._directly(addresses, direct.result())):
+                if not await self._directly(addresses, direct):
                     raise
                 return
-            if not (direct.done() and await self._directly(addresses, direct.result())):
+            if not await self._directly(addresses, direct):
                 await self._through(proxy, peer, target)
                 _remember(self._worked, peer, addresses)
                 self._obstacles.pop(peer, None)
         finally:
             direct.cancel()
 
-    async def _directly(self, addresses: Sequence[Multiaddr], answering: Multiaddr | None) -> bool:
-        if answering is None:
+    async def _directly(self, addresses: Sequence[Multiaddr], direct: asyncio.Task[Multiaddr | None]) -> bool:
+        if not direct.done() or (answering := direct.result()) is None:
             return False
         try:
             await self._daemon.dial(addresses)

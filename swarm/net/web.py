@@ -12,14 +12,11 @@ import ipaddress
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from urllib.parse import quote, urlsplit
 
 from swarm.errors import UsageError
 from swarm.net.proxy import HTTPS_PORT, Proxy, ProxyError, Target, is_exempt
-
-if TYPE_CHECKING:
-    import httpx2
 
 ANSWER_LIMIT_S = 10.0
 MAX_ANSWER_BYTES = 262_144
@@ -137,7 +134,17 @@ class HttpWeb:
             # A bare transport adds nothing to the request: no redirect, retry, cookie or password from .netrc.
             transport = httpx2.AsyncHTTPTransport(verify=ssl.create_default_context(), proxy=proxy)
             async with asyncio.timeout(ANSWER_LIMIT_S), transport:
-                return await _body(await transport.handle_async_request(request))
+                answer = await transport.handle_async_request(request)
+                if answer.status_code != 200:
+                    is_passing = answer.status_code in _WORTH_ANOTHER_TRY or answer.status_code >= 500
+                    cause = f"it answers {answer.status_code} {answer.reason_phrase}"
+                    raise WebLostError(cause) if is_passing else WebRefusedError(cause)
+                body = b""
+                async for part in answer.aiter_raw():  # never decompressed, so the limit holds
+                    body += part
+                    if len(body) > MAX_ANSWER_BYTES:
+                        raise WebRefusedError(f"it answers more than {MAX_ANSWER_BYTES} bytes")
+                return body
         except TimeoutError:
             raise WebLostError(f"no answer within {ANSWER_LIMIT_S:.0f} s") from None
         except httpx2.ProxyError as error:
@@ -146,20 +153,6 @@ class HttpWeb:
             raise WebRefusedError("its address or key has characters that no request can have") from None
         except (OSError, httpx2.TransportError) as error:
             raise WebLostError(str(error) or type(error).__name__) from None
-
-
-async def _body(answer: "httpx2.Response") -> bytes:
-    if answer.status_code != 200:
-        is_passing = answer.status_code in _WORTH_ANOTHER_TRY or answer.status_code >= 500
-        raise (WebLostError if is_passing else WebRefusedError)(
-            f"it answers {answer.status_code} {answer.reason_phrase}"
-        )
-    body = b""
-    async for part in answer.aiter_raw():  # never decompressed, so the limit holds
-        body += part
-        if len(body) > MAX_ANSWER_BYTES:
-            raise WebRefusedError(f"it answers more than {MAX_ANSWER_BYTES} bytes")
-    return body
 
 
 def proxy_for(address: Address) -> str | None:

@@ -128,7 +128,7 @@ class KademliaDHT:
         expires_s = unix_s() + lifetime_s
         async with asyncio.timeout(_LOOKUP_LIMIT_S):
             if not self._knows_others:
-                await self._ask_everybody()
+                await self._ask_all(self._others(), set(), self._reads)
             await self._store_at_all(self._keeper.me, sealed, expires_s)
 
     async def pass_on(self, authors: Collection[PeerId]) -> None:
@@ -162,7 +162,7 @@ class KademliaDHT:
                     if has_answered and all(peer in self._entries for peer in named):
                         break
                 if not self._knows_others:
-                    await self._ask_everybody()
+                    await self._ask_all(self._others(), set(), self._reads)
         now_s = unix_s()
         self._entries = {peer: entry for peer, entry in self._entries.items() if entry[1] > now_s}
         if self._keeper.keeps and (self._keeper.node, self._keeper.me) not in self._holders():
@@ -211,10 +211,6 @@ class KademliaDHT:
             self._nearest.answered(node)
         else:
             self._nearest.lose(node)
-
-    async def _ask_everybody(self) -> None:
-        """Asks all of the nearest nodes for their entries."""
-        await self._ask_all(self._others(), set(), self._reads)
 
     async def _ask_all(self, nodes: Sequence[tuple[int, PeerId]], asked: Set[int], question: _Question) -> None:
         """Asks nodes, then the nearer nodes that they name, until all are in `asked`."""

@@ -44,7 +44,12 @@ class Listing:
 
     def some(self, asker: PeerId, named: Collection[PeerId], now_s: float) -> tuple[dict[PeerId, Entry], int]:
         """The named peers' entries; without names, a sample with the asker's own. Also the number of all entries."""
-        self._sweep(now_s)
+        if abs(now_s - self._swept_s) >= _SWEEP_EVERY_S:
+            self._swept_s = now_s
+            for peer in [peer for peer, (_, expires_s) in self._entries.items() if expires_s <= now_s]:
+                del self._entries[peer]
+                for peers in self._kinds:
+                    peers.pop(peer, None)
         entries = self._entries
         chosen = named or (entries if len(entries) <= WHOLE_ENTRIES else (asker, *self._sample()))
         return {peer: entries[peer] for peer in chosen if peer in entries and entries[peer][1] > now_s}, len(entries)
@@ -56,15 +61,6 @@ class Listing:
                 peers.move_to_end(peer)
                 chosen.append(peer)
         return chosen
-
-    def _sweep(self, now_s: float) -> None:
-        if abs(now_s - self._swept_s) < _SWEEP_EVERY_S:
-            return
-        self._swept_s = now_s
-        for peer in [peer for peer, (_, expires_s) in self._entries.items() if expires_s <= now_s]:
-            del self._entries[peer]
-            for peers in self._kinds:
-                peers.pop(peer, None)
 
 
 def _kind_of(sealed: bytes) -> int:

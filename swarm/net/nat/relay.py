@@ -102,7 +102,13 @@ class Relay:
 
     async def _forward(self, stream: AuditedStream, request: wire.ForwardTo, ends: Ends, is_observer: bool) -> None:
         this = _Forwarded(stream.remote, request.peer, is_observer)
-        if not self._has_room(this):
+        if (
+            len(self._forwarded) >= MAX_FORWARDED
+            or self._forwarded.count(this) >= MAX_JOINED_PER_PEER
+            or sum(this.asker == each.asker for each in self._forwarded) >= MAX_FORWARDED_OF_A_PEER
+            or sum(this.peer == each.peer for each in self._forwarded) >= MAX_FORWARDED_TO_A_PEER
+            or (is_observer and sum(each.is_observer for each in self._forwarded) >= MAX_JOINED_OBSERVERS)
+        ):
             await stream.send(wire.Refusal("busy", "this relay has too many streams already"))
             return
         self._forwarded.append(this)
@@ -117,16 +123,6 @@ class Relay:
                 await first_of(_copy(stream, onward), _copy(onward, stream))
         finally:
             self._forwarded.remove(this)
-
-    def _has_room(self, new: _Forwarded) -> bool:
-        now = self._forwarded
-        return (
-            len(now) < MAX_FORWARDED
-            and now.count(new) < MAX_JOINED_PER_PEER
-            and sum(new.asker == each.asker for each in now) < MAX_FORWARDED_OF_A_PEER
-            and sum(new.peer == each.peer for each in now) < MAX_FORWARDED_TO_A_PEER
-            and not (new.is_observer and sum(each.is_observer for each in now) >= MAX_JOINED_OBSERVERS)
-        )
 
     async def _park(self, stream: AuditedStream) -> None:
         mine = self._parked[stream.remote]
@@ -162,8 +158,13 @@ class Relay:
         until_s = monotonic_s() + (0.0 if is_observer else _FREE_LIMIT_S)
         while self._here[peer] and not self._parked.get(peer) and (left_s := until_s - monotonic_s()) > 0:
             await self._came.wait_within(left_s)
-        parked = await self._take(peer, stream)
-        if parked is None:
+        while self._parked.get(peer):
+            parked = self._parked[peer].pop()
+            parked.other = stream
+            with suppress(StreamLostError):  # a stream that is gone is skipped
+                await parked.stream.send(wire.RelayFrom(asker))
+                break
+        else:
             await stream.send(wire.Refusal("not_here", f"{peer} has parked no stream here"))
             return
         self._joined[asker] += 1
@@ -175,16 +176,6 @@ class Relay:
             parked.stream.close()
             self._observing -= is_observer
             self._joined -= Counter([asker])
-
-    async def _take(self, peer: PeerId, stream: AuditedStream) -> _Parked | None:
-        """Takes a parked stream of `peer` and tells its other end. Skips streams that are gone."""
-        while self._parked.get(peer):
-            parked = self._parked[peer].pop()
-            parked.other = stream
-            with suppress(StreamLostError):
-                await parked.stream.send(wire.RelayFrom(stream.remote))
-                return parked
-        return None
 
 
 async def _copy(source: AuditedStream, target: AuditedStream) -> None:

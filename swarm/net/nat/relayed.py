@@ -184,12 +184,15 @@ class Relayed:
     ) -> Circuit:
         """A stream through the first relay that can reach the peer. Raises StreamLostError."""
         peer, reason = request.peer, ""
+        is_bulk = isinstance(request, wire.ForwardTo) and request.is_bulk
         for relay in relays:
             try:
-                stream = await self._ask(relay, request)
+                stream = await (self._caller.open_bulk if is_bulk else self._caller.open)(relay, request, PARK_LIMIT_S)
             except StreamLostError as error:
                 reason = str(error)
                 continue
+            if isinstance(request, wire.ForwardTo):
+                stream.patience_s = FORWARDED_PATIENCE_S
             try:
                 region = self._region_of(relay)
                 return await circuit.call(stream, self._identity, self._run_id, peer, region=region, punches=punches)
@@ -200,13 +203,6 @@ class Relayed:
                 stream.close()  # or the other end would wait for a hello, and blame this peer
                 raise
         raise StreamLostError(f"{peer} cannot be reached through a relay: {reason}")
-
-    async def _ask(self, relay: PeerId, request: wire.RelayTo | wire.ForwardTo) -> AuditedStream:
-        if isinstance(request, wire.RelayTo):
-            return await self._caller.open(relay, request, PARK_LIMIT_S)
-        stream = await (self._caller.open_bulk if request.is_bulk else self._caller.open)(relay, request, PARK_LIMIT_S)
-        stream.patience_s = FORWARDED_PATIENCE_S
-        return stream
 
     async def forward(self, asker: PeerId, request: wire.ForwardTo) -> AuditedStream:
         """The second stream of a relay, to a connected peer. Raises StreamLostError."""

@@ -57,8 +57,7 @@ class Restarts:
             self._began_s = now_s
             with suppress(OSError):  # the connection is gone, and the next write reports it
                 if _congestion_control(self._tcp) == b"bbr" and _can_return_to_bbr():
-                    _set(self._tcp, b"reno")
-                    _set(self._tcp, b"bbr")
+                    _restart_bbr(self._tcp)
 
 
 @cache
@@ -66,8 +65,7 @@ def _can_return_to_bbr() -> bool:
     """Whether this process may select bbr again: it may leave any algorithm, but select only allowed ones."""
     with socket.socket() as trial:
         try:
-            _set(trial, b"reno")
-            _set(trial, b"bbr")
+            _restart_bbr(trial)
         except OSError:
             return False
     return True
@@ -77,8 +75,9 @@ def _congestion_control(tcp: socket.socket) -> bytes:
     return tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _NAME_BYTES).rstrip(b"\0")
 
 
-def _set(tcp: socket.socket, name: bytes) -> None:
-    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
+def _restart_bbr(tcp: socket.socket) -> None:
+    for name in (b"reno", b"bbr"):
+        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
 
 
 def take_over(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> "Pipe":
@@ -153,7 +152,7 @@ class Pipe(asyncio.BufferedProtocol):
 
     async def write(self, *parts: bytes | bytearray | memoryview) -> None:
         """Hands the parts to the transport and waits while it is full. Raises OSError when the other end is gone."""
-        if self._error is not None or self._transport.is_closing():
+        if self.has_failed:
             raise self._error or ConnectionResetError("the stream is closed")
         if self._restarts is not None and self._paced_at != _MAX_PACED_BYTES_PER_S:
             self._restarts.restart_if_due()
@@ -172,7 +171,7 @@ class Pipe(asyncio.BufferedProtocol):
 
     def write_soon(self, *parts: bytes | bytearray | memoryview) -> None:
         """As `write`, but without waiting and without errors: for the last frame of a stream."""
-        if self._error is None and not self._transport.is_closing():
+        if not self.has_failed:
             self._transport.writelines(parts)
 
     @property

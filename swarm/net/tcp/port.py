@@ -102,7 +102,8 @@ class Port:
 
     async def _sort(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, take_lane: LaneHandler) -> None:
         host: str = (writer.get_extra_info("peername") or ("",))[0]  # a connection that was reset has no name
-        site = _site_of(host)
+        # A home has one IPv4 address, and a whole prefix of IPv6 ones.
+        site = str(ipaddress.ip_network(f"{host.partition('%')[0]}/56", strict=False)) if ":" in host else host
         if not host or self._open[site] >= MAX_CONNECTIONS_OF_A_HOST or self._open.total() >= MAX_CONNECTIONS:
             writer.close()
             return
@@ -134,11 +135,6 @@ class Port:
         finally:
             self._hosts.pop(seen_port, None)
             to_daemon.close()
-
-
-def _site_of(host: str) -> str:
-    """A home has one IPv4 address, and a whole prefix of IPv6 ones."""
-    return str(ipaddress.ip_network(f"{host.partition('%')[0]}/56", strict=False)) if ":" in host else host
 
 
 def bind(listen: Sequence[Multiaddr], preferred: Sequence[int] = ()) -> list[socket.socket]:

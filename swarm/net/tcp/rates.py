@@ -89,8 +89,12 @@ class Meter:
                 while _is_long_enough(window, 1):
                     window.popleft()
                 if _is_long_enough(window, 0):
-                    up_rate, down_rate = _rates(window[0], window[-1])
-                    best_up, best_down = max(best_up, up_rate), max(best_down, down_rate)
+                    begin, end = window[0], window[-1]
+                    lasted_s = end.at_s - begin.at_s
+                    up_rate, down_rate = (end.up - begin.up) / lasted_s, (end.down - begin.down) / lasted_s
+                    is_busy = end.busy_s - begin.busy_s > _BUSY * lasted_s
+                    if not is_busy or max(up_rate, down_rate) <= _SLOW_BYTES_PER_S:  # else the processor was the limit
+                        best_up, best_down = max(best_up, up_rate), max(best_down, down_rate)
         finally:
             if best_up and best_down:
                 self._peaks.append((best_up, best_down))
@@ -114,14 +118,6 @@ def _is_long_enough(window: "deque[Sample]", begin: int) -> bool:
     if len(window) - begin <= _LEAST_SAMPLES:
         return False
     return min(window[-1].up - window[begin].up, window[-1].down - window[begin].down) >= _WINDOW_BYTES
-
-
-def _rates(begin: Sample, end: Sample) -> tuple[float, float]:
-    """Bytes per second up and down; zeros if the processor was the limit."""
-    lasted_s = end.at_s - begin.at_s
-    up_rate, down_rate = (end.up - begin.up) / lasted_s, (end.down - begin.down) / lasted_s
-    is_busy = end.busy_s - begin.busy_s > _BUSY * lasted_s
-    return (0.0, 0.0) if is_busy and max(up_rate, down_rate) > _SLOW_BYTES_PER_S else (up_rate, down_rate)
 
 
 def _counters(connection: socket.socket) -> tuple[int, int] | None:
