@@ -111,19 +111,16 @@ class ChainSwitch:
         if status.term < ctx.electorate.term and status.phase != "bootstrap":
             await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
         ctx.told_status(peer, status)
-        if not self.may_part or ctx.news.better is not None or self._is_ours(status):
+        if not self.may_part or ctx.news.better is not None:
             return
+        load_record = ctx.replica.store.load_record
+        if status.head <= ctx.head.round and kept_digest(load_record, status.head) == status.head_digest:
+            return  # it stands on this chain, at this round or an earlier one
         if monotonic_s() < self._ignored_until_s.get(peer, 0.0):
             return
         fork = await self._fork(peer, status.head)
         if fork is not None and fork.ours and fork.is_theirs_better:
             ctx.news.told_better(peer)
-
-    def _is_ours(self, status: wire.Status) -> bool:
-        """Whether a peer stands on this chain, at this round or an earlier one."""
-        if status.head > self.ctx.head.round:
-            return False
-        return kept_digest(self.ctx.replica.store.load_record, status.head) == status.head_digest
 
     async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx

@@ -37,12 +37,6 @@ MOST_RECIPIENTS_TOLD = 64
 """Recipients listed in one event; in a larger swarm the ledger has the rest."""
 
 
-def _has_same_base(ctx: Context, round_number: int) -> bool:
-    """Whether only empty or rejected records have come since a round began. A trainer may then repeat its update."""
-    since = map(ctx.replica.archive.committed, range(round_number, ctx.round))
-    return 0 < round_number <= ctx.round and all(each is not None and each.value.keeps_base for each in since)
-
-
 class TrainerRounds:
     """The rounds' link to a trainer (`TrainerLink`). In each round call `begin`, then `end`."""
 
@@ -63,7 +57,10 @@ class TrainerRounds:
         self.updates = UpdateTracker(
             ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
         )
-        self.updates.spent_round = ctx.round if _has_same_base(ctx, spent_round) else spent_round
+        # If only empty or rejected records have come since the spent round, the trainer may repeat its update.
+        since = map(ctx.replica.archive.committed, range(spent_round, ctx.round))
+        is_same = 0 < spent_round <= ctx.round and all(each is not None and each.value.keeps_base for each in since)
+        self.updates.spent_round = ctx.round if is_same else spent_round
         self.scorer = Scorer(trainer.score)
         self.held_out: HeldOutScore | None = None
         self.pending: asyncio.Future[Offer] = asyncio.get_running_loop().create_future()

@@ -71,20 +71,14 @@ class AddressBook:
             if entry is None or entry.peer == self._me or not entry.addresses or entry.phase == "leaving":
                 continue
             known = self._entries.get(entry.peer)
-            if known is None and not self._has_room(entry.at):
-                continue
+            if known is None and len(self._entries) >= MAX_REMEMBERED:
+                oldest = min(self._entries, key=lambda peer: self._entries[peer][0].at)
+                if entry.at - self._entries[oldest][0].at < _LONG_GONE_S:
+                    continue
+                del self._entries[oldest]
             if known is None or known[0].at < entry.at:
                 self._is_changed |= known is None or known[0].addresses != entry.addresses
                 self._entries[entry.peer] = (entry, data)
-
-    def _has_room(self, at: float) -> bool:
-        if len(self._entries) < MAX_REMEMBERED:
-            return True
-        oldest = min(self._entries, key=lambda peer: self._entries[peer][0].at)
-        if at - self._entries[oldest][0].at < _LONG_GONE_S:
-            return False
-        del self._entries[oldest]
-        return True
 
     def ways(self) -> dict[PeerId, Sequence[Multiaddr]]:
         """Addresses of each remembered peer, the one heard of last first."""

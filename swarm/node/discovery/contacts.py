@@ -56,11 +56,7 @@ class Contacts:
         entry = self.engine.announced().get(peer)
         if entry is None or not entry.addresses:
             return False
-        try:
-            await self._connect(peer, entry.addresses)
-        except (TapestryError, StreamLostError):
-            return False
-        return True
+        return await self._connect(peer, entry.addresses) is None
 
     async def keep_connected(self) -> NoReturn:
         """Dials peers that appear in the DHT, so that this peer no longer needs the bootstrap node.
@@ -149,14 +145,16 @@ class Contacts:
         return {*map(peer_of, self.joins), *voters, *met}
 
     async def _dial(self, peer: PeerId, addresses: Sequence[str]) -> None:
-        try:
-            await self._connect(peer, addresses)
-        except (TapestryError, StreamLostError) as error:
-            if not self.transport.proxy:  # a proxy refuses most addresses, and a relay forwards instead
-                self.sink(events.Note(text=f"{peer} announces addresses that do not work: {error}"))
+        cause = await self._connect(peer, addresses)
+        if cause is not None and not self.transport.proxy:  # a proxy refuses most addresses, and a relay forwards
+            self.sink(events.Note(text=f"{peer} announces addresses that do not work: {cause}"))
 
-    async def _connect(self, peer: PeerId, addresses: Sequence[str]) -> None:
-        """Raises TapestryError or StreamLostError."""
-        parsed = [parse_join_address(text) for text in addresses]
-        if all(peer_of(address) == peer for address in parsed):
-            await self.transport.connect(parsed)
+    async def _connect(self, peer: PeerId, addresses: Sequence[str]) -> str | None:
+        """Returns the cause of a failure."""
+        try:
+            parsed = [parse_join_address(text) for text in addresses]
+            if all(peer_of(address) == peer for address in parsed):
+                await self.transport.connect(parsed)
+        except (TapestryError, StreamLostError) as error:
+            return str(error)
+        return None

@@ -88,18 +88,6 @@ class Reach:
         return next(iter(self.announced or seen or widest_first(self.addresses, bridged_hosts())), "")
 
 
-def _other_family(reach: Reach, own: Sequence[Multiaddr]) -> str:
-    """The cause and the remedy if dial-backs fail because of the IP version; else empty."""
-    seen, heard = ":" in reach.host, {":" in host for address in own if (host := host_of(address))}
-    if reach.is_dialable or not reach.host or not heard or seen in heard:
-        return ""
-    theirs, ours = ("IPv6", "IPv4") if seen else ("IPv4", "IPv6")
-    return (
-        f"this peer enters over {theirs} and listens on {ours} only, so it cannot be dialled, and rounds need another "
-        "peer that can. It listens on both with the address /ip4/0.0.0.0/tcp/0, which is the default"
-    )
-
-
 @dataclass(eq=False)
 class Reaching:
     """Asks other peers, and reports changes."""
@@ -148,7 +136,14 @@ class Reaching:
         how = "unknown" if found is None else "direct" if found.is_dialable else "behind NAT"
         asked, port = 0 if found is None else found.asked, port_of(own)
         self._say(events.Reachable(how=how, host=self.reach.host, relays=self.reach.relays, asked=asked, port=port))
-        if self._said != before and (text := _other_family(self.reach, own)):
+        # Dial-backs may fail because of the IP version.
+        seen, heard = ":" in self.reach.host, {":" in host for address in own if (host := host_of(address))}
+        if self._said != before and not self.reach.is_dialable and self.reach.host and heard and seen not in heard:
+            theirs, ours = ("IPv6", "IPv4") if seen else ("IPv4", "IPv6")
+            text = (
+                f"this peer enters over {theirs} and listens on {ours} only, so it cannot be dialled, and rounds need "
+                "another peer that can. It listens on both with the address /ip4/0.0.0.0/tcp/0, which is the default"
+            )
             self.sink(events.Note(text=text, is_warning=True))
         return self.reach
 

@@ -4,7 +4,6 @@ Inside a container, psutil still describes the whole machine. A peer there is ki
 """
 
 import math
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -42,21 +41,16 @@ def left_bytes(membership: str, root: Path = ROOT) -> int | None:
         membership: the content of /proc/self/cgroup.
         root: where the groups are mounted.
     """
-    found = [left for folder in _folders(membership, root) if (left := _left_in(folder)) is not None]
-    return min(found, default=None)
-
-
-def _folders(membership: str, root: Path) -> Iterator[Path]:
-    """This process's group and the groups above it, in each hierarchy that counts memory."""
+    folders: list[Path] = []  # this process's group and those above it, in each hierarchy that counts memory
     for line in membership.splitlines():
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
-        bases = (root, root / "unified") if number == "0" else (root / "memory",)
         if number != "0" and "memory" not in controllers.split(","):
             continue
-        for base in bases:
+        for base in (root, root / "unified") if number == "0" else (root / "memory",):
             group = base / path.strip("/")
-            yield from (folder for folder in (group, *group.parents) if folder.is_relative_to(base))
+            folders += [folder for folder in (group, *group.parents) if folder.is_relative_to(base)]
+    return min((left for left in map(_left_in, folders) if left is not None), default=None)
 
 
 def _left_in(folder: Path) -> int | None:

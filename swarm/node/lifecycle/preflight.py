@@ -114,10 +114,13 @@ class Preflight:
         chosen = parse_announced(self._config.announce)
         await Reaching(network.transport, heard.append, chosen, router_port=network.router_port).ask(peers)
         carried = await _link(caller, peers)
+        if not (newest := max((each.round for each in present), default=0)):  # then a node's newest record tells
+            seen = await caller.try_ask(peers[0], wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
+            newest = seen.head + 1 if seen is not None and 0 < seen.head < wire.MAX_ROUND else 0
         return Found(
             peer_id=self._identity.peer_id,
             peers=len(taking_part) + max(0, total - len(sealed)),
-            round=max((each.round for each in present), default=0) or await _open_round(caller, peers[0]),
+            round=newest,
             tokens_per_s=median(paces) if (paces := [each.tokens_per_s for each in taking_part]) else 0.0,
             auxiliary=sum(each.phase == "auxiliary" for each in others),
             dialable=sum(each.dialable for each in others),
@@ -144,29 +147,21 @@ class Preflight:
         while True:
             answers = await asyncio.gather(*(_ask_passport(caller, peer) for peer in ways))
             for data in (answer.passport for answer in answers if isinstance(answer, wire.PassportIs)):
-                if self._is_admitted(data, run, clocks):
+                try:
+                    verdict = run.rules.admit(passports.decode(data), self._identity.peer_id, unix_s())
+                except PassportError:
+                    continue
+                if clocks.is_wrong and verdict in (Refused(Reason.NOT_YET_VALID), Refused(Reason.EXPIRED)):
+                    with clocks.blamed():  # or this peer would wait for a passport that is here
+                        raise PassportError(
+                            "a member has signed a passport, and it is not valid at this machine's time"
+                        )
+                if isinstance(verdict, Admitted):
                     write_document(self._state / PASSPORT_NAME, data, PassportError)
                     return Found(peer_id=self._identity.peer_id)
             if not any(answers):  # a node that was restarted has to be dialled anew
                 await reach(transport, ways)
             await asyncio.sleep(ASK_EVERY_S)
-
-    def _is_admitted(self, data: bytes, run: Run, clocks: ClockCheck) -> bool:
-        """Raises PassportError if this machine's wrong clock would make it wait for a passport that is here."""
-        try:
-            verdict = run.rules.admit(passports.decode(data), self._identity.peer_id, unix_s())
-        except PassportError:
-            return False
-        if clocks.is_wrong and verdict in (Refused(Reason.NOT_YET_VALID), Refused(Reason.EXPIRED)):
-            with clocks.blamed():
-                raise PassportError("a member has signed a passport, and it is not valid at this machine's time")
-        return isinstance(verdict, Admitted)
-
-
-async def _open_round(caller: Caller, node: PeerId) -> int:
-    """The round after a node's newest record; 0 if it tells of none."""
-    seen = await caller.try_ask(node, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
-    return seen.head + 1 if seen is not None and 0 < seen.head < wire.MAX_ROUND else 0
 
 
 async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.Missing | None:

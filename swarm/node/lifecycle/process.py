@@ -146,24 +146,21 @@ class Node:
         provided.begin(self._config, charter)
         papers.config = self._config  # the charter may have added the data that this peer trains on
         passport = papers.passport(self._run_at_start, outlasts_run=self._hosting is not None)
-        link = await self._link(run, charter_bytes) if self._config.has_trainer else None
+        config, link = self._config, None
+        if config.has_trainer:
+            shared = SharedVectors.lay_out(
+                config.shared_fd, run.fragments, config.placement, config.file_fd, self._state
+            )
+            private = None if self._private is None else self._private.of_trainer(charter)
+            link = await NodeEnd.open(
+                config.control_fd, shared, charter_bytes.decode(), charter.model.schema_digest, self._reports, private
+            )
         path, parameters = str(self._state / "charter.toml"), charter.model.parameters
         self._sink(events.CharterReady(path=path, run_id=run.id, parameters=parameters, trust=papers.trust))
         store = session.open_store(self._config, None if link is None else link.shared.bases)
         engine = await self._engine(network, run, passport, charter_bytes, store)
         self._reports.engine = engine
         return engine, link
-
-    async def _link(self, run: Run, charter_bytes: bytes) -> NodeEnd:
-        config, charter = self._config, run.charter
-        return await NodeEnd.open(
-            config.control_fd,
-            SharedVectors.lay_out(config.shared_fd, run.fragments, config.placement, config.file_fd, self._state),
-            charter_bytes.decode(),
-            charter.model.schema_digest,
-            self._reports,
-            None if self._private is None else self._private.of_trainer(charter),
-        )
 
     async def _reach_swarm(self, transport: LibP2PTransport) -> None:
         transport.tunnels.warn = lambda text: self._sink(events.Note(text=text, is_warning=True))

@@ -30,25 +30,22 @@ class StateLock(AbstractContextManager["StateLock"]):
                 state.mkdir(parents=True, exist_ok=True)
                 # NFS locks only files that are open for writing.
                 self.descriptor = os.open(state / "lock", os.O_WRONLY | os.O_CREAT, 0o666)
-            self._lock(state)
+            try:
+                fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                if error.errno not in _NO_LOCKS:
+                    raise
+                # Without locks in the file system, a local file stands in. It keeps only this machine's peers out.
+                self.close()
+                name = f"tapestry-{os.getuid()}-{hashlib.sha256(bytes(state.resolve())).hexdigest()[:16]}.lock"
+                self.descriptor = os.open(_LOCAL / name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+                fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             self.close()
             raise StateError(f"another peer is using the state folder {state}: give this one its own --state") from None
         except OSError as error:
             self.close()
             raise StateError(f"cannot use the state folder {state}: {error.strerror}") from None
-
-    def _lock(self, state: Path) -> None:
-        """Where the file system has no locks, a local file stands in. It keeps only this machine's peers out."""
-        try:
-            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            if error.errno not in _NO_LOCKS:
-                raise
-            self.close()
-            name = f"tapestry-{os.getuid()}-{hashlib.sha256(bytes(state.resolve())).hexdigest()[:16]}.lock"
-            self.descriptor = os.open(_LOCAL / name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def close(self) -> None:
         if self.descriptor >= 0:

@@ -75,6 +75,22 @@ class PeerStatus:
         mine = self._facts.peers.get(self._identity.peer_id, PeerFacts())
         links: tuple[Recipient, ...] = value_of(mine, "links", tuple, ()) if with_links else ()
         by_kind: dict[str, int] = value_of(mine, "bytes_by_kind", dict, {})
+        rounds = tuple(  # the last that this peer committed, oldest first
+            wire.RoundTold(
+                round=number,
+                at=part.at,
+                seconds=part.seconds or 0.0,
+                form_s=part.form_s,
+                reduce_s=part.reduce_s,
+                inside_bytes=part.inside_bytes,
+                across_bytes=part.across_bytes,
+                loss=part.loss if may_tell_loss else None,
+                tokens=part.tokens,
+                held_out=part.held_out if may_tell_loss and self._tells_held_out else None,
+            )
+            for number in sorted(self._facts.rounds)[-ROUNDS_TOLD:]
+            if (part := self._facts.rounds[number].parts.get(self._identity.peer_id)) is not None and part.committed
+        )
         summary = wire.Summary(
             run_id=self._run_id,
             at=now_s,
@@ -92,32 +108,10 @@ class PeerStatus:
             delta=value_of(mine, "delta", float, 0.0),
             fault=self._fault,
             too_slow_s=self._too_slow_s if may_tell_loss else None,  # a step's seconds follow its records
-            rounds=tuple(self._rounds(may_tell_loss=may_tell_loss)),
+            rounds=rounds,
             links=tuple(wire.SentTo(PeerId(link.peer), link.region, link.bytes) for link in links),
         )
         return wire.seal(self._identity, summary)
-
-    def _rounds(self, *, may_tell_loss: bool) -> list[wire.RoundTold]:
-        """The last rounds this peer committed, oldest first."""
-        told: list[wire.RoundTold] = []
-        for number in sorted(self._facts.rounds)[-ROUNDS_TOLD:]:
-            part = self._facts.rounds[number].parts.get(self._identity.peer_id)
-            if part is not None and part.committed:
-                told.append(
-                    wire.RoundTold(
-                        round=number,
-                        at=part.at,
-                        seconds=part.seconds or 0.0,
-                        form_s=part.form_s,
-                        reduce_s=part.reduce_s,
-                        inside_bytes=part.inside_bytes,
-                        across_bytes=part.across_bytes,
-                        loss=part.loss if may_tell_loss else None,
-                        tokens=part.tokens,
-                        held_out=part.held_out if may_tell_loss and self._tells_held_out else None,
-                    )
-                )
-        return told
 
 
 @dataclass(kw_only=True, eq=False)

@@ -95,7 +95,13 @@ class Reporter:
         pause_s = FIRST_PAUSE_S
         while True:
             while isinstance(self._client, Patient) and not await set_within(self._is_due, SILENCE_S):
-                await self._stay(self._client)
+                try:
+                    if not self._is_refused:
+                        await self._client.stay(self._web)
+                except WebLostError:
+                    pass  # the next lines will say so, if it lasts
+                except WebRefusedError as error:
+                    self._refuse(error)
             await self._is_due.wait()
             self._is_due.clear()
             while self._waiting and not self._is_refused:
@@ -106,16 +112,6 @@ class Reporter:
                 else:
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-
-    async def _stay(self, client: Patient) -> None:
-        """Says that the run goes on."""
-        try:
-            if not self._is_refused:
-                await client.stay(self._web)
-        except WebLostError:
-            pass  # the next lines will say so, if it lasts
-        except WebRefusedError as error:
-            self._refuse(error)
 
     async def end(self) -> None:
         """Sends the lines that still wait and says that no more will come, unless that takes long."""

@@ -31,6 +31,7 @@ from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector
 
 _READ_BYTES = 64 * 1024
+_NODE_GONE = "the node process has ended; its last message says why"
 _PLAN_IS_DONE = (
     "the run has reached its planned tokens, and goes on at a hundredth of its rate: its founder ends it with "
     "`tapestry run finish --now`, or plans more with `tapestry run set --tokens N`"
@@ -48,7 +49,7 @@ class TrainerEnd:
         try:
             self._control.sendall(msgspec.json.encode(message) + b"\n")
         except OSError:
-            raise _node_gone() from None
+            raise NetworkError(_NODE_GONE) from None
 
     def receive(self) -> messages.FromNode:
         """Waits for the next message. Raises NetworkError when the node process has ended."""
@@ -57,7 +58,7 @@ class TrainerEnd:
             with suppress(OSError):
                 data = self._control.recv(_READ_BYTES)
             if not data:
-                raise _node_gone()
+                raise NetworkError(_NODE_GONE)
             self._buffer += data
         line, self._buffer = self._buffer.split(b"\n", 1)
         return messages.read_order(line)
@@ -83,15 +84,11 @@ class TrainerEnd:
         with suppress(OSError):
             if self._control.recv(1, socket.MSG_PEEK):
                 return True
-        raise _node_gone()
+        raise NetworkError(_NODE_GONE)
 
     def poll(self) -> messages.FromNode | None:
         """The next message if there is one."""
         return self.wait(0.0)
-
-
-def _node_gone() -> NetworkError:
-    return NetworkError("the node process has ended; its last message says why")
 
 
 @dataclass(eq=False)

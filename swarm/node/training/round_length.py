@@ -41,10 +41,8 @@ def planned_s(target_tokens: int, paces: Sequence[float]) -> float | None:
         target_tokens: the charter's, 0 if rounds are counted in inner steps.
         paces: tokens per second of each contributor to the last round, 0 where it is not known.
     """
-    known = [pace for pace in paces if pace > 0]
-    if not target_tokens or not known:
-        return None
-    return min(target_tokens / swarm_pace(known), LONGEST_S)
+    pace = swarm_pace(paces)
+    return min(target_tokens / pace, LONGEST_S) if target_tokens and pace else None
 
 
 def swarm_pace(paces: Sequence[float]) -> float:

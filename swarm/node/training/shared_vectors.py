@@ -62,7 +62,16 @@ class SharedVectors:
             write_all(fd, memoryview(layout), 0)
         if are_bases_filed or is_update_filed:
             with slot_errors(folder):
-                _reserve(file_fd, in_file)
+                # Takes the room now, so that a full disk does not stop a trainer with its finished update.
+                if file_fd < 0:
+                    raise OSError(errno.EACCES, "no file could be made there")
+                os.ftruncate(file_fd, in_file)
+                try:
+                    if in_file and hasattr(os, "posix_fallocate"):
+                        os.posix_fallocate(file_fd, 0, in_file)
+                except OSError as error:
+                    if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # ZFS reserves nothing
+                        raise
         return cls(fd, file_fd, folder)
 
     def base(self, table: bytes) -> StoredVector:
@@ -74,16 +83,3 @@ def _update_bytes(elements: int, *, is_filed: bool) -> tuple[int, int]:
     """The update's whole pages in the memory, and in the file."""
     size_bytes = -(-(2 if is_filed else 4) * elements // _PAGE_BYTES) * _PAGE_BYTES
     return (0, size_bytes) if is_filed else (size_bytes, 0)
-
-
-def _reserve(fd: int, size_bytes: int) -> None:
-    """Takes the room now, so that a full disk does not stop a trainer with its finished update. Raises OSError."""
-    if fd < 0:
-        raise OSError(errno.EACCES, "no file could be made there")
-    os.ftruncate(fd, size_bytes)
-    try:
-        if size_bytes and hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(fd, 0, size_bytes)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # ZFS reserves nothing
-            raise
