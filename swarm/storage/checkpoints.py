@@ -65,17 +65,12 @@ class _Newest(Generic[T]):
             await self._work.wait()
             self._work.clear()
             if self._next is not None:
-                await self._write_next(write)
+                self.writing, self._next = self._next, None
+                await write(self.writing)
+                self._release(self.writing)  # not after a cancellation: the thread of that write reads on
+                self.writing = None
             if self._next is None:
                 self.at_rest.set()
-
-    async def _write_next(self, write: Callable[[T], Awaitable[None]]) -> None:
-        item, self._next = self._next, None
-        assert item is not None
-        self.writing = item
-        await write(item)
-        self.writing = None
-        self._release(item)  # not after a cancellation: the thread of that write reads on
 
 
 class Checkpoints:
@@ -197,15 +192,11 @@ class Checkpoints:
         """Whether a round after `after`, up to `last`, may hold this peer's update, and the residual with it."""
         if last - after > self._run.kept_rounds:
             return True
-        archive = Archive(self._run, self._store)
-        for round_number in range(after + 1, last + 1):
-            try:
-                decided = archive.committed(round_number)
-            except ProtocolError:  # its file is damaged
-                return True
-            if decided is None or self._me in decided.roster.index:
-                return True
-        return False
+        since = map(Archive(self._run, self._store).committed, range(after + 1, last + 1))
+        try:
+            return any(decided is None or self._me in decided.roster.index for decided in since)
+        except ProtocolError:  # a record's file is damaged
+            return True
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))

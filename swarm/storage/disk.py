@@ -74,7 +74,8 @@ def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) ->
             with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
                 unsynced_bytes = 0
                 for part in parts:
-                    if _is_hole(part):
+                    # Many zeros, as the outer vectors of state 0 are, become a hole.
+                    if len(part) >= _LEAST_HOLE_BYTES and not any(part[:64]) and bytes(part) == bytes(len(part)):
                         file.truncate(file.seek(len(part), os.SEEK_CUR))
                         continue
                     file.write(part)
@@ -162,11 +163,6 @@ def remove_half_written(folder: Path) -> None:
     """Removes files that a crash left half written. Raises OSError."""
     for path in folder.glob("*.new"):
         path.unlink()
-
-
-def _is_hole(part: "Buffer") -> bool:
-    """Whether a part is many zeros, as the outer vectors of state 0 are."""
-    return len(part) >= _LEAST_HOLE_BYTES and not any(part[:64]) and bytes(part) == bytes(len(part))
 
 
 def _sync(path: Path) -> None:

@@ -37,7 +37,7 @@ class DocumentStore:
 
     def take(self, rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
         """Keeps and returns the new documents that are valid under the rules on record and the held documents."""
-        waiting = dict[bytes, str | None].fromkeys(documents[:MOST_AT_ONCE])
+        waiting = dict.fromkeys(documents[:MOST_AT_ONCE], ("", ""))
         taken: list[bytes] = []
         is_moving = True
         while is_moving and waiting:
@@ -53,7 +53,7 @@ class DocumentStore:
                         told = describe_document(document)
                         self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=told))
                     case Rejected(code, reason):
-                        waiting[data] = f"{code}:{reason}"
+                        waiting[data] = code, reason
                     case Equivocation(epoch, both, reason):
                         del waiting[data]
                         self._say_once(
@@ -61,8 +61,7 @@ class DocumentStore:
                         )
                     case _:
                         del waiting[data]
-        for said in waiting.values():
-            code, _, reason = (said or "").partition(":")
+        for code, reason in waiting.values():
             self._say_once(reason, events.DocumentRefused(code=code, reason=reason))
         return taken
 

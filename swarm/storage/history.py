@@ -54,7 +54,12 @@ def by_worth(rounds: Sequence[int], round_s: float, losses: Mapping[int, float])
     in_turns = zip_longest(_firsts(rounds, day), _firsts(rounds, hour)[: HOURS_A_DAY + 1])
     widths = [_NARROWEST_ROUNDS << power for power in range((hour // _NARROWEST_ROUNDS).bit_length())]
     dense = zip_longest(*(_firsts(rounds, width)[:_OF_EACH_WIDTH] for width in widths))
-    ranked = chain[int | None](_before_damage(rounds, losses), *in_turns, *dense)
+    by_loss: list[int] = []
+    if known := sorted(number for number in rounds if number in losses):
+        rises = [(losses[after] - (1 + _LEAST_RISE) * losses[number], number) for number, after in pairwise(known)]
+        rise, before = max(rises, default=(0.0, 0))
+        by_loss = [min(reversed(known), key=losses.__getitem__), *([before] if rise > 0 else [])]
+    ranked = chain[int | None](by_loss, *in_turns, *dense)
     return list(dict.fromkeys(number for number in ranked if number is not None))
 
 
@@ -68,15 +73,6 @@ def reach(count: int) -> tuple[int, int]:
 def _firsts(rounds: Sequence[int], width: int) -> list[int]:
     """The first round of each span, newest first. No later checkpoint takes its place, so the choice is stable."""
     return list({number // width: number for number in sorted(rounds, reverse=True)}.values())
-
-
-def _before_damage(rounds: Sequence[int], losses: Mapping[int, float]) -> list[int]:
-    known = sorted(number for number in rounds if number in losses)
-    if not known:
-        return []
-    rises = [(losses[after] - (1 + _LEAST_RISE) * losses[number], number) for number, after in pairwise(known)]
-    rise, before = max(rises, default=(0.0, 0))
-    return [min(reversed(known), key=losses.__getitem__), *([before] if rise > 0 else [])]
 
 
 def room_for_rounds(run: Run) -> int:

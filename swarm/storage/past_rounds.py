@@ -64,19 +64,16 @@ def record_reader(state: Path) -> LoadRecord:
 
 def restorable(states: Sequence[Path], until: int) -> tuple[int, Path] | None:
     """The latest round up to `until` that one of these folders can restore, and that folder; None if none can."""
-    found = [(reached, state) for state in states if (reached := _reached(state, until)) is not None]
+    found: list[tuple[int, Path]] = []
+    for state in states:
+        reached = max((number for number in snapshot_rounds(state) if number <= until), default=None)
+        if reached is not None:
+            results, load = result_rounds(state), record_reader(state)
+            with suppress(ProtocolError):  # a missing or damaged record
+                while reached < until and (reached + 1 in results or value_in(load(reached + 1) or b"").keeps_base):
+                    reached += 1
+            found.append((reached, state))
     return max(found, key=lambda each: each[0], default=None)
-
-
-def _reached(state: Path, until: int) -> int | None:
-    """The last round up to `until` that the checkpoints and results in a folder lead to; None without a checkpoint."""
-    reached = max((number for number in snapshot_rounds(state) if number <= until), default=None)
-    if reached is not None:
-        results, load = result_rounds(state), record_reader(state)
-        with suppress(ProtocolError):  # a missing or damaged record
-            while reached < until and (reached + 1 in results or value_in(load(reached + 1) or b"").keeps_base):
-                reached += 1
-    return reached
 
 
 def copies(state: Path, since: int) -> tuple[Path, ...]:

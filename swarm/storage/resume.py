@@ -34,11 +34,10 @@ async def resume(run: Run, store: Store, say: Callable[[str], None], *, until: i
     """
     for round_number in (number for number in store.snapshots() if number <= until):
         head = await _head_at(run, store, round_number)
-        if head is None:
-            say(f"the snapshot of round {round_number} is damaged: it is kept aside, and an older one is used")
-            store.set_aside_snapshot(round_number)
-            continue
-        return await _replay(run, store, head, say, until)
+        if head is not None:
+            return await _replay(run, store, head, say, until)
+        say(f"the snapshot of round {round_number} is damaged: it is kept aside, and an older one is used")
+        store.set_aside_snapshot(round_number)
     return None
 
 

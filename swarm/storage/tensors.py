@@ -110,19 +110,16 @@ def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
         begin, size = _LENGTH.size + length, os.fstat(file.fileno()).st_size
         if begin + max(ends, default=0) != size:
             raise ValueError(f"{path} has not the length that its header says")
-        names = (name for name in raw if only in (None, name))
         dtypes = {name: dtype for dtype, name in _NAMES.items() if only is None or dtype == FLOAT32}
-        return {name: FileVector(path, file.fileno(), *_place(begin, raw[name], dtypes)) for name in names}
-
-
-def _place(begin: int, described: msgspec.Raw, dtypes: Mapping[str, DType]) -> tuple[int, int, DType]:
-    """A vector's first byte in the file, its elements, and its type."""
-    try:
-        entry = msgspec.json.decode(described, type=_Entry)
-    except msgspec.DecodeError:
-        raise ValueError(_NO_VECTOR) from None
-    first, end = entry.data_offsets
-    dtype = dtypes.get(entry.dtype)
-    if dtype is None or not 0 <= first <= end or end - first != dtype.itemsize * entry.shape[0]:
-        raise ValueError(_NO_VECTOR)
-    return begin + first, entry.shape[0], dtype
+        vectors: dict[str, FileVector] = {}
+        for name in (name for name in raw if only in (None, name)):
+            try:
+                entry = msgspec.json.decode(raw[name], type=_Entry)
+            except msgspec.DecodeError:
+                raise ValueError(_NO_VECTOR) from None
+            first, end = entry.data_offsets
+            dtype = dtypes.get(entry.dtype)
+            if dtype is None or not 0 <= first <= end or end - first != dtype.itemsize * entry.shape[0]:
+                raise ValueError(_NO_VECTOR)
+            vectors[name] = FileVector(path, file.fileno(), begin + first, entry.shape[0], dtype)
+        return vectors
