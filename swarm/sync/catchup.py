@@ -120,11 +120,16 @@ class CatchUp:
         looks, is_close = 0, False
         while looks < _MOST_LOOKS:
             before, known = self._reached, self.records.mark
-            await self._look(is_close=is_close)
+            if not is_close:
+                await self._look()
+            elif self.answers.donors:  # only the best donor, since silent ones cost time
+                await self._client.fetch(self._caller, self.answers.donors[0])
             # Nobody keeps the states of a chain that founders have given up: the caller has to switch chains.
             if self._reached == self.records.mark.round or self._client.is_rolled_back:
                 break
-            is_cheap = self._is_replay_cheap()
+            rounds = self.records.mark.round - self._reached - len(self._collected)
+            most = max(self._run.kept_rounds, self._run.state_bytes // self._run.of_round(1).encoded_bytes_total)
+            is_cheap = self._head is not None and rounds <= most
             is_close = is_cheap and await self._replay()
             if not is_close and await self._download():
                 continue  # new pieces came: such looks are not counted
@@ -150,12 +155,8 @@ class CatchUp:
 
     # --- records ------------------------------------------------------------------------------------------------------
 
-    async def _look(self, *, is_close: bool) -> None:
-        """Takes new records. A peer that `is_close` asks only the best donor, since silent ones cost time."""
-        if is_close:
-            for donor in self.answers.donors[:1]:
-                await self._client.fetch(self._caller, donor)
-            return
+    async def _look(self) -> None:
+        """Asks all donors for their heads, and takes their new records."""
         await self._survey()
         answers = self.answers
         # Only a change of chains (swarm.node.chain_switch) may take back records that the head stands on.
@@ -197,12 +198,6 @@ class CatchUp:
         await self._survey()
         return await self._collect(number, chunks)
 
-    def _is_replay_cheap(self) -> bool:
-        run = self._run
-        rounds = self.records.mark.round - self._reached - len(self._collected)
-        most = max(run.kept_rounds, run.state_bytes // run.of_round(1).encoded_bytes_total)
-        return self._head is not None and rounds <= most
-
     async def _replay(self) -> bool:
         """Applies missed rounds in order. Returns whether all could be applied.
 
@@ -242,7 +237,7 @@ class CatchUp:
         last = self.records.mark
         download = await self._download_at(last)
         if download.is_refused and not download.leaves:
-            await self._look(is_close=False)
+            await self._look()
             for mark in self._older_states() if self.records.mark == last else ():
                 download = await self._download_at(mark)
                 if download.leaves:

@@ -68,15 +68,6 @@ def walk(run: Run, state: Path, until: int | None = None, say: Callable[[str], N
         LineageError: a record is missing, or its quorum did not sign it.
     """
     until = last_record(state) if until is None else until
-    steps, fault = _read(run, state, until, say)
-    if fault:
-        raise LineageError(f"{state / 'records'}, round {len(steps) + 1}: {fault}")
-    if len(steps) < until:
-        raise LineageError(f"the record of round {len(steps) + 1} is missing in {state / 'records'}")
-    return steps
-
-
-def _read(run: Run, state: Path, until: int, say: Callable[[str], None]) -> tuple[list[Step], str]:
     load, steps = record_reader(state), list[Step]()
     while len(steps) < until and (held := _STILL_HELD.get(load(len(steps) + 1) or b"")):
         if held.before != end_of(run, steps):
@@ -86,8 +77,14 @@ def _read(run: Run, state: Path, until: int, say: Callable[[str], None]) -> tupl
     try:  # neither this source nor this chain ever waits, so callers need no event loop, and may be inside one
         ChainClient(_Steps(run, steps)).take(folder_source(state, until, say)).send(None)
     except StopIteration as end:
-        return steps, end.value
-    raise AssertionError("reading a folder has waited")
+        fault = end.value
+    else:
+        raise AssertionError("reading a folder has waited")
+    if fault:
+        raise LineageError(f"{state / 'records'}, round {len(steps) + 1}: {fault}")
+    if len(steps) < until:
+        raise LineageError(f"the record of round {len(steps) + 1} is missing in {state / 'records'}")
+    return steps
 
 
 def end_of(run: Run, steps: Sequence[Step]) -> ChainPosition:

@@ -75,26 +75,22 @@ async def find_fork(
         start = max(0, min(our_round, their_round) - back)
         mark = chain.saved_at(start)
         if mark is not None and (theirs := await fetch_records(run, source, mark, our_round + _BEYOND)):
-            fork = _parted(chain, mark, theirs, our_round)
-            if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
-                return fork
-            more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
-            return replace(fork, theirs=(*fork.theirs, *more))
+            break
         if start == 0:
             return None
         back *= 2
-
-
-def _parted(chain: StoredChain, mark: ChainPosition, theirs: Sequence[Decided], our_round: int) -> Fork:
-    """The fork, without the records that both chains have."""
-    at, shared = mark, 0
+    at, shared = mark, 0  # the fork leaves out the records that both chains have
     for item in theirs:
         ours = chain.saved_at(item.value.round)
-        if ours is None or item.value.round > our_round or ours != ChainPosition.after(chain.run, item):
+        if ours is None or item.value.round > our_round or ours != ChainPosition.after(run, item):
             break
         at, shared = ours, shared + 1
-    kept = islice(kept_chain(chain.run, chain.store.load_record, at), max(0, our_round - at.round))
-    return Fork(chain.run, at, tuple(decided for _, decided in kept), tuple(theirs[shared:]))
+    kept = islice(kept_chain(run, chain.store.load_record, at), max(0, our_round - at.round))
+    fork = Fork(run, at, tuple(decided for _, decided in kept), tuple(theirs[shared:]))
+    if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
+        return fork
+    more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
+    return replace(fork, theirs=(*fork.theirs, *more))
 
 
 def _term_of(chain: Sequence[Decided]) -> int:

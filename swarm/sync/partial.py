@@ -62,8 +62,13 @@ class DownloadFile:
         return self.folder / f"{target.round:09d}-{target.state_digest.hex()}"
 
     def targets(self) -> list[Target]:
-        paths = self.folder.iterdir() if self.folder.is_dir() else []
-        return [target for path in paths if (target := _target_of(path.name)) is not None]
+        found: list[Target] = []
+        for path in self.folder.iterdir() if self.folder.is_dir() else ():
+            number, dash, digest = path.name.partition("-")
+            if dash and number.isdecimal():
+                with suppress(ValueError):  # a foreign file
+                    found.append(Target(int(number), bytes.fromhex(digest)))
+        return found
 
     def open(self, target: Target) -> bool:
         """Makes the file of a state, and removes those of others. Returns whether it was there before."""
@@ -103,17 +108,6 @@ class DownloadFile:
         for target in self.targets():
             if target != kept:
                 self.path(target).unlink(missing_ok=True)
-
-
-def _target_of(name: str) -> Target | None:
-    """The state that a file's name stands for; None for a foreign file."""
-    number, dash, digest = name.partition("-")
-    if not (dash and number.isdecimal()):
-        return None
-    try:
-        return Target(int(number), bytes.fromhex(digest))
-    except ValueError:
-        return None
 
 
 @dataclass
@@ -182,9 +176,7 @@ class Partials:
         # All pieces are checked again: those of a lost chain must not pass as the new state's.
         partial.unchecked |= partial.held
         partial.held.clear()
-        for at, chunk in enumerate(self._next_chunks(partial)):
-            if value.keeps_base:
-                break
+        for at, chunk in enumerate(() if value.keeps_base else self._next_chunks(partial)):
             if at not in results or at not in steppable:
                 partial.unchecked.difference_update(self._pieces_of(chunk))
                 continue

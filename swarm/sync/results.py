@@ -7,7 +7,7 @@ second, other holders help with batches from the back. A holder that fails makes
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
 
 from swarm.chain.records import Value
@@ -17,7 +17,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.net.tasks import Signal, all_of, first_of
+from swarm.net.tasks import Signal, all_of, first_of, set_within
 from swarm.net.transport import StreamLostError
 from swarm.vector.grid import Buffer
 
@@ -75,17 +75,15 @@ class _Fetch:
         self.found: dict[int, Buffer] = {}
 
     async def ask_all(self) -> None:
-        is_first_done, first_ends = False, Signal()
+        first_ends = asyncio.Event()
 
         async def begin() -> None:
-            nonlocal is_first_done
             await self._work(len(self.chunks), self.chunks)
-            is_first_done = True
-            first_ends.fire()
+            first_ends.set()
 
         async def help_later() -> None:
             pause_s = _ALONE_S
-            while self.unasked and not is_first_done and not await first_ends.wait_within(pause_s):
+            while self.unasked and not first_ends.is_set() and not await set_within(first_ends, pause_s):
                 batch = -(-len(self.chunks) // _BATCHES)
                 await all_of(*(self._work(batch, self.chunks[::-1]) for _ in range(_HELPERS)))
                 # A peer gives the results of a proposal only once it has checked them, which takes seconds.
@@ -139,26 +137,20 @@ async def results_from(
     """
     run = run.of_round(value.round)
     limit_bytes = run.encoded_bytes(0) + wire.MAX_CHUNK_OVERHEAD_BYTES
-    for start in range(0, len(chunks), MOST_ASKED):
-        batch = tuple(chunks[start : start + MOST_ASKED])
-        try:
+    with suppress(StreamLostError, ProtocolError, TimeoutError):
+        for start in range(0, len(chunks), MOST_ASKED):
+            batch = tuple(chunks[start : start + MOST_ASKED])
             stream = await caller.open_bulk(donor, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
-        except StreamLostError:
-            return
-        try:
-            for chunk in batch:
-                async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_s):
-                    answer = await stream.receive(wire.ChunkResult | wire.Missing, limit_bytes)
-                if isinstance(answer, wire.Missing):
-                    yield chunk, None
-                    continue
-                if result_digest(answer.contributors, answer.data) != value.chunk_digests[chunk]:
-                    return
-                run.result_codec.check(answer.data, run.grid.length(chunk))
-                if check is not None:
-                    check(answer.data, run.grid.length(chunk))
-                yield chunk, bytes(answer.data)
-        except (StreamLostError, ProtocolError, TimeoutError):
-            return
-        finally:
-            stream.close()
+            with closing(stream):
+                for chunk in batch:
+                    async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_s):
+                        answer = await stream.receive(wire.ChunkResult | wire.Missing, limit_bytes)
+                    if isinstance(answer, wire.Missing):
+                        yield chunk, None
+                        continue
+                    if result_digest(answer.contributors, answer.data) != value.chunk_digests[chunk]:
+                        return
+                    run.result_codec.check(answer.data, run.grid.length(chunk))
+                    if check is not None:
+                        check(answer.data, run.grid.length(chunk))
+                    yield chunk, bytes(answer.data)

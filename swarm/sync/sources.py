@@ -9,7 +9,7 @@ Subclasses say which data is fetched and where it is kept.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -106,10 +106,9 @@ class Pieces:
         took_s = now_s - line.since_s
         line.piece_s = took_s if line.piece_s is None else line.piece_s + _NEWEST_SHARE * (took_s - line.piece_s)
         line.since_s = now_s
-        if index not in self._missing:
-            return False
-        del self._missing[index]
-        return True
+        is_first = index in self._missing
+        self._missing.pop(index, None)
+        return is_first
 
     def leave(self, donor: PeerId) -> None:
         """Forgets a lost donor. Pieces that only this donor was asked for will be asked for again."""
@@ -121,21 +120,18 @@ class Pieces:
     def _take_over(self, donor: PeerId, line: _Line, now_s: float) -> list[int]:
         """The piece that other donors would send last, if `donor` is quicker."""
         mine_s = (len(line.asked) + 1) * (line.piece_s or _UNPROVEN_S)
-        awaited = [(due_s, index) for due_s, index in self._awaited(donor, now_s) if due_s > mine_s]
-        return [max(awaited)[1]] if awaited else []
-
-    def _awaited(self, donor: PeerId, now_s: float) -> Iterator[tuple[float, int]]:
-        """Pieces that other donors owe and `donor` does not, each with the seconds until it should come."""
-        for other, line in self._lines.items():
+        awaited: list[tuple[float, int]] = []  # the seconds until a piece should come, and the piece
+        for other, theirs in self._lines.items():
             if other == donor:
                 continue
             # A donor that is silent for longer than its pieces usually take counts as that slow.
-            silent_s = now_s - line.since_s
-            piece_s = float("inf") if line.piece_s is None else max(line.piece_s, silent_s)
-            for place, index in enumerate(line.asked):
+            silent_s = now_s - theirs.since_s
+            piece_s = float("inf") if theirs.piece_s is None else max(theirs.piece_s, silent_s)
+            for place, index in enumerate(theirs.asked):
                 askers = sum(index in one.asked for one in self._lines.values())
-                if index in self._missing and askers < _MOST_ASKED and index not in self._lines[donor].asked:
-                    yield (place + 1) * piece_s, index
+                if index in self._missing and askers < _MOST_ASKED and index not in line.asked:
+                    awaited.append(((place + 1) * piece_s, index))
+        return [max(awaited)[1]] if awaited and max(awaited)[0] > mine_s else []
 
 
 def _window(piece_s: float | None) -> int:
@@ -248,8 +244,14 @@ class Sources(ABC):
             return "lost"
         try:
             refused = await self._shown(stream)
+            if isinstance(refused, wire.Missing):
+                self.is_refused = True
+                return "over"
             if refused is not None:
-                return self._refusal(donor, refused)
+                if donor not in self._refused:
+                    self._report(donor, f"gives no {self._subject.removeprefix('the ')}: {refused.reason}")
+                self._refused.add(donor)
+                return "busy" if refused.code == BUSY else "over"
             self._giving.add(donor)
             await self._take(donor, stream)
         except ProtocolError as error:
@@ -272,15 +274,6 @@ class Sources(ABC):
 
     def _distrust(self, donor: PeerId) -> None:  # noqa: B027
         """Is called with a donor that showed the right digests and sent other pieces; does nothing by default."""
-
-    def _refusal(self, donor: PeerId, answer: wire.Missing | wire.Refusal) -> Literal["busy", "over"]:
-        if isinstance(answer, wire.Missing):
-            self.is_refused = True
-            return "over"
-        if donor not in self._refused:
-            self._report(donor, f"gives no {self._subject.removeprefix('the ')}: {answer.reason}")
-        self._refused.add(donor)
-        return "busy" if answer.code == BUSY else "over"
 
     async def _take(self, donor: PeerId, stream: AuditedStream) -> None:
         """Requests, receives and checks pieces until all are here.

@@ -67,12 +67,6 @@ class Upload:
         """Rounds among slow peers never show what a fast uplink can do, but downloads do."""
         return max([self._up_bps(), *self._given_bps])
 
-    @property
-    def _spare_bps(self) -> float:
-        if self._run is None or not self._reduces_s:
-            return 0.0
-        return self._link_bps - _MARGIN * self._round_bits / min(self._reduces_s)
-
     def see(self, event: events.AnyEvent) -> None:
         """Learns from this peer's own events whether a data phase is on.
 
@@ -103,7 +97,10 @@ class Upload:
     async def turn(self, size_bytes: int) -> None:
         """Waits until so many bytes may go."""
         if self._is_yielding:
-            cost_s = 8 * size_bytes / max(SHARE * (self._up_bps() or _UNMEASURED_BPS), self._spare_bps)
+            share_bps = SHARE * (self._up_bps() or _UNMEASURED_BPS)
+            if self._run is not None and self._reduces_s:
+                share_bps = max(share_bps, self._link_bps - _MARGIN * self._round_bits / min(self._reduces_s))
+            cost_s = 8 * size_bytes / share_bps
             self._free_s = until_s = max(monotonic_s(), self._free_s) + cost_s
             try:
                 while self._is_yielding and (left_s := until_s - monotonic_s()) > 0:
