@@ -126,14 +126,10 @@ class PeerInRun:
         """A day of rounds of this length."""
         company, rounds = self.company, write_budget.DAY_S / round_s
         needs = needs_of(self.charter, self.choices)
-        trains, owned, chunks = self.choices.has_trainer, self.owned, self._run.grid.chunks
-        # Frames with parts and results, in a round.
-        sent = chunks * (trains * (1 - owned) + owned * (company.seats - 1))
-        received = chunks * (owned * (company.trainers - trains) + 1 - owned)
+        sent, received = self._chunk_frames()
         small, partners = self._small_frames(round_s), self._partners()
         evidence = (sent + small) * (ENTRY_BYTES + DIGEST_BYTES) + (received + small) * DIGEST_BYTES
-        signed = min(company.seats, _VOTERS + company.auxiliary) if has_short_seats(self._run) else company.seats
-        record = signed * _JOIN_BYTES + (company.seats - signed) * SEAT_BYTES + chunks * _CHUNK_BYTES
+        record = self._record_bytes()
         growth = evidence + 2 * partners * RECEIPT_BYTES + HEAD_BYTES + PAGE_BYTES * math.ceil(record / PAGE_BYTES)
         written = growth + self._saved_bytes(round_s, needs.rung or "float32") + PAGE_BYTES * 3 * (partners + 3)
         written += needs.round_written_bytes
@@ -172,8 +168,14 @@ class PeerInRun:
         company, trains = self.company, self.choices.has_trainer
         return round_traffic(self.charter, seats=company.seats, trainers=company.trainers, owned=owned, trains=trains)
 
+    def _chunk_frames(self) -> tuple[float, float]:
+        """Parts and results that it sends in a round, and those that it receives."""
+        company, trains, owned, chunks = self.company, self.choices.has_trainer, self.owned, self._run.grid.chunks
+        sent = trains * (1 - owned) + owned * (company.seats - 1)
+        return chunks * sent, chunks * (owned * (company.trainers - trains) + 1 - owned)
+
     def _small_frames(self, round_s: float) -> float:
-        """The frames that it sends in a round besides parts and results."""
+        """All other frames that it sends in a round."""
         run, seats, dialable = self._run, self.company.seats, self.company.dialable
         polls = round_s / usual_pause_s(run, round_s) * 0.8
         lanes = sum(map(bool, self._shares)) if seats <= MAX_GROUP_PEERS else 1
@@ -186,12 +188,16 @@ class PeerInRun:
         busy_s = min(0.8 * round_s, 8 * max(self.round_bytes) / self.link_bps)
         as_leader = seats * (busy_s / max(HEARTBEAT_S, run.beat_s) + polls + 3)
         relayed = _RELAYED_FRAMES * (seats - dialable) ** 2 / seats / dialable
-        share_led = 1 / dialable
-        if self.charter.quorum.kind == "committee":  # a newcomer is in a committee only if that lacks dialable peers
-            has_place = self.company.auxiliary < _VOTERS or not self.choices.has_trainer
-            votes = (self.votes and has_place) or dialable < _VOTERS or seats <= _VOTERS
-            share_led = votes / min(_VOTERS, dialable)
-        return frames + 3 * clocks + self._partners() - called + relayed + share_led * as_leader
+        return frames + 3 * clocks + self._partners() - called + relayed + self._leading_share() * as_leader
+
+    def _leading_share(self) -> float:
+        """The part of the rounds that it leads. A newcomer is in a committee only if that lacks dialable peers."""
+        company = self.company
+        if self.charter.quorum.kind != "committee":
+            return 1 / company.dialable
+        has_place = company.auxiliary < _VOTERS or not self.choices.has_trainer
+        votes = (self.votes and has_place) or company.dialable < _VOTERS or company.seats <= _VOTERS
+        return votes / min(_VOTERS, company.dialable)
 
     def _partners(self) -> float:
         """Exchanges of heads and receipts in a round. Every peer calls dialable ones."""
@@ -201,6 +207,11 @@ class PeerInRun:
 
     def _announcements(self, round_s: float) -> float:
         return 1 + round_s / max(5.0, rest_s(self._run))
+
+    def _record_bytes(self) -> float:
+        seats = self.company.seats
+        signed = min(seats, _VOTERS + self.company.auxiliary) if has_short_seats(self._run) else seats
+        return signed * _JOIN_BYTES + (seats - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
 
     def _saved_bytes(self, round_s: float, rung: Rung) -> float:
         """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""

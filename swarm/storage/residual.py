@@ -138,25 +138,8 @@ class Residual:
         """
         fragments, others = self._fragments, Turns()
         kept = [self._pin(fragment) for fragment in range(fragments.count)]
-        if is_by_chunk:
-            for chunk in range(fragments.whole.chunks):
-                place, fragment = divmod(chunk, fragments.count)
-                length = fragments.whole.length(chunk)
-                kept[fragment].put_codes(place, read(INT8_CODEC.encoded_bytes(length)))
-                await others.after(length)
-        else:  # release 0.5 cut the whole grid out of one fragment after the other
-            lengths = map(fragments.whole.length, range(fragments.whole.chunks))
-            ahead_n = np.empty(0, np.float32)
-            for of_fragment in kept:
-                for place in range(of_fragment.grid.chunks):
-                    wanted = of_fragment.grid.length(place)
-                    while ahead_n.size < wanted:
-                        length = next(lengths)
-                        codes = read(INT8_CODEC.encoded_bytes(length))
-                        ahead_n = np.concatenate([ahead_n, INT8_CODEC.decode(codes, length)])
-                    of_fragment.put(place, ahead_n[:wanted])
-                    ahead_n = ahead_n[wanted:]
-                    await others.after(wanted)
+        for elements in (_put_by_chunk if is_by_chunk else _put_by_fragment)(fragments, kept, read):
+            await others.after(elements)
         self._kept = [*kept]
 
 
@@ -174,6 +157,30 @@ def _parts(fragments: Fragments, pins: Sequence[Int8Chunks], round_number: int, 
     finally:
         for pin in pins:
             pin.release()
+
+
+def _put_by_chunk(fragments: Fragments, kept: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
+    """Puts the chunks of a file, and yields the elements of each."""
+    for chunk in range(fragments.whole.chunks):
+        place, fragment = divmod(chunk, fragments.count)
+        length = fragments.whole.length(chunk)
+        kept[fragment].put_codes(place, read(INT8_CODEC.encoded_bytes(length)))
+        yield length
+
+
+def _put_by_fragment(fragments: Fragments, kept: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
+    """The same for release 0.5, which cut the whole grid out of one fragment after the other."""
+    lengths = map(fragments.whole.length, range(fragments.whole.chunks))
+    ahead_n = np.empty(0, np.float32)
+    for of_fragment in kept:
+        for place in range(of_fragment.grid.chunks):
+            wanted = of_fragment.grid.length(place)
+            while ahead_n.size < wanted:
+                length = next(lengths)
+                ahead_n = np.concatenate([ahead_n, INT8_CODEC.decode(read(INT8_CODEC.encoded_bytes(length)), length)])
+            of_fragment.put(place, ahead_n[:wanted])
+            ahead_n = ahead_n[wanted:]
+            yield wanted
 
 
 @dataclass(frozen=True)

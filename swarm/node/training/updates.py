@@ -206,16 +206,9 @@ class UpdateTracker:
             await self._carry_over(round_number, offer)
             return
         if decided is not None and self._has_counted_earlier(offer, decided):
-            # The earlier process's update had the residual, which must not count twice.
-            fragment = self._fragment(round_number)
-            if offer is not None and offer.is_spent:
-                self._drop(round_number, offer.tokens - self._carried[fragment], RESTARTED)
+            if not await self._take_residual_out(round_number, offer):
                 self._end_island(round_number, tokens)
                 return
-            if offer is not None:
-                await self._residual.take_from(fragment, offer.x_N)
-                offer.tokens -= self._carried[fragment]
-            self._forget(round_number)
         elif offer is not None and decided is not None and decided.roster.is_giver(self._me):
             await self._settle(offer, decided, reduction)
             self._end_island(round_number, tokens)
@@ -240,6 +233,21 @@ class UpdateTracker:
         if not (self._rounds == 1 and is_other and decided.roster.is_giver(self._me)):
             return False
         return decided.roster.index[self._me] in decided.averaged
+
+    async def _take_residual_out(self, round_number: int, offer: Offer | None) -> bool:
+        """Takes the residual out of an offer: an earlier process's update had it, and it must not count twice.
+
+        Returns False if the whole offer is lost.
+        """
+        fragment = self._fragment(round_number)
+        if offer is not None and offer.is_spent:
+            self._drop(round_number, offer.tokens - self._carried[fragment], RESTARTED)
+            return False
+        if offer is not None:
+            await self._residual.take_from(fragment, offer.x_N)
+            offer.tokens -= self._carried[fragment]
+        self._forget(round_number)
+        return True
 
     async def _settle(self, offer: Offer, decided: Decided, reduction: Reduction | None) -> None:
         """Settles the offer in a round whose roster has this peer's update."""
