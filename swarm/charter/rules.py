@@ -108,8 +108,8 @@ def check_charter(charter: manifest.Charter) -> None:
     """
     check_needs(charter)
     _check_run_and_model(charter)
+    _check_round(charter)  # first, because fragments are counted in its chunks
     _check_training(charter)
-    _check_round(charter)
     _check_people(charter)
     if charter.training.round_seconds:
         check_number("training.round_seconds", charter.training.round_seconds, MIN_ROUND_S, MAX_ROUND_S)

@@ -85,7 +85,7 @@ async def punch(taken: socket.socket, there: Punch) -> socket.socket:
                     return taken
         except (OSError, TimeoutError) as error:
             if monotonic_s() + _PAUSE_S >= until_s:
-                raise OSError(f"no direct connection to {there.host}: {error or 'no answer'}") from None
+                raise OSError(f"no direct connection to {there.host}: {str(error) or 'no answer'}") from None
         await asyncio.sleep(_PAUSE_S)
         taken = _bound(family, port)
 

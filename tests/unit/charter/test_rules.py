@@ -120,6 +120,7 @@ def test_parts_of_a_model_are_for_plain_means_and_have_sixteen_chunks_and_a_step
     check_charter(in_parts(4))
     check_charter(replace(made, training=replace(made.training, waits=False)))
     _refused(in_parts(5), "training.fragments = 5 needs 80 chunks, and the model has 64 of .*: take fewer fragments")
+    _refused(in_parts(4, reduce=replace(made.reduce, chunk_elements=0)), "reduce.chunk_elements")
     _refused(in_parts(4, steps=3), "training.fragments")
     _refused(in_parts(4, aggregation=SecureSum()), "are for plain means of mode diloco")
     gradient = replace(made.training, mode="gradient", waits=False)
