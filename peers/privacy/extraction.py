@@ -269,4 +269,8 @@ def score_of(folder: Path, model: Any = None) -> Score:
         raise ModelError(
             f"{folder} cannot be loaded: {next(iter(str(error).splitlines()), 'no cause given')}"
         ) from None
-    return causal_score(model, lambda text: tokenizer(text)["input_ids"])
+
+    def encode(text: str) -> Sequence[int]:
+        return tokenizer(text)["input_ids"]
+
+    return causal_score(model, encode)

@@ -46,8 +46,18 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @classmethod
     def of(cls, dataset: Dataset, *, digest: str = "", files: int = 0, bytes: int = 0) -> "DataUsed":
         """A data set of a policy. Without a digest it is known by its name only."""
-        described = msgspec.structs.asdict(dataset) | {"digest": digest, "files": files, "bytes": bytes}
-        return cls(**{name: described[name] for name in cls.__struct_fields__})
+        return cls(
+            name=dataset.name,
+            label=dataset.label,
+            residency=dataset.residency,
+            licence=dataset.licence,
+            uses=dataset.uses,
+            privacy=dataset.privacy,
+            language=dataset.language,
+            digest=digest,
+            files=files,
+            bytes=bytes,
+        )
 
 
 class Artefact(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

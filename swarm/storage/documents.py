@@ -37,7 +37,7 @@ class DocumentStore:
 
     def take(self, rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
         """Keeps and returns the new documents that are valid under the rules on record and the held documents."""
-        waiting = dict.fromkeys(documents[:MOST_AT_ONCE], ("", ""))
+        waiting: dict[bytes, tuple[str, str]] = dict.fromkeys(documents[:MOST_AT_ONCE], ("", ""))
         taken: list[bytes] = []
         is_moving = True
         while is_moving and waiting:
