@@ -129,7 +129,7 @@ class Trainers:
                 for name, parameter in self._parameters[peer].items():
                     parameter.grad = None if had_gradient else self._gradient_views[peer][name]
         for group in self._inner.param_groups:
-            group["lr"] = lr
+            group["lr"] = lr * (outer.inner_lr_factor if outer else 1)
         follow_outer_step(self._inner.param_groups, outer)
         self._inner.step()
 

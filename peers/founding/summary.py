@@ -20,6 +20,7 @@ from peers.machine.needs import Needs, needs_of, rungs_for
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_time
 from swarm.chain.run import Run
+from swarm.chain.schedule import MOST_INNER_FACTOR
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov
 from swarm.charter.model import text_config
 
@@ -75,6 +76,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     shape = f"{training.batch_size:,} x {training.sequence_length:,}"
     expiry = datetime.fromtimestamp(charter.run.expires, UTC)
     whose = "all peers together" if training.due == "seconds" else "each peer"
+    raised = f"; up to {MOST_INNER_FACTOR:g} times that with many peers" * Run(charter).is_adaptive
     of_adapter = [
         ("adapter", f"LoRA of rank {model.adapter.rank}, alpha {model.adapter.alpha}", "--lora"),
         ("layers", ",".join(model.adapter.targets), "--lora-targets"),
@@ -85,7 +87,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
         ("context", f"{training.sequence_length:,} tokens", "--sequence-length"),
         ("batch", f"{shape} = {step_tokens:,} tokens a step and peer", "--batch-size"),
         ("inner", _OPTIMIZERS[training.recipe.optimizer], "--inner-optimizer"),
-        ("rate", f"{training.inner_lr:g} at its peak", "--inner-lr"),
+        ("rate", f"{training.inner_lr:g} at its peak{raised}", "--inner-lr"),
         ("warm-up", f"{training.recipe.warmup_steps:,} steps of {whose}", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
         *_round_rows(charter, options),

@@ -26,6 +26,8 @@ _RISE = 1.0
 before a crowd's gain multiplies it."""
 _DECAYED_GAIN = 1.8
 """The outer step multiplies weight decay too. The charter's weight decay is meant for this factor."""
+MOST_INNER_FACTOR = 1.8
+"""The limits on means know only the charter's rate, and allow for `lengths.MOST_REACHES` times as much."""
 _LAG_SHARE = 1 / 3
 """Of the steps between two syncs. An inner momentum that lags by more swings against the outer one, and diverges."""
 
@@ -58,11 +60,14 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
     lr = max(1.0, rule.rate(peers) / gain)
     total = min((before.tokens if before else 0) + sum(tokens), 2**62)
     momentum = 1 - 1 / gain
+    # A larger batch takes a higher rate. Only a little higher here, because peers also drift apart with it.
+    inner_lr_factor = min(MOST_INNER_FACTOR, math.sqrt(math.sqrt(gain)))
     return OuterStep(
         lr=lr,
         momentum=momentum,
         fade=decay.share(number + 1, total),
-        weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * gain)),
+        inner_lr_factor=inner_lr_factor,
+        weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * gain)) / inner_lr_factor,
         most_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / momentum if momentum else None,
         level=level,
         tokens=total,

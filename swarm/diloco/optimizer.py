@@ -114,7 +114,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.lr_decay = RateDecay()
         """How the built-in trainer's learning rate falls, by the rules in force."""
         self.inner_lr = training.inner_lr
-        """The charter's peak rate, by the rules in force."""
+        """The peak rate, by the rules in force. An adaptive outer schedule raises it in a large swarm."""
         self.outer_step: OuterStep | None = None
         """The last one on record under an adaptive schedule. Weight decay and momentum follow it."""
         self.is_interrupted = False
@@ -379,6 +379,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._start_counting()
         self._round, self.lr_decay, self.outer_step = base.round, base.lr_decay, base.outer_step
         self.inner_lr = base.inner_lr or self._training.inner_lr
+        self.inner_lr *= base.outer_step.inner_lr_factor if base.outer_step else 1
         follow_outer_step(self.param_groups, base.outer_step)
         self._count.follow(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)

@@ -41,8 +41,9 @@ class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     lr: float = 1.0
     momentum: float = 0.0
     fade: float = 1.0
+    inner_lr_factor: float = 1.0
     weight_decay_share: float = 1.0
-    """The factor for the trainers' weight decay from this record on."""
+    """The factors for the trainers' rate and weight decay from this record on."""
     most_inner_lag: float | None = None
     """Steps by which the trainers' own momentum may delay a gradient."""
     level: float = 1.0

@@ -20,6 +20,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from benchmarks.harness import fingerprint, to_json
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
+from peers.founding.presets import FROM_SCRATCH
 from peers.models.model import load_vector
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
@@ -73,7 +74,7 @@ def main() -> int:
     machine, learner = fingerprint(), Transformer(given.cache.resolve())
 
     async def play() -> list[Phase]:
-        crew = Crew(learner, _CHUNK_ELEMENTS, _WARMUP_STEPS)
+        crew = Crew(learner, _CHUNK_ELEMENTS, _WARMUP_STEPS, outer=FROM_SCRATCH)
         return await Story(crew, _CROWD, lambda phase: print(phase, flush=True)).play()
 
     with memoised():

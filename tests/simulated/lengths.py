@@ -111,7 +111,8 @@ class Crew:
         shares = (share_by_tokens(charter.training, charter.lr_decay, head.round + 1, count) for count in counts)
         self.tokens += steps * STEP_TOKENS
         weights_N = head.base_N[:] - self._unsent.get(number, 0)
-        self._learner.train(number, weights_N, [charter.training.inner_lr * share for share in shares])
+        peak = charter.training.inner_lr * (head.step.inner_lr_factor if head.step else 1)
+        self._learner.train(number, weights_N, [peak * share for share in shares])
         unsent_N = self._unsent[number] = head.base_N[:] - weights_N
         update_N, fragments = np.zeros_like(unsent_N), self.sim.run_info.fragments
         for there, here in fragments.places(fragments.of_round(head.round + 1)):

@@ -48,13 +48,13 @@ def adopted() -> Trials:
     setting = _open_setting(AdoptedTask)
     job = setting.job(*setting.paced(4, _OPEN_STEPS, 8), SEED)
     yield from (("plain mean", _with(job, PRETRAINED, inner_lr=rate)) for rate in (3e-5, 6e-5))
-    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (7.5e-6, 1.5e-5, 3e-5))
+    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (5e-6, 1e-5, 3e-5))
 
 
 def adapter() -> Trials:
     job = _of_members(_open_setting(AdapterTask), _OPEN_STEPS, 8)
     yield from (("rate 1.4", _with(job, ADAPTER, inner_lr=rate)) for rate in (5e-4, 1e-3))
-    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (1.25e-4, 2.5e-4, 1e-3))
+    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (1e-4, 2.5e-4, 1e-3))
 
 
 def _open_setting(kind: type[AdoptedTask]) -> Setting:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from peers.founding.presets import FROM_SCRATCH
 from peers.training.learning_rate import share_by_tokens
+from swarm.chain.lengths import MOST_REACHES
 from swarm.chain.run import Run
 from swarm.chain.schedule import kept_step, next_step
 from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
@@ -42,11 +43,12 @@ def test_more_peers_get_more_momentum_and_less_weight_decay() -> None:
     few, many, crowd = map(step_of, (2, 8, 10_000))
     assert 0 < few.momentum < many.momentum <= crowd.momentum == pytest.approx(FROM_SCRATCH.momentum)
     assert 1 >= few.weight_decay_share > many.weight_decay_share >= crowd.weight_decay_share > 0
+    assert 1 < few.inner_lr_factor < many.inner_lr_factor <= crowd.inner_lr_factor < MOST_REACHES / 2
 
 
 def test_a_lone_peer_gets_its_own_update_even_after_a_crowd() -> None:
     step = step_of(1, step_of(50))
-    assert np.array_equal(moved(ENDLESS, step, 1), -MEAN_N) and step.weight_decay_share == 1
+    assert np.array_equal(moved(ENDLESS, step, 1), -MEAN_N) and step.weight_decay_share == step.inner_lr_factor == 1
 
 
 @pytest.mark.parametrize("decay", [RateDecay(tokens=2400), RateDecay(from_round=2)])

@@ -58,7 +58,7 @@ class Node(FakeNode):
 
     def give_base(self, round_number: int, base_N: np.ndarray) -> None:
         self.put(base_N)
-        step = OuterStep(weight_decay_share=0.5**round_number) if self.is_adaptive else None
+        step = OuterStep(inner_lr_factor=1.25, weight_decay_share=0.5**round_number) if self.is_adaptive else None
         self.send(Base(round_number, lr_decay=self.decay, outer_step=step))
 
     def hear(self) -> FromTrainer:
@@ -148,7 +148,7 @@ def test_a_recipe_clips_warms_up_and_decays(shard: Path, tmp_path: Path) -> None
         groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
         inner = optimizers.setdefault(0, torch.optim.AdamW(groups, betas=(0.9, 0.95), fused=True))
         for group in inner.param_groups:
-            group["lr"] = OLD.inner_lr * shares[number]
+            group["lr"] = 1.25 * OLD.inner_lr * shares[number]
         inner.param_groups[0]["weight_decay"] = 0.05 if number < OLD.inner_steps else 0.025
         causal_loss(model, tokens_BL).backward()
         assert nn.utils.clip_grad_norm_(model.parameters(), 0.5) > 0.5, "there is something to clip"
