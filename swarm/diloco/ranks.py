@@ -10,6 +10,7 @@ import logging
 import os
 from contextlib import contextmanager
 from datetime import timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from swarm.errors import UsageError
@@ -23,7 +24,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("tapestry")
 _PATIENCE = timedelta(days=30)
 """Ranks wait while the first one waits for a round, or packs a large text. Their parent process notices deaths."""
-_COUNT, _HERE, _NUMBER = "WORLD_SIZE", "LOCAL_WORLD_SIZE", "RANK"
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_COUNT, _NUMBER = "WORLD_SIZE", "RANK"
 """Variables that `torchrun` sets for the processes that it starts."""
 BOARD_VARIABLE = "TAPESTRY_RANKS_FD"
 """Names memory with a byte for each rank: it tells the process that started the ranks which of them wait for others."""
@@ -146,7 +148,7 @@ def ranks_here() -> Ranks:
     Processes without such a group are peers of their own, each with a state folder of its own.
 
     Raises:
-        UsageError: the ranks are on several machines.
+        UsageError: the ranks are on several machines, or in several containers.
     """
     count = int(os.environ.get(_COUNT, "1"))
     if count == 1:
@@ -159,9 +161,19 @@ def ranks_here() -> Ranks:
             count,
         )
         return ALONE
-    if int(os.environ.get(_HERE, str(count))) != count:
-        raise UsageError("a peer is one machine: start the loop on each with `torchrun --standalone`")
-    return among(int(os.environ[_NUMBER]), count)
+    ranks = among(int(os.environ[_NUMBER]), count)
+    # Ranks open the first one's files by its process id. Elsewhere, that id would name an unrelated process.
+    if len(set(ranks.gather(_pid_namespace().encode()))) > 1:
+        raise UsageError("a peer is one machine or container: start the loop in each with `torchrun --standalone`")
+    return ranks
+
+
+def _pid_namespace() -> str:
+    """Equal for processes that know each other by the same ids. A launcher such as `srun` does not tell that."""
+    try:
+        return f"{_BOOT_ID.read_text()}{Path('/proc/self/ns/pid').readlink()}"
+    except OSError:
+        return os.uname().nodename
 
 
 def among(number: int, count: int) -> Ranks:
