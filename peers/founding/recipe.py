@@ -26,8 +26,8 @@ GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
 """Speeds in training: of a gaming GPU, and of one or two cores."""
 USUAL_SWARM, _USUAL_PEERS = f"{PEERS} PCs for 8 hours a day", PEERS / 3
 """Assumed without `--peers`: in words, and as machines that train at once."""
-SPARE_SHARE = 0.1
-"""Of a plan's time. In `tapestry bench home`, downloads and outages delay its end by 2 to 8 %."""
+SPARE_SHARE = 0.15
+"""Of a plan's time. In `tapestry bench home`, downloads and outages delay its end by 2 to 13 %."""
 DAY_S = 86_400
 _CPU_STEP_S, _LEAST_LENGTH = 5.0, 128
 """A CPU's step is cut to this time, since Ctrl+C and every round wait for a whole step."""

@@ -96,7 +96,7 @@ def days_of(options: RunOptions) -> int:
 @pytest.mark.parametrize("peers", [8, 50, 200])
 def test_the_charter_outlasts_the_simulated_decay(peers: int) -> None:
     simulated = json.loads((RESULTS / f"home/decay-{peers}.json").read_text())
-    assert simulated["decay_day"] / (1 - DECAY_SHARE) < days_of(RunOptions(peers=peers, tflops=30)) == 99
+    assert simulated["decay_day"] / (1 - DECAY_SHARE) < days_of(RunOptions(peers=peers, tflops=30)) == 104
 
 
 def test_the_days_stay_without_a_named_swarm_and_with_typed_tokens() -> None:
