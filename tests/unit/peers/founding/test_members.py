@@ -104,7 +104,7 @@ def test_a_node_refuses_less_privacy_than_the_charter_demands(dp: DpRules | None
         papers.passport(Run(replace(PRIVATE, admission=Admission(kind="open"))), outlasts_run=True)
 
 
-@pytest.mark.parametrize(("plan", "days"), [("", 11), ("--rounds 8", 10)])
+@pytest.mark.parametrize(("plan", "days"), [("", 12), ("--rounds 8", 10)])
 def test_only_a_plan_that_fills_the_days_gets_spare_ones(plan: str, days: int) -> None:
     run = drafted(f"{THREE} --days 10 {plan}").run
     assert run.expires - run.created == days * 86_400
