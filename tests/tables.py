@@ -246,7 +246,7 @@ def home() -> Rows:
         bars = [next((bar for bar in one["bars"] if bar["name"] == field), {}) for one in runs]
         marks = [{True: "", False: ", **missed**", None: ", not judged"}[bar.get("met", True)] for bar in bars]
         cells = (shown(field, one.get(field)) + mark for one, mark in zip(runs, marks, strict=True))
-        yield title, shown(field, bars[0]["limit"]) if bars[0] else "", *(cell.removeprefix("-, ") for cell in cells)
+        yield title, shown(field, bars[-1]["limit"]) if bars[-1] else "", *(cell.removeprefix("-, ") for cell in cells)
     yield from (f"- {_origin(name)}" for name in names)
 
 
