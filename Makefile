@@ -227,7 +227,7 @@ scaling: setup #: the worth of 1 to 32 peers in long and short runs, with three 
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --rough --out benchmarks/results
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --size short --out benchmarks/results/short
 
-outer_steps: setup #: the trials behind the outer step of new models, adopted models and adapters (40 CPU minutes)
+outer_steps: setup #: compares outer steps for new models, adopted models and adapters
 	for kind in scratch adopted adapter; do $(BIN)/python -m tests.lab.outer_steps $$kind --out benchmarks/results/outer || exit; done
 
 curves: setup #: loss over 200 rounds of a real training, with broken peers and a larger model too (about an hour and a half)

@@ -1,4 +1,4 @@
-"""The trials behind `found`'s outer steps, on a text and a seed that `tapestry bench scaling` does not judge."""
+"""Compares `found`'s outer steps with others, on a text and a seed that `tapestry bench scaling` does not judge."""
 
 from collections.abc import Iterator
 from typing import Any
