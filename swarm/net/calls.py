@@ -10,7 +10,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
-from swarm.net.transport import StreamLostError, closed_on_error
+from swarm.net.transport import StreamLostError
 from swarm.sovereignty.permit import Permit
 
 F = TypeVar("F")
@@ -58,9 +58,12 @@ class Caller:
         try:
             async with asyncio.timeout(limit_s):
                 stream = await opening
-                with closed_on_error(stream.close):
+                try:
                     await stream.send(self._hello())
                     await stream.send(request, permit)
+                except BaseException:
+                    stream.close()
+                    raise
                 return stream
         except TimeoutError:
             raise StreamLostError(f"{peer} did not answer within {limit_s:.1f} s") from None
