@@ -41,7 +41,7 @@ def save_weights(
     named = named_parameters(made)
     check_length(named, base_N)
     at = {id(place.whole): place for place in places(named)}
-    saved = _saved(made)
+    saved = saved_tensors(made)
 
     def empty(name: str, device: str) -> Tensor:
         tensor = saved[name]
@@ -84,7 +84,7 @@ def write_index(folder: Path, shards: Sequence[Collection[str]], size_bytes: int
         (folder / INDEX_NAME).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
 
 
-def _saved(made: Any) -> dict[str, Tensor]:
+def saved_tensors(made: Any) -> dict[str, Tensor]:
     """The tensors that go into files. A tied one goes under the name that the others are tied to."""
     state: dict[str, Tensor] = made.state_dict(keep_vars=True)
     names = [name for name in state if name not in (made._keys_to_ignore_on_save or ())]

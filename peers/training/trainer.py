@@ -9,6 +9,7 @@ import os
 import shutil
 import socket
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir, mkdtemp
@@ -32,13 +33,14 @@ if TYPE_CHECKING:
     from swarm.node.training.link import TrainerEnd
 
 
-def main() -> None:
+def main(work: Callable[[TrainerConfig], None]) -> None:
+    """Runs a trainer or a gateway as a process, with the exit codes that its supervisor expects."""
     config = msgspec.json.decode(sys.argv[1], type=TrainerConfig)
     if config.parent_pid:
         die_with_parent(config.parent_pid)
     ignore_stop_signals()
     try:
-        train(config)
+        work(config)
     except NetworkError:
         sys.exit(NODE_GONE)
     except TapestryError as error:
@@ -219,4 +221,4 @@ def _start(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
 
 
 if __name__ == "__main__":
-    main()
+    main(train)

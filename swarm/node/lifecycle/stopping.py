@@ -17,6 +17,7 @@ from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S
 from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.membership import RunExpiredError
 from swarm.node.training.link import NodeEnd
+from swarm.node.training.messages import LAST_ROUND
 from swarm.round import handover
 
 _SOON_S = 1.5
@@ -77,7 +78,7 @@ class Stopping:
                         task.result()
             except RunExpiredError as error:
                 ended = events.RunEnded(round=engine.head.round, is_final=False, reason=str(error))
-            reason = "the last round is done" if rounds.done() else "asked to stop"
+            reason = LAST_ROUND if rounds.done() else "asked to stop"
             assert engine.ctx is not None, "it has started"
             if rounds.done():
                 ended = handover.ended(engine.ctx)

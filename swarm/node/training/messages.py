@@ -15,6 +15,8 @@ from swarm.vector.outer import OuterStep
 
 MAX_REPORT_BYTES = 4096
 """A trainer's longest message."""
+LAST_ROUND = "the last round is done"
+"""The reason of a `Stop` that nobody has asked for."""
 _LOSS_DIGITS = 4
 """Digits that are kept of figures which are only shown or estimated: a trainer can hide little in them."""
 

@@ -1,0 +1,84 @@
+"""The gateway's process. A peer starts it in the trainer's sandbox, as `python -m peers.gateway CONFIG_JSON`."""
+
+import os
+import socket
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+
+from peers.training.config import TrainerConfig
+from peers.training.trainer import main
+from swarm.clock import process_began_s, process_s
+from swarm.errors import disk_errors
+
+_FOR_THE_GROUP = 0o007
+"""A job may run as another user of the folder's group. Nobody else may read its updates."""
+
+
+def serve(config: TrainerConfig) -> None:
+    """Serves jobs until the node stops, then writes the Shared Base."""
+    import torch  # only now, when stop signals are ignored
+
+    from peers.gateway.contract import VERSION, write_json
+    from peers.gateway.probe import Probe
+    from peers.gateway.rounds import Gateway
+    from peers.gateway.tensors import Tensors
+    from peers.models.files import await_files, put_files
+    from peers.models.hub import CONFIG_NAME
+    from peers.models.model import build
+    from peers.models.outline import weightless
+    from peers.models.weights import adopted_buffers, save_model
+    from swarm.charter import files, signing
+    from swarm.diloco.layout import Layout
+    from swarm.node.training import messages
+    from swarm.node.training.link import TrainerEnd
+    from swarm.node.training.shared_vectors import SharedVectors
+    from swarm.vector.flatten import named_parameters, schema, schema_digest
+
+    torch.set_num_threads(config.options.threads_of_rank)
+    end = TrainerEnd(socket.socket(fileno=config.control_fd))
+    end.send(messages.Imported(process_s() - process_began_s()))
+    charter = files.decode_toml(end.await_charter()).charter
+    model, training, path = charter.model, charter.training, Path(config.cluster)
+    model_files = Path(config.adopted) if config.adopted else None
+    if model.files_digest or (model.tokenizer_digest and charter.data.corpora and model_files is None):
+        end.send(messages.Busy("the gateway waits for the model's files: they come from other peers"))
+        model_files = await_files(end, Path(config.state), model)
+    if model.named_tensors and model_files is not None:
+        layout = Layout.read(model_files, model)
+        tensors, probe, names = Tensors.of_layout(layout), None, layout.schema
+    else:
+        with weightless():
+            made = build(model.config_json)
+        made.load_state_dict(adopted_buffers(model, model_files), strict=False)
+        tensors, names = Tensors.of_model(made), schema(named_parameters(made).items())
+        probe = Probe(made, training.sequence_length)
+
+    usual_umask = os.umask(_FOR_THE_GROUP)
+    with disk_errors(path):
+        gateway = Gateway(charter, end, SharedVectors(config.shared_fd, config.file_fd), path, tensors, probe)
+        (path / "model").mkdir(exist_ok=True)
+        if model_files is not None:
+            put_files(model_files, path / "model")
+        if model.config_json:
+            (path / "model" / CONFIG_NAME).write_text(model.config_json, "utf-8")
+        about = {"version": VERSION, "run": signing.run_id(charter)}
+        recipe = msgspec.to_builtins(training.recipe) | {"weight_decay": training.inner_weight_decay}
+        batches = {"sequence_length": training.sequence_length, "batch_size": training.batch_size}
+        write_json(path / "gateway.json", about | batches | {"recipe": recipe})
+    end.send(messages.TrainerHello(schema_digest(names)))
+    with closing(gateway.folder) as folder:
+        base_N, reason = gateway.run()
+        # Otherwise the job waits for the next gateway, so that an upgrade does not cost its place in the queue.
+        if reason == messages.LAST_ROUND and folder.job is not None:
+            with suppress(OSError):
+                folder.job.order("stop", error=None)
+    os.umask(usual_umask)
+    if model.config_json:
+        with disk_errors(Path(config.export)):
+            save_model(model, base_N, model_files, Path(config.export))
+
+
+if __name__ == "__main__":
+    main(serve)

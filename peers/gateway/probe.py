@@ -1,0 +1,76 @@
+"""Checks that a job computes the run's model, by its loss on each token of a fixed sequence.
+
+Names and shapes do not show another row order, activation or RoPE. The mean loss of an untrained model hardly does.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_map_only
+
+from peers.gateway.contract import RefusedError
+from peers.models.weights import without_memory
+from swarm.vector.flatten import named_parameters, places
+from swarm.vector.grid import Readable
+
+TOLERANCES = {"float32": 1e-3, "bfloat16": 0.15}
+"""Of the median difference, in standard deviations of the losses. Rounding may send single tokens to other experts."""
+_LEAST_NATS = 1e-5
+_MOST_TOKENS = 128
+_STRIDE = 7919
+
+
+class Probe:
+    """Takes over a weightless model of `transformers`."""
+
+    def __init__(self, model: Any, sequence_length: int) -> None:
+        self._model = model.eval()
+        self._places: dict[int, slice] = {}
+        for place in places(named_parameters(model)):
+            torch.utils.swap_tensors(place.whole, nn.Parameter(without_memory(place.whole), requires_grad=False))
+            self._places[id(place.whole)] = slice(place.start, place.stop)
+        length, vocabulary = min(sequence_length, _MOST_TOKENS), model.get_input_embeddings().weight.shape[0]
+        # A trained model predicts the repetitions, but only if its attention works.
+        self.tokens = [(1 + position % max(2, length // 4)) * _STRIDE % vocabulary for position in range(length + 1)]
+
+    def losses(self, base_N: Readable) -> list[float]:
+        """In nats, of each token after the first."""
+        tokens_L = torch.tensor(self.tokens)
+        with torch.no_grad(), _FromBase(self._places, base_N):
+            logits_LV = self._model(tokens_L[None, :-1], use_cache=False).logits[0]
+        return nn.functional.cross_entropy(logits_LV, tokens_L[1:], reduction="none").tolist()
+
+    def check(self, base_N: Readable, losses: Sequence[float], precision: str) -> None:
+        """Raises RefusedError unless these are the losses of a base."""
+        if len(losses) != len(self.tokens) - 1:
+            raise RefusedError(f"it has scored {len(losses)} tokens of {len(self.tokens) - 1}")
+        own_L = np.array(self.losses(base_N))
+        apart, most = np.median(np.abs(own_L - losses)), max(_LEAST_NATS, TOLERANCES[precision] * own_L.std())
+        if not apart <= most:
+            raise RefusedError(
+                f"it computes another model: with the same weights its losses differ by {apart:.2g} nats, and "
+                f"{precision} explains {most:.2g}. Compare its config with model/config.json in the folder, and check "
+                "the row order of its queries and keys"
+            )
+
+
+class _FromBase(TorchDispatchMode):
+    """Reads a parameter only when an operation uses it, so that the model is never in memory."""
+
+    def __init__(self, where: dict[int, slice], base_N: Readable) -> None:
+        super().__init__()
+        self._where = where
+        # Two, because a loop over experts takes turns between their matrices.
+        self._read = lru_cache(2)(lambda key: np.require(base_N[where[key]], requirements="W"))
+
+    def __torch_dispatch__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        args, kwargs = tree_map_only(Tensor, self._filled, (args, kwargs or {}))
+        return func(*args, **kwargs)
+
+    def _filled(self, tensor: Tensor) -> Tensor:
+        return torch.from_numpy(self._read(id(tensor))).view(tensor.shape) if id(tensor) in self._where else tensor

@@ -1,0 +1,160 @@
+"""Does the arithmetic of `swarm.diloco.inner_steps` on weights that only a job has.
+
+    z   the job's weights now
+    y   the weights that it last gave, or the base, if that came later
+
+    an update       `give`: the update is y - z, and y becomes z
+    a new base B    `add` B - y: steps since the last update stay on top of B, and y becomes B
+
+Every method raises HandOverError, RefusedError, JobGoneError or OSError. After any of them z is unknown, so the object
+is discarded, and the steps with it. That is why no step can count twice.
+
+Shapes: N elements of the model, F of a fragment, n of some rows.
+"""
+
+import math
+import shutil
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from peers.gateway.contract import Answer, Counts, HandOverError, RefusedError, read_rows, write_rows
+from peers.gateway.folder import Folder, Job
+from peers.gateway.tensors import Piece, Rows, Tensors
+from swarm.diloco.layout import decoded, encoded, is_statistic
+from swarm.vector.grid import Fragments, Readable, Vector, Writable
+
+
+class JobWeights:
+    """One job's weights, from the base that it has loaded on. `on_load` gets the share of a base that is loaded."""
+
+    def __init__(
+        self, folder: Folder, job: Job, tensors: Tensors, fragments: Fragments, on_load: Callable[[float], None]
+    ) -> None:
+        self._folder, self.job, self._tensors, self._fragments, self._on_load = folder, job, tensors, fragments, on_load
+        self._y: dict[int, Vector] = {}
+        """By fragment, where y is not the base."""
+        self._rates_end = 0
+        """The first step for which the job has no rate."""
+        self.pause()
+        shapes = {each.name: each.whole_shape for each in tensors.shared + tensors.fixed_rows}
+        answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed))
+        if answer.error:
+            raise RefusedError(answer.error)
+        self._given: Counts = answer
+        """The job's counts at its last update."""
+
+    @property
+    def made(self) -> Counts:
+        """The work since the last update, by the last heartbeat."""
+        return self._since(self.job.status)
+
+    @property
+    def rates_left(self) -> int:
+        return self._rates_end - self._given.steps - self.made.steps
+
+    def train(self, rates: Sequence[float], weight_decay_share: float = 1.0, most_lag: float | None = None) -> None:
+        """Lets the job make a step at each rate, counted from `made`."""
+        first = self._given.steps + self.made.steps
+        self.job.order("train", first_step=first, rates=rates, weight_decay_share=weight_decay_share, most_lag=most_lag)
+        self._rates_end = first + len(rates)
+
+    def pause(self) -> None:
+        self.job.order("train", first_step=0, rates=[], weight_decay_share=1.0, most_lag=None)
+        self._rates_end = 0
+
+    def reset_optimizer(self) -> None:
+        self._ask("reset")
+
+    def load(self, base_N: Readable) -> None:
+        """Loads a base into a paused job. The folder never holds more than a fragment of it."""
+        for batch in self._tensors.in_batches(self._fragments.grid(0).elements):
+            self._send("set", batch, lambda rows: decoded(rows.name, torch.tensor(base_N[rows.there])))
+            self._on_load(batch[-1].there.stop / base_N.size)
+        self._set_fixed()
+
+    def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> Counts:
+        """Writes y - z into the first elements of `out_F`, and returns the work since the last update."""
+        pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.get(fragment)
+        z_F = np.empty(self._fragments.grid(fragment).elements, np.float32) if y_F is None else y_F
+        with self._tensors_folder() as path:
+            answer = self._ask("give", rows=_ranges(list(pieces)))
+            self._folder.await_files(sizes := {path / name: size for name, size in answer.files.items()})
+            for rows, values_n in read_rows(sizes, list(pieces)):
+                z_n = encoded(rows.name, torch.from_numpy(values_n)).numpy()
+                for piece in pieces[rows]:
+                    out_F[piece.here] = _y_of(piece, y_F, base_N) - z_n[piece.inside]
+                    z_F[piece.here] = z_n[piece.inside]
+        if answer.steps < self._given.steps or answer.tokens < self._given.tokens:
+            raise RefusedError("its count of steps or tokens has fallen: each start needs a folder of its own in jobs/")
+        made, self._given, self._y[fragment] = self._since(answer), answer, z_F
+        return made
+
+    def follow(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
+        """Moves a fragment from one base to the next."""
+        pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.pop(fragment, None)
+
+        def change(rows: Rows) -> Tensor:
+            change_n = np.zeros(math.prod(rows.shape), np.float32)
+            for piece in pieces[rows]:
+                np.subtract(base_N[piece.there], _y_of(piece, y_F, before_N), out=change_n[piece.inside])
+            return torch.from_numpy(change_n)
+
+        # Statistics are measurements. Their change on top of a base that has made the same change would overshoot.
+        self._send("add", [rows for rows in pieces if not is_statistic(rows.name)], change)
+        self._set_fixed()  # an engine may move a router's bias, which the run's model does not
+
+    def losses(self, tokens: Sequence[int] | None = None) -> list[float]:
+        """Of each of these tokens, or of each piece of the job's held-out text."""
+        return [math.nan if loss is None else loss for loss in self._ask("score", tokens=tokens).losses]
+
+    @contextmanager
+    def holding(self, base_N: Readable) -> Generator[None]:
+        """Pauses the job, and lets it hold a base instead of its own weights."""
+        self.pause()
+        self._ask("stash")
+        self.load(base_N)
+        yield
+        self._ask("restore")
+
+    def _set_fixed(self) -> None:
+        self._send("set", self._tensors.fixed_rows, lambda rows: self._tensors.fixed[rows.name])
+
+    def _send(self, verb: str, rows: Sequence[Rows], values: Callable[[Rows], Tensor]) -> None:
+        if rows:
+            dtypes = {name: each.dtype for name, each in self._tensors.fixed.items()}
+            with self._tensors_folder() as path:
+                self._ask(verb, rows=_ranges(rows), files=write_rows(path, rows, values, dtypes))
+
+    @contextmanager
+    def _tensors_folder(self) -> Generator[Path]:
+        (path := self.job.next_tensors).mkdir(exist_ok=True)
+        # After the node's end the files stay, since the job would wait for them, and then for the next gateway.
+        try:
+            yield path
+        except (OSError, HandOverError, RefusedError):
+            shutil.rmtree(path, ignore_errors=True)
+            raise
+        shutil.rmtree(path, ignore_errors=True)
+
+    def _ask(self, verb: str, **fields: object) -> Answer:
+        answer = self._folder.ask(self.job, verb, **fields)
+        if answer.error:
+            raise HandOverError(f"it could not obey `{verb}`: {answer.error}")
+        return answer
+
+    def _since(self, now: Counts) -> Counts:
+        steps, tokens = max(0, now.steps - self._given.steps), max(0, now.tokens - self._given.tokens)
+        return Counts(steps=steps, tokens=tokens, loss=now.loss)
+
+
+def _y_of(piece: Piece, y_F: Vector | None, base_N: Readable) -> Vector:
+    return base_N[piece.there] if y_F is None else y_F[piece.here]
+
+
+def _ranges(rows: Sequence[Rows]) -> dict[str, tuple[int, int]]:
+    return {each.name: (each.start, each.stop) for each in rows}
