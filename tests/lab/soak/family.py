@@ -51,7 +51,9 @@ def run_family(
             trace(folder)
 
     node_pid = _fork(NODE, node.main, node_config, begin_node)
-    trainer_pid = _fork(TRAINER, trainer.main, trainer_config, lambda: (node_end.close(), trainer_end.detach()))
+    trainer_pid = _fork(
+        TRAINER, lambda: trainer.main(trainer.train), trainer_config, lambda: (node_end.close(), trainer_end.detach())
+    )
     trainer_end.close()
     node_end.close()
     pid, status = os.wait()

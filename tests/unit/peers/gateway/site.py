@@ -1,0 +1,119 @@
+"""A real gateway and real jobs on threads, with a scripted node."""
+
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+from msgspec.structs import replace
+from peers.cluster import job
+from torch import nn
+
+from peers.gateway.contract import VERSION, write_json
+from peers.gateway.probe import Probe
+from peers.gateway.rounds import Gateway
+from peers.gateway.tensors import Tensors
+from swarm.charter.manifest import Training
+from swarm.charter.sizes import fragments_of
+from swarm.diloco.layout import Entry, Layout
+from swarm.errors import NetworkError
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training import messages
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.shared_vectors import SharedVectors
+from swarm.vector.stored import StoredVector
+from tests.unit.charter import samples
+
+LIMIT_S = 60.0
+
+
+def tensors_of(shapes: dict[str, tuple[int, ...]], **fixed: torch.Tensor) -> Tensors:
+    return Tensors.of_layout(Layout({name: Entry("float32", shape) for name, shape in shapes.items()}, fixed))
+
+
+class Site(ExitStack):
+    def __init__(
+        self, path: Path, tensors: Tensors, training: Training, chunk: int, probe: Probe | None = None
+    ) -> None:
+        super().__init__()
+        charter, elements = samples.charter(), tensors.shared[-1].there.stop
+        model, reduce = replace(charter.model, parameters=elements), replace(charter.reduce, chunk_elements=chunk)
+        charter = replace(charter, model=model, reduce=reduce, training=training)
+        self.fragments, self.base_N, self.round = fragments_of(charter), np.zeros(elements, np.float32), 0
+        self._shared = SharedVectors.lay_out(fd := make_shared_fd(), self.fragments)
+        self._bases: list[StoredVector] = []
+        self._socket, other = map(self.enter_context, socket.socketpair())
+        self._socket.settimeout(LIMIT_S)
+        self._lines = self.enter_context(self._socket.makefile("rb"))
+        self.heard: list[Any] = []
+        gateway = Gateway(charter, TrainerEnd(other), SharedVectors(fd), path, tensors, probe)
+        write_json(path / "gateway.json", {"version": VERSION})
+
+        def serve() -> None:
+            with suppress(NetworkError):
+                gateway.run()
+
+        (thread := threading.Thread(target=serve, daemon=True)).start()
+        self.callback(gateway.folder.close)
+        self.callback(thread.join, LIMIT_S)
+        self.callback(self._socket.shutdown, socket.SHUT_RDWR)
+
+    def table(self, base_N: np.ndarray) -> bytes:
+        self._bases.append(StoredVector.of(self._shared.grid, base_N, self._shared.bases))
+        return self._bases[-1].version.table
+
+    def tell(self, message: messages.FromNode) -> None:
+        self._socket.sendall(msgspec.json.encode(message) + b"\n")
+
+    def begin(self, **fields: Any) -> None:
+        self.round += 1
+        self.tell(messages.Base(self.round, table=self.table(self.base_N), **{"keeps": True} | fields))
+
+    def hear(self, kind: Any) -> Any:
+        while True:
+            self.heard.append(messages.read_report(self._lines.readline()))
+            if isinstance(self.heard[-1], kind):
+                return self.heard[-1]
+
+    def update(self) -> np.ndarray:
+        """Waits for the round's update, and returns it in its place in the whole vector."""
+        assert self.hear(messages.UpdateMade).round == self.round
+        update_N = np.zeros_like(self.base_N)
+        for there, here in self.fragments.places(self.fragments.of_round(self.round)):
+            update_N[there] = self._shared.update_F[here]
+        return update_N
+
+
+class Job:
+    """Calls `step` in every step, and counts ten tokens for it."""
+
+    def __init__(self, model: nn.Module, step: Callable[[], object], **scorers: Any) -> None:
+        self.optimizer = torch.optim.SGD(model.parameters(), weight_decay=0.1)
+        self._engine, self._step = job.Engine(model, self.optimizer, **scorers), step
+        self.rates: list[float] = []
+        self.error = ""
+
+    @contextmanager
+    def on(self, path: Path) -> Iterator[threading.Thread]:
+        gateway = job.Gateway(path, self._engine)
+        (thread := threading.Thread(target=self._run, args=(gateway,), daemon=True)).start()
+        try:
+            yield thread
+        finally:
+            gateway._is_stopped = True
+            thread.join(LIMIT_S)
+
+    def _run(self, gateway: job.Gateway) -> None:
+        try:
+            with gateway, torch.no_grad():
+                while gateway.next_step():
+                    self.rates.append(self.optimizer.param_groups[0]["lr"])
+                    self._step()
+                    gateway.count_step(10, 1.0)
+        except job.GatewayError as error:
+            self.error = str(error)

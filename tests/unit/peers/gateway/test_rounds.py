@@ -1,0 +1,236 @@
+"""A gateway between a scripted node and real jobs."""
+
+import errno
+import json
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+from peers.cluster import job as job_side
+from torch import nn
+
+from peers.gateway import folder, rounds, weights
+from peers.gateway.probe import Probe
+from peers.gateway.tensors import Tensors
+from peers.models.model import build
+from peers.models.outline import weightless
+from peers.models.weights import flat
+from swarm.charter.manifest import Recipe, Training
+from swarm.errors import UsageError
+from swarm.node.training.messages import Finish, GoOn, HeldOut, Release, Released, Score, Scored, UpdateMade, Warned
+from tests.processes.papers import MODEL
+from tests.processes.processes import wait_for
+from tests.unit.peers.gateway.site import LIMIT_S, Job, Site, tensors_of
+
+TENSORS, TRAINING = tensors_of({"bias": (30,), "weight": (30, 7)}), Training(inner_steps=2)
+
+
+class Counting(Job):
+    """Each step lowers every weight by one. Its held-out loss is its first weight."""
+
+    def __init__(self, model: nn.Module | None = None, step_s: float = 0.0) -> None:
+        self.model, self.step_s = model or nn.Linear(7, 30), step_s
+        super().__init__(self.model, self._lower, held_out=lambda: self.model.bias[:1])
+
+    def _lower(self) -> None:
+        time.sleep(self.step_s)
+        for each in self.model.parameters():
+            each.sub_(1)
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name in ((job_side, "_BEAT_S"), (folder, "_LOOK_EVERY_S"), (rounds, "_POLL_S"), (rounds, "RETRY_S")):
+        monkeypatch.setattr(module, name, 0.02)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with Site(tmp_path, TENSORS, TRAINING, 16) as site:
+        yield site
+
+
+@pytest.fixture
+def job(site: Site, tmp_path: Path) -> Iterator[Counting]:
+    """After its first update."""
+    with (job := Counting()).on(tmp_path):
+        assert a_round(site) == {2}
+        yield job
+
+
+def a_round(site: Site, **fields: Any) -> set[float]:
+    site.begin(**fields)
+    return set(site.update().tolist())
+
+
+def warnings(site: Site) -> str:
+    return "\n".join(each.text for each in site.heard if isinstance(each, Warned))
+
+
+@pytest.mark.parametrize(("layout", "waits"), [("strided", True), ("contiguous", True), ("contiguous", False)])
+def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any, waits: bool) -> None:
+    training = Training(inner_steps=6, fragments=3, fragment_layout=layout, waits=waits)
+    draws, job, given_N = np.random.default_rng(0), Counting(step_s=0.005), np.zeros(240)
+    with Site(tmp_path, TENSORS, training, 16) as site, job.on(tmp_path):
+        for _ in range(11):  # past a held-out score
+            site.begin()
+            given_N += site.update()
+            made = [each for each in site.heard if isinstance(each, UpdateMade)]
+            assert made[-1].tokens == 10 * made[-1].steps and (made[-1].steps == 2 or not waits)
+            for there, _ in site.fragments.places(site.fragments.of_round(site.round)):
+                assert set(given_N[there]) == {sum(each.steps for each in made)}
+                site.base_N[there] += draws.integers(-9, 9, 16)
+    assert [each.round for each in site.heard if isinstance(each, HeldOut)] == [0, 9]
+
+
+def test_the_job_has_the_runs_warm_up_and_an_amended_rate(tmp_path: Path) -> None:
+    training = replace(TRAINING, inner_lr=4.0, recipe=Recipe(warmup_steps=4))
+    with Site(tmp_path, TENSORS, training, 16) as site, (job := Counting()).on(tmp_path):
+        for rate in (None, None, 0.5):
+            a_round(site, inner_lr=rate)
+    assert job.rates == [1, 2, 3, 4, 0.5, 0.5]
+
+
+def test_a_rollback_sets_the_weights_and_resets_the_optimizer(site: Site, job: Counting) -> None:
+    job.optimizer.state[job.model.bias] = {"momentum_buffer": None}
+    site.base_N[:], site.round = 7, 0
+    assert a_round(site, keeps=False, is_fresh=True) == {2}
+    assert set(flat(job.model)) == {5} and not job.optimizer.state
+
+
+def test_a_candidate_is_scored_and_the_weights_stay(site: Site, job: Counting) -> None:
+    site.tell(Score(1, site.table(site.base_N + 3)))
+    assert site.hear(Scored) == Scored(1, 3.0, pieces=(3.0,))
+    assert set(flat(job.model)) == {-2}
+
+
+def test_steps_made_while_cut_off_go_into_the_next_update(site: Site, job: Counting) -> None:
+    site.tell(GoOn())
+    wait_for("more steps", lambda: len(job.rates) > 4)
+    assert a_round(site) == {site.heard[-1].steps} and site.heard[-1].steps > 2
+
+
+def test_a_timed_round_ends_when_it_is_due_or_called(site: Site, job: Counting) -> None:
+    assert a_round(site, seconds=0.05) == {site.heard[-1].steps}
+    site.begin(seconds=3600.0)
+    site.tell(Finish(site.round))
+    assert set(site.update()) == {site.heard[-1].steps}
+
+
+def test_without_a_job_the_node_gets_all_its_answers(site: Site) -> None:
+    site.begin()
+    site.tell(Release())
+    site.hear(Released)
+    site.tell(Score(1, site.table(site.base_N)))
+    assert site.hear(Scored).loss is None
+    assert a_round(site, seconds=0.0) == {0} and site.heard[-1].tokens == 0
+
+
+def test_a_nan_costs_the_steps_and_the_optimizers_state(site: Site, job: Counting) -> None:
+    job.model.weight.data[3, 3], job.optimizer.state[job.model.bias] = torch.nan, {}
+    assert a_round(site) == {2} and len(job.rates) == 6 and not job.optimizer.state
+    assert "its weight has a NaN" in warnings(site)
+
+
+@pytest.mark.parametrize(("module", "name"), [(weights, "write_rows"), (job_side, "save")])
+def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: Any, name: str) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    site.base_N += 5
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(module, name, fail)
+        site.begin()
+        assert "No space left" in site.hear(Warned | UpdateMade).text
+    assert set(site.update()) == {2} and set(flat(job.model)) == {3}
+
+
+def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+    write, delays_s = job_side._write, [0.1, None, 0.0]
+
+    def late(path: Path, content: bytes) -> int:
+        if path.suffix != ".safetensors" or (delay_s := delays_s.pop(0)) == 0.0:
+            return write(path, content)
+        write(path, content[:-4])
+        if delay_s is not None:
+            threading.Timer(delay_s, write, (path, content)).start()
+        return len(content)
+
+    monkeypatch.setattr(job_side, "_write", late)
+    assert a_round(site) == {2} and not warnings(site)
+    monkeypatch.setattr(folder, "LATE_FILES_S", 0.1)
+    assert a_round(site) == {2} and "has not shown its files" in warnings(site)
+
+
+def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(site: Site, job: Counting) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(folder, "DEAD_AFTER_S", 1.0)
+        job.step_s = 1.2
+        assert a_round(site) == {2} and not warnings(site)
+        patch.setattr(job_side.Gateway, "_publish", lambda self: None)
+        assert "has no heartbeat" in site.hear(Warned).text
+    job.step_s = 0.0
+    assert a_round(site) == {2}, "a suspended job comes back"
+
+
+def test_one_folder_has_one_job_and_one_gateway(site: Site, job: Counting, tmp_path: Path) -> None:
+    with (second := Counting()).on(tmp_path):
+        wait_for("a refusal", lambda: bool(second.error or job.error))
+        assert "uses this folder" in second.error + job.error and a_round(site) == {2}
+    with pytest.raises(UsageError, match="another gateway uses"):
+        folder.Folder(tmp_path, time.sleep, print)
+
+
+def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
+    with (job := Counting()).on(tmp_path):
+        for value in (10, 20):
+            with Site(tmp_path, TENSORS, TRAINING, 16) as site:
+                site.base_N[:] = value
+                assert a_round(site) == {2} and set(flat(job.model)) == {value - 2}
+
+
+def test_unfit_jobs_are_refused_and_the_next_one_counts(site: Site, tmp_path: Path) -> None:
+    site.begin()
+    for model, cause in ((nn.Linear(8, 30), "has the shape"), (nn.Linear(7, 30).bfloat16(), "master weights")):
+        with (job := Counting(model)).on(tmp_path) as thread:
+            assert cause in site.hear(Warned | UpdateMade).text
+            thread.join(LIMIT_S)
+        assert cause in job.error
+    with Counting().on(tmp_path):
+        assert set(site.update()) == {2}
+
+
+def test_buffers_travel_in_their_form_in_the_vector(tmp_path: Path) -> None:
+    model, names = nn.BatchNorm1d(1), ("running_mean", "running_var", "bias", "weight")
+    tensors = tensors_of(dict.fromkeys(names, (1,)), num_batches_tracked=torch.tensor(5))
+    with Site(tmp_path, tensors, TRAINING, 16) as site, Job(model, lambda: model.running_var.add_(2.5)).on(tmp_path):
+        site.base_N[1] = 2 / 16
+        site.begin()
+        assert site.update().tolist() == [0, (2 - 3) / 16, 0, 0]
+        assert (model.running_var, model.num_batches_tracked) == (9, 5)
+
+
+@pytest.mark.parametrize("is_reordered", [False, True])
+def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path, is_reordered: bool) -> None:
+    model = build(config := json.dumps(MODEL))
+    with weightless():
+        made = build(config)
+    attention = model.model.layers[0].self_attn
+    for each in (attention.q_proj, attention.k_proj) if is_reordered else ():
+        each.register_forward_hook(lambda _, __, out: out.unflatten(-1, (2, 8, 2)).transpose(-1, -2).flatten(-3))
+
+    def losses(row: torch.Tensor) -> torch.Tensor:
+        return nn.functional.cross_entropy(model(row[None, :-1]).logits[0], row[1:], reduction="none")
+
+    with Site(tmp_path, Tensors.of_model(made), TRAINING, 1024, Probe(made, 32)) as site:
+        site.base_N[:] = flat(model)
+        with Job(model, list, token_losses=losses).on(tmp_path):
+            site.begin()
+            site.hear(Warned | UpdateMade)
+    assert ("computes another model" in warnings(site)) == is_reordered
