@@ -11,6 +11,7 @@ from statistics import median_low
 
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Outer, Reduce, SecureSum
+from swarm.charter.sizes import fragments_of
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.gate import Border
@@ -115,8 +116,7 @@ class Run:
 
     @cached_property
     def fragments(self) -> Fragments:
-        whole = Grid(self.charter.model.parameters, self.charter.reduce.chunk_elements)
-        return Fragments(whole, self.charter.training.fragments)
+        return fragments_of(self.charter)
 
     @cached_property
     def grid(self) -> Grid:

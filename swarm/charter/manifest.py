@@ -101,6 +101,9 @@ class Training(_Part, frozen=True, kw_only=True):
     """Whether the loss has the load-balancing term that the config of a mixture of experts asks for."""
     round_seconds: float = 0.0
     """The least time from one round of updates to the next; 0: a round is due after its steps or tokens."""
+    fragment_layout: Literal["strided", "contiguous"] = "strided"
+    """`strided`: a fragment is every P-th chunk. `contiguous`: it has neighbouring chunks, and so touches few tensors,
+    which a cluster's job can hand over by themselves."""
 
     @property
     def due(self) -> Literal["seconds", "tokens", "steps"]:

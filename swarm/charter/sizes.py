@@ -1,8 +1,20 @@
-"""Counts the bytes that a charter's codecs and outer optimiser take for a parameter. Pure, and without numpy."""
+"""A charter's fragments, and the bytes that its codecs and outer optimiser take for a parameter. Pure."""
 
-from swarm.charter.manifest import BLOCK_ELEMENTS, AdamW, Codec, Outer, Reduce
+from typing import TYPE_CHECKING
+
+from swarm.charter.manifest import BLOCK_ELEMENTS, AdamW, Charter, Codec, Outer, Reduce
+
+if TYPE_CHECKING:
+    from swarm.vector.grid import Fragments
 
 FLOAT_BYTES = 4
+
+
+def fragments_of(charter: Charter) -> "Fragments":
+    from swarm.vector.grid import Fragments, Grid  # numpy, which the rest of this file does without
+
+    whole = Grid(charter.model.parameters, charter.reduce.chunk_elements)
+    return Fragments(whole, charter.training.fragments, charter.training.fragment_layout)
 
 
 def part_bytes(reduce: Reduce) -> float:

@@ -9,8 +9,8 @@ The DHT, Paxos, the ledger and the sandbox are left out, since they change no nu
     error feedback     arXiv 1901.09847   the error of quantising goes into the next round
     MuLoCo             arXiv 2505.23725   DiLoCo with two bits a parameter and error feedback
 
-Unlike in Streaming DiLoCo, a fragment is every P-th chunk, not a set of layers. A late result is not blended with a
-peer's weights: the peer's newer steps stay whole on top of it.
+Unlike in Streaming DiLoCo, fragments are cut by chunks, not by layers. A late result is not blended with a peer's
+weights: the peer's newer steps stay whole on top of it.
 
 Shapes: N elements of the model, F of a fragment, n of a chunk; M peers, V state vectors of the outer optimizer.
 """

@@ -156,15 +156,16 @@ class InnerSteps:
 
     def _pieces(self, fragment: int) -> Iterator[TensorPiece]:
         """Cuts a fragment into pieces of one tensor and one chunk each."""
-        length, count = self._fragments.whole.chunk_elements, self._fragments.count
+        length, chunks = self._fragments.whole.chunk_elements, self._fragments.chunks(fragment)
         for place in self._weights:
-            yield from (piece for piece in place.pieces(length) if piece.there.start // length % count == fragment)
+            if place.start < chunks.stop * length and place.stop > chunks.start * length:
+                yield from (piece for piece in place.pieces(length) if piece.there.start // length in chunks)
 
     def _here(self, piece: TensorPiece) -> slice:
         """A piece's elements in its fragment's vector."""
         length, there = self._fragments.whole.chunk_elements, piece.there
         chunk, within = divmod(there.start, length)
-        start = chunk // self._fragments.count * length + within
+        start = self._fragments.locate(chunk)[1] * length + within
         return slice(start, start + there.stop - there.start)
 
 

@@ -82,7 +82,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._shared = shared
         self._training = training
         self._gradient_N = np.zeros(shared.grid.elements, np.float32) if training.mode == "gradient" else None
-        self._fragments = Fragments(Grid(shared.grid.elements, chunk_elements), training.fragments)
+        whole = Grid(shared.grid.elements, chunk_elements)
+        self._fragments = Fragments(whole, training.fragments, training.fragment_layout)
         self._base_N = StoredVector.zeros(shared.grid, shared.bases)
         """The newest base that the node has given."""
         self._inner_steps = InnerSteps(ours, self._base_N, self._fragments)

@@ -149,7 +149,7 @@ def _parts(fragments: Fragments, pins: Sequence[Int8Chunks], round_number: int, 
     try:
         yield header
         for chunk in range(fragments.whole.chunks):
-            place, fragment = divmod(chunk, fragments.count)
+            fragment, place = fragments.locate(chunk)
             part = bytes(pins[fragment].codes(place))  # a copy outlasts the pin
             digest.update(part)
             yield part
@@ -162,7 +162,7 @@ def _parts(fragments: Fragments, pins: Sequence[Int8Chunks], round_number: int, 
 def _put_by_chunk(fragments: Fragments, kept: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
     """Puts the chunks of a file, and yields the elements of each."""
     for chunk in range(fragments.whole.chunks):
-        place, fragment = divmod(chunk, fragments.count)
+        fragment, place = fragments.locate(chunk)
         length = fragments.whole.length(chunk)
         kept[fragment].put_codes(place, read(INT8_CODEC.encoded_bytes(length)))
         yield length

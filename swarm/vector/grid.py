@@ -6,7 +6,7 @@ of a block.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -122,22 +122,26 @@ def add_weighted(sum_N: Vector, x_N: Vector, weight: np.float32) -> None:
 class Fragments:
     """`count` fragments of the vectors of a grid; each has at least one chunk.
 
-    With P fragments the first round averages chunks 0, P, 2P and so on, the second round chunks 1, P + 1, 2P + 1. A
-    fragment is a vector of its own with its own grid, in which its chunks lie side by side. So a round needs to know
-    only its own fragment. (Streaming DiLoCo, arXiv 2501.18512, cuts by layers instead; chunks all have the same size.)
+    Of P strided fragments the first has chunks 0, P, 2P and so on, the second chunks 1, P + 1, 2P + 1, so each is a
+    sample of the whole model. A contiguous fragment has neighbouring chunks, and so only a few layers, as in Streaming
+    DiLoCo (arXiv 2501.18512). No fragment is longer than the first.
+
+    A fragment is a vector of its own with its own grid, in which its chunks lie side by side. So a round needs to know
+    only its own fragment, and only `chunks` and `locate` know the layout.
 
     Shapes: N elements of the whole vector, F of a fragment.
     """
 
     whole: Grid
     count: int = 1
+    layout: Literal["strided", "contiguous"] = "strided"
 
     def of_round(self, round_number: int) -> int:
         return (round_number - 1) % self.count
 
     def in_front(self, elements: int, fragment: int, chunk: int) -> int:
         """How many of the whole vector's first `elements` lie in a chunk of a fragment."""
-        there = self.whole.bounds(chunk * self.count + fragment)
+        there = self.whole.bounds(self.chunks(fragment)[chunk])
         return max(0, min(elements, there.stop) - there.start)
 
     def changed(self, first: int, last: int) -> range | list[int]:
@@ -154,7 +158,18 @@ class Fragments:
 
     def chunks(self, fragment: int) -> range:
         """The fragment's chunks in the whole grid."""
-        return range(fragment, self.whole.chunks, self.count)
+        if self.layout == "strided":
+            return range(fragment, self.whole.chunks, self.count)
+        each, longer = divmod(self.whole.chunks, self.count)
+        start = fragment * each + min(fragment, longer)
+        return range(start, start + each + (fragment < longer))
+
+    def locate(self, chunk: int) -> tuple[int, int]:
+        """The fragment that has a chunk of the whole grid, and the chunk's number in that fragment."""
+        if self.layout == "strided":
+            return chunk % self.count, chunk // self.count
+        each, longer = divmod(self.whole.chunks, self.count)
+        return divmod(chunk, each + 1) if chunk < longer * (each + 1) else divmod(chunk - longer, each)
 
     def places(self, fragment: int) -> Iterator[tuple[slice, slice]]:
         """Where each chunk of the fragment lies: in the whole vector, and in the fragment's own vector."""
