@@ -155,27 +155,33 @@ class Relay:
         if is_full or (is_observer and self._observing >= MAX_JOINED_OBSERVERS):
             await stream.send(wire.Refusal("busy", "this relay has too many streams already"))
             return
-        until_s = monotonic_s() + (0.0 if is_observer else _FREE_LIMIT_S)
+        # Counted before any wait, or requests that come together would all pass the limits.
+        self._joined[asker] += 1
+        self._observing += is_observer
+        try:
+            await self._pass_to_parked(stream, peer, 0.0 if is_observer else _FREE_LIMIT_S)
+        finally:
+            self._observing -= is_observer
+            self._joined -= Counter([asker])
+
+    async def _pass_to_parked(self, stream: AuditedStream, peer: PeerId, wait_s: float) -> None:
+        until_s = monotonic_s() + wait_s
         while self._here[peer] and not self._parked.get(peer) and (left_s := until_s - monotonic_s()) > 0:
             await self._came.wait_within(left_s)
         while self._parked.get(peer):
             parked = self._parked[peer].pop()
             parked.other = stream
             with suppress(StreamLostError):  # a stream that is gone is skipped
-                await parked.stream.send(wire.RelayFrom(asker))
+                await parked.stream.send(wire.RelayFrom(stream.remote))
                 break
         else:
             await stream.send(wire.Refusal("not_here", f"{peer} has parked no stream here"))
             return
-        self._joined[asker] += 1
-        self._observing += is_observer
         try:
             while True:
                 await parked.stream.send(await stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES))
         finally:
             parked.stream.close()
-            self._observing -= is_observer
-            self._joined -= Counter([asker])
 
 
 async def _copy(source: AuditedStream, target: AuditedStream) -> None:
