@@ -15,7 +15,7 @@ Limits take only +, x, / and square roots, which give the same bits on every CPU
 
 import math
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from statistics import median_low
 
@@ -69,6 +69,7 @@ class Limits:
         fragments = run.fragments
         self._chunks = fragments.chunks(fragments.of_round(roster.round))
         self._ratios = before.ratios.ljust(fragments.whole.chunks, b"\0")
+        self._is_lopsided = fragments.sweep_rounds > 1
         self._kept = 1 - 0.5 / fragments.count
         self._loose_until = before.loose_until if before.epoch == run.rules.epoch else roster.round + fragments.count
         self._efforts: dict[bytes, tuple[float, float]] = {}
@@ -89,6 +90,8 @@ class Limits:
 
     def least_rms(self, chunk: int, bitmap: bytes) -> float:
         """The shortest one. Only zeros in a busy chunk are too short: an honest owner names no contributors then."""
+        if chunk == 0 and self._is_lopsided:
+            return 0.0  # all of these layers may have come to rest, and a round needs a chunk with contributors
         is_busy = _RATIOS[self._ratios[self._chunks[chunk]]] > _IDLE * self._busy
         seats = self._roster.seats
         return ZERO_RMS if is_busy and any(seats[seat].tokens for seat in self._roster.contributors(bitmap)) else 0.0
@@ -143,9 +146,12 @@ class Limits:
 
     @cached_property
     def _busy(self) -> float:
-        """The ratio of this fragment's busy chunks; 0 before its first results."""
-        codes = sorted(code for there in self._chunks if (code := self._ratios[there]))
-        return _RATIOS[codes[int(_BUSY_RANK * len(codes))]] if codes else 0.0
+        """The ratio of this fragment's busy chunks; 0 before its first results.
+
+        A fragment of a few layers may have no busy chunk, so it takes the whole model's ratio if that is higher.
+        """
+        own = _busy_ratio(self._ratios[there] for there in self._chunks)
+        return max(own, _busy_ratio(self._ratios)) if own and self._is_lopsided else own
 
     @cached_property
     def _risen(self) -> float:
@@ -170,6 +176,11 @@ class Limits:
     @cached_property
     def _weight(self) -> int:
         return sum(self._roster.weights)
+
+
+def _busy_ratio(codes: Iterable[int]) -> float:
+    known = sorted(filter(None, codes))
+    return _RATIOS[known[int(_BUSY_RANK * len(known))]] if known else 0.0
 
 
 def agree(stated: Lengths, own: Lengths) -> bool:

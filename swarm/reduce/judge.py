@@ -28,7 +28,7 @@ _SPARSE, _PARTLY_SPARSE = 0.5, 0.2
 """Shares of untouched elements. Gaussian noise has 0.05."""
 _TWINS = 0.75
 """Weight decay alone gives every peer the same pattern. Its copies correlate above this, even in int2."""
-_SPAN_ROUNDS = 4
+_SPAN_SWEEPS = 4
 """A peak lasts for one to two such spans. An owner of few chunks does not see busy ones in every round."""
 _AGREEING = 0.2
 """Other peers' updates agree if their mean cosine is above this. Early in a run it is, and seldom later. The updates of
@@ -155,10 +155,13 @@ class Peaks:
         """Stands in for the peak of a peer that gave only zeros. An Adam step moves a weight by about its rate."""
         return self._training.inner_lr * self._training.inner_steps
 
-    def begin(self, round_number: int, training: Training) -> None:
-        """Forgets old peaks at the start of an attempt, since updates shrink during a run."""
+    def begin(self, sweep: int, training: Training) -> None:
+        """Forgets old peaks at the start of an attempt, since updates shrink during a run.
+
+        `sweep` is the round's number over `Fragments.sweep_rounds`, so that peaks outlast the rounds of idle layers.
+        """
         self._training = training
-        if (span := round_number // _SPAN_ROUNDS) != self._span:
+        if (span := sweep // _SPAN_SWEEPS) != self._span:
             self._span, self._older, self._newer = span, self._newer, {}
 
     def see(self, peers: Collection[PeerId], rms: float) -> float:

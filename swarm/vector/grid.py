@@ -127,7 +127,7 @@ class Fragments:
     DiLoCo (arXiv 2501.18512). No fragment is longer than the first.
 
     A fragment is a vector of its own with its own grid, in which its chunks lie side by side. So a round needs to know
-    only its own fragment, and only `chunks` and `locate` know the layout.
+    only its own fragment, and only this class knows the layout.
 
     Shapes: N elements of the whole vector, F of a fragment.
     """
@@ -138,6 +138,11 @@ class Fragments:
 
     def of_round(self, round_number: int) -> int:
         return (round_number - 1) % self.count
+
+    @property
+    def sweep_rounds(self) -> int:
+        """Rounds in a row that together show all layers. Fewer may hold only embeddings, or only frozen weights."""
+        return 1 if self.layout == "strided" else self.count
 
     def in_front(self, elements: int, fragment: int, chunk: int) -> int:
         """How many of the whole vector's first `elements` lie in a chunk of a fragment."""

@@ -50,7 +50,6 @@ from swarm.storage.head import Head
 from swarm.storage.residual import Residual
 from swarm.vector import turns
 from swarm.vector.grid import Readable
-from swarm.vector.turns import rms_by_turns
 
 MOST_MISSED = 3
 
@@ -89,6 +88,8 @@ class UpdateTracker:
         """Rounds in a row that were committed without any update of this peer."""
         self._left_out = 0
         """Rounds in a row whose owners all left out this peer's update."""
+        self._zeros = 0
+        """Updates in a row whose steps changed no weight."""
         self._budget = step_budget(rulebook.run.charter.training, me, sink)
         self._is_carried_over = False
         """Whether the last record had no updates, and this peer's offer for it is in the residual."""
@@ -114,8 +115,7 @@ class UpdateTracker:
         await self._trainer.release()
         await self._take_late()
         keeps = self._steps is Steps.KEPT
-        round_number = head.round + 1
-        fragment = self._fragment(round_number)
+        round_number, fragment = head.round + 1, self._fragment(head.round + 1)
         is_late = keeps and (self._missed > 0 or (self._is_carried_over and self._carried[fragment] > 0))
         seconds = self._budget.seconds(is_late=is_late, has_carried=self._carried[fragment] > 0)
         coming = self._trainer.begin(head, seconds, keeps=keeps, is_fresh=self._steps is Steps.DIVERGED)
@@ -126,7 +126,10 @@ class UpdateTracker:
         self._budget.restart()
         self._state, self._budget.step_s, self._is_carried_over = Unasked.HANDED_OVER, update.step_s, False
         x_F = update.update_N
-        is_void = update.tokens > 0 and await turns.is_zero(x_F, self.run.fragments.grid(fragment).elements)
+        if update.tokens:
+            is_zero = await turns.is_zero(x_F, self.run.fragments.grid(fragment).elements)
+            self._zeros = self._zeros + 1 if is_zero else 0
+        is_void = update.tokens > 0 and self._zeros >= self.run.fragments.sweep_rounds
         if is_void:  # it must not weigh, or earn the ownership of chunks
             text = f"round {round_number}: the trainer's steps have changed no weight, so they count for nothing"
             self._sink(events.Note(text=f"{text}. Look at its device and its script", is_warning=True))
@@ -143,9 +146,8 @@ class UpdateTracker:
         round_number, update, self._state = self._state.round, self._state.update.result(), Unasked.HANDED_OVER
         self._budget.step_s = update.step_s
         if self._steps is not Steps.KEPT:
-            self._budget.warn_if_slow(
-                round_number, (most_missed(self.run) - 1) * self.run.charter.training.round_seconds
-            )
+            limit_s = (most_missed(self.run) - 1) * self.run.charter.training.round_seconds
+            self._budget.warn_if_slow(round_number, limit_s)
             return
         fragment, x_F = self._fragment(round_number), update.update_N
         async with self._adding:
@@ -170,9 +172,8 @@ class UpdateTracker:
 
         Nothing of the lost offer is used again. That includes the residual of earlier rounds, which was part of it.
         """
-        self._drop(
-            head.round + 1, lost.tokens, DAMAGED if lost.is_damaged else TOO_LARGE if lost.has_diverged else SPENT
-        )
+        reason = DAMAGED if lost.is_damaged else TOO_LARGE if lost.has_diverged else SPENT
+        self._drop(head.round + 1, lost.tokens, reason)
         if lost.has_diverged:
             self._steps = Steps.DIVERGED
         elif lost.is_damaged:
@@ -389,7 +390,7 @@ class UpdateTracker:
     async def _is_within(self, update_F: Readable, round_number: int) -> bool:
         """Whether the gate would let an update out. An update that is too large would spoil the residual."""
         run = self.run.of_round(round_number)
-        return await rms_by_turns(update_F, run.grid) <= run.charter.reduce.max_rms
+        return await turns.rms_by_turns(update_F, run.grid) <= run.charter.reduce.max_rms
 
     def _drop(self, round_number: int, tokens: int, reason: str) -> None:
         self._forget(round_number)
