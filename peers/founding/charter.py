@@ -214,11 +214,10 @@ def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "avai
 
 def _refuse_contradictions(options: RunOptions) -> None:
     """Raises CharterError for typed options that secure sums cannot follow."""
-    weights, fragments = options.weights, options.fragments or 1
+    weights = options.weights
     for is_typed, option, why in (
         (weights == "tokens", "--weights tokens", "they have uniform weights, since token counts do not fit 16 bits"),
         (options.wait is False, "--no-wait", "their trainers wait for each round"),
-        (fragments > 1, "--fragments", "they take the whole update in each round"),
         (options.quorum == "committee", "--quorum committee", "a majority commits their rounds"),
     ):
         if is_typed:

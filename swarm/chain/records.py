@@ -67,7 +67,7 @@ class Value(wire.Frame, frozen=True):
     amended_in: int = 0
     """The last round before this one whose record has documents; 0 if none has."""
     ranges: bytes = b""
-    """Ranges for the secure sums of the next round, which follow from this round's mean; empty without secure sums."""
+    """Ranges for the next secure sums of this round's fragment, which follow from its mean; empty without such sums."""
     service: Service = ()
     """Each peer's rounds of service, this one included (swarm.chain.committee)."""
     lengths: Lengths = Lengths()

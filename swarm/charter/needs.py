@@ -9,13 +9,15 @@ import re
 import msgspec
 
 from swarm import growing
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import CharterError
 from swarm.printable import SPELLING
 
 _RELEASE = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}")
 _READS_ALL_SCRIPTS = "0.9"
 """Earlier releases take joiners and wide spaces in a name for control characters."""
+_TAKES_CLUSTERS, EARLIER_MAX_PARAMETERS = "0.10", 10**12
+"""Earlier releases refuse more parameters, and secure sums in fragments."""
 
 
 def stated(charter: Charter) -> Charter:
@@ -26,6 +28,10 @@ def stated(charter: Charter) -> Charter:
     names += (licence for corpus in charter.data.corpora for licence in corpus.licences)
     if growing.is_newer(_READS_ALL_SCRIPTS, release) and any(map(SPELLING.search, names)):
         release = _READS_ALL_SCRIPTS
+    has_masked_fragments = charter.training.fragments > 1 and isinstance(charter.aggregation, SecureSum)
+    is_refused = has_masked_fragments or charter.model.parameters > EARLIER_MAX_PARAMETERS
+    if is_refused and growing.is_newer(_TAKES_CLUSTERS, release):
+        release = _TAKES_CLUSTERS
     return msgspec.structs.replace(charter, needs="" if release == growing.FIRST else release)
 
 

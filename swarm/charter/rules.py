@@ -16,8 +16,8 @@ a limit, and every text is printable before a terminal shows it. The rules:
 11. a charter that older releases cannot read names the first release that can in `needs`;
 12. a recipe for inner steps and a decay of their rate are for mode `diloco`, which has an inner optimizer;
 13. corpora have names and digests of their own, licences, and the tokens of the run's tokenizer; all or none a share;
-14. fragments have sixteen chunks and an inner step each; they, and trainers that do not wait, are for plain means of
-    mode `diloco`;
+14. fragments have sixteen chunks and an inner step each; they are for mode `diloco`, and trainers that do not wait are
+    for its plain means;
 15. one rule says when a round is due; a committee has one member at most, and no witness.
 """
 
@@ -42,7 +42,7 @@ from swarm.charter.checks import (
 )
 from swarm.charter.data_rules import check_corpora, check_licences
 from swarm.charter.model import check_vector
-from swarm.charter.needs import check_needs
+from swarm.charter.needs import EARLIER_MAX_PARAMETERS, check_needs
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.printable import is_printable
@@ -56,7 +56,11 @@ MAX_CONFIG_BYTES = 262_144
 MAX_ORIGIN_CHARACTERS = 256
 MAX_UNIX_S = 253_402_300_799
 """The last second of the year 9999."""
-MAX_PARAMETERS = 1_000_000_000_000
+MAX_PARAMETERS = 2_000_000_000_000
+MAX_CHUNKS = 2**18
+"""The Merkle leaves of a state with three vectors then fit into one frame."""
+_MAX_RANGES = 2**24
+"""Of one round's secure sums. They fill half of the frame that carries its record."""
 MAX_INNER_STEPS = 1_000_000
 MIN_ROUND_S, MAX_ROUND_S = 0.1, 86_400.0
 MAX_TARGET_TOKENS = 2**40
@@ -121,6 +125,7 @@ def check_charter(charter: manifest.Charter) -> None:
         check_positive("privacy.epsilon", charter.privacy.epsilon, MAX_EPSILON)
         check_positive("privacy.noise_multiplier", charter.privacy.noise_multiplier, MAX_NOISE)
     _check_aggregation(charter)
+    _check_frames(charter)
     check_licences("data.licences", charter.data.licences)
     check_corpora(charter)
     _check_regions(charter)
@@ -189,18 +194,27 @@ def _check_training(charter: manifest.Charter) -> None:
 def _check_fragments(charter: manifest.Charter) -> None:
     training = charter.training
     check_number("training.fragments", training.fragments, 1, training.inner_steps)
-    if training.fragments == 1 and training.waits:
-        return
-    if training.mode == "gradient" or not isinstance(charter.aggregation, manifest.Mean):
-        raise CharterError(
-            "training.fragments, and training.waits = false, are for plain means of mode diloco: leave them out"
-        )
+    if training.fragments > 1 and training.mode == "gradient":
+        raise CharterError("training.fragments is for mode diloco: leave it out")
+    if not training.waits and (training.mode == "gradient" or isinstance(charter.aggregation, manifest.SecureSum)):
+        raise CharterError("training.waits = false is for plain means of mode diloco: leave it out")
     chunks = -(-charter.model.parameters // charter.reduce.chunk_elements)
     if training.fragments > 1 and charter.model.parameters and chunks < CHUNKS_A_FRAGMENT * training.fragments:
         raise CharterError(
             f"training.fragments = {training.fragments} needs {CHUNKS_A_FRAGMENT * training.fragments} chunks, and the "
             f"model has {chunks} of {charter.reduce.chunk_elements:,} parameters: take fewer fragments"
         )
+
+
+def _check_frames(charter: manifest.Charter) -> None:
+    parameters, rule = charter.model.parameters, charter.aggregation
+    if parameters <= EARLIER_MAX_PARAMETERS:  # earlier releases accepted these with any chunks
+        return
+    if charter.reduce.chunk_elements < (least := -(-parameters // MAX_CHUNKS)):
+        raise CharterError(f"the model has too many chunks: reduce.chunk_elements must be {least:,} or more")
+    blocks = parameters // rule.block_elements if isinstance(rule, manifest.SecureSum) else 0
+    if charter.training.fragments < (least := -(-blocks // _MAX_RANGES)):
+        raise CharterError(f"a record cannot hold the ranges of such secure sums: raise training.fragments to {least}")
 
 
 def _check_recipe(charter: manifest.Charter) -> None:

@@ -90,7 +90,7 @@ class Successor(Pinned):
     step_cpu_s: float = 0.0
     """Processor seconds that this took."""
     ranges: bytes = b""
-    """Ranges for the secure sums of the next round (`Value.ranges`)."""
+    """Ranges for the fragment's next secure sums (`Value.ranges`)."""
     peers: Sequence[float] = ()
     """The effective number of peers in each result."""
     vectors: tuple[StoredVector, ...] = field(default=(), repr=False)

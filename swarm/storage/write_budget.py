@@ -2,7 +2,7 @@
 
 Where the charter says how long rounds take, the state and the inner optimizer's state may each cause `BYTES_A_DAY` of
 writes. A residual is stale after the next round, so it is saved in every round or only at the end. Other runs have no
-budget.
+budget, but they too save a residual of more than `BYTES_A_DAY` only at the end.
 """
 
 import math
@@ -21,7 +21,7 @@ def pause_s(charter: Charter, size_bytes: float) -> float:
 
 
 def fits_every_round(charter: Charter, size_bytes: float) -> bool:
-    return pause_s(charter, size_bytes) <= charter.training.round_seconds
+    return size_bytes <= BYTES_A_DAY and pause_s(charter, size_bytes) <= charter.training.round_seconds
 
 
 def checkpoint_rounds(charter: Charter, state_bytes: float, results_bytes: float) -> int:

@@ -53,14 +53,15 @@ class TrainerEnd:
 
     def receive(self) -> messages.FromNode:
         """Waits for the next message. Raises NetworkError when the node process has ended."""
-        while b"\n" not in self._buffer:
+        pieces = [self._buffer]  # joined only once, since the table of a large base has megabytes
+        while b"\n" not in pieces[-1]:
             data = b""
             with suppress(OSError):
                 data = self._control.recv(_READ_BYTES)
             if not data:
                 raise NetworkError(_NODE_GONE)
-            self._buffer += data
-        line, self._buffer = self._buffer.split(b"\n", 1)
+            pieces.append(data)
+        line, self._buffer = b"".join(pieces).split(b"\n", 1)
         return messages.read_order(line)
 
     def await_charter(self) -> str:

@@ -57,8 +57,9 @@ class Standing:
         """The public ranges for a round's secure sums, float32 [K]; None if this peer does not know them."""
         rule = run.secure
         assert rule is not None
-        blocks = run.secure_codes.blocks(run.grid.elements)
-        if round_number == 1:
+        blocks, fragments = run.secure_codes.blocks(run.grid.elements), run.fragments.count
+        last_turn = round_number - fragments
+        if last_turn < fragments:  # there was none, or it had only a share of the inner steps
             return unpack_ranges(pack_ranges(np.full(blocks, rule.kappa * rule.initial_rms, np.float32)), blocks)
-        last = self._archive.committed(round_number - 1)
+        last = self._archive.committed(last_turn)
         return None if last is None else unpack_ranges(last.value.ranges, blocks)

@@ -110,7 +110,7 @@ def test_recipes_have_limits(field: str, value: float) -> None:
     _refused(replace(charter(), training=training, needs="0.3"), f"training.recipe.{field}")
 
 
-def test_parts_of_a_model_are_for_plain_means_and_have_sixteen_chunks_and_a_step_each() -> None:
+def test_parts_of_a_model_are_for_diloco_and_have_sixteen_chunks_and_a_step_each() -> None:
     made = charter()
     made = replace(made, model=replace(made.model, parameters=64 * made.reduce.chunk_elements), needs="0.5")
 
@@ -122,9 +122,11 @@ def test_parts_of_a_model_are_for_plain_means_and_have_sixteen_chunks_and_a_step
     _refused(in_parts(5), "training.fragments = 5 needs 80 chunks, and the model has 64 of .*: take fewer fragments")
     _refused(in_parts(4, reduce=replace(made.reduce, chunk_elements=0)), "reduce.chunk_elements")
     _refused(in_parts(4, steps=3), "training.fragments")
-    _refused(in_parts(4, aggregation=SecureSum()), "are for plain means of mode diloco")
+    _refused(in_parts(4, aggregation=SecureSum()), 'add needs = "0.10"')
+    _refused(replace(made, training=replace(made.training, waits=False), aggregation=SecureSum()), "for plain means")
+    _refused(replace(made, training=replace(made.training, mode="gradient", fragments=4)), "is for mode diloco")
     gradient = replace(made.training, mode="gradient", waits=False)
-    _refused(replace(made, training=gradient, outer=AdamW()), "are for plain means of mode diloco")
+    _refused(replace(made, training=gradient, outer=AdamW()), "is for plain means of mode diloco")
     _refused(replace(in_parts(4), needs=""), 'add needs = "0.5"')
 
 

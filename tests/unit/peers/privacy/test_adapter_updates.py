@@ -83,7 +83,7 @@ def test_secure_sums_keep_uniform_weights_and_waiting_trainers(tmp_path: Path) -
     assert (charter.weights.policy, charter.training.waits, charter.training.due) == ("uniform", True, "seconds")
 
 
-@pytest.mark.parametrize("typed", ["--weights tokens", "--no-wait", "--fragments 2", "--quorum committee"])
+@pytest.mark.parametrize("typed", ["--weights tokens", "--no-wait", "--quorum committee"])
 def test_typed_contradictions_are_refused_by_name(tmp_path: Path, typed: str) -> None:
     assert f"{typed.removesuffix(' 2')} does not go with secure sums" in new(tmp_path, *typed.split(), code=1)
 
