@@ -34,6 +34,8 @@ _BEATS_A_ROUND, _LONGEST_BEAT_S = 60, 5.0
 _PASS_RATE = 100
 """A machine goes through its state at least so many times as fast as the charter's slowest link carries bytes. At 10
 Mbit/s that is 125 MB a second, for hashing, arithmetic and disk together."""
+_MOST_PASS_BYTES_PER_S = 500e6
+"""Fast links make no processor or disk faster than this."""
 
 
 _GAINS = {"int2": 1.62, "int3": 1.6}
@@ -257,7 +259,8 @@ class Run:
     @cached_property
     def pass_s(self) -> float:
         """Seconds that the slowest machine takes to hash, compute or store the whole state; 0 like `vector_s`."""
-        return self._slowest_s(self.state_bytes) / _PASS_RATE
+        by_link_s = self._slowest_s(self.state_bytes) / _PASS_RATE
+        return max(by_link_s, self.state_bytes / _MOST_PASS_BYTES_PER_S) if by_link_s else 0.0
 
     def _slowest_s(self, size_bytes: int) -> float:
         slowest_bps = self.charter.deadlines.slowest_bps

@@ -42,7 +42,7 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms"),
     "weights": ("policy", "cap_percent"),
-    "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps"),
+    "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
     "quorum": ("island",),
     "admission": ("kind",),
     "regions": (),

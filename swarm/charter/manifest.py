@@ -229,6 +229,8 @@ class Deadlines(_Part, frozen=True, kw_only=True):
     slowest_bps: int = 0
     """Bits a second of the slowest link that rounds wait for. The ceiling then grows with the bytes of the model, and a
     silent peer is given up before it. 0: the ceiling is the same for every size."""
+    fastest_bps: int = 1_000_000_000
+    """Faster links count as this fast, for their share of the chunks and for deadlines: processors limit them."""
 
 
 MEASURED_DEADLINES = Deadlines(slowest_bps=10_000_000)

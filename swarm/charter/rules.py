@@ -253,6 +253,7 @@ def _check_round(charter: manifest.Charter) -> None:
     check_number("deadlines.mad_factor", deadlines.mad_factor, 0.0, MAX_MAD_FACTOR)
     if deadlines.slowest_bps:
         check_number("deadlines.slowest_bps", deadlines.slowest_bps, MIN_LINK_BPS, MAX_LINK_BPS)
+    check_number("deadlines.fastest_bps", deadlines.fastest_bps, MIN_LINK_BPS, MAX_LINK_BPS)
     check_number("weights.cap_percent", charter.weights.cap_percent, 1, 100)
     if isinstance(charter.quality, manifest.QualityVotes):
         check_number("quality.tolerance_percent", charter.quality.tolerance_percent, 0.0, MAX_TOLERANCE_PERCENT)

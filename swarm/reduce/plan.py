@@ -22,12 +22,13 @@ from statistics import median_low
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.charter.manifest import Deadlines
 from swarm.identity.peer_id import PeerId
 from swarm.reduce import cohorts
 
 MAX_GROUP_PEERS = 64
-MAX_RATE_BPS = 1_000_000_000
-"""Faster links count as this fast, because then processors are the limit."""
+MAX_RATE_BPS = Deadlines().fastest_bps
+"""Faster links count as this fast, unless the charter names another rate."""
 _SAME_PERCENT = 115
 """Rates within 15 % of each other count as equal. Smaller differences are measurement noise."""
 _BUSY_MS_PER_S = 750
@@ -48,15 +49,17 @@ class Owning:
     """The rate that a cohort's owner needs for each peer; 0 likewise."""
     refused: frozenset[PeerId] = frozenset()
     """Peers whose means were wrong. They own chunks only if no other peer can be dialled."""
+    fastest_bps: int = MAX_RATE_BPS
 
     @classmethod
     def of(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "Owning":
         bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
-        unknown_bps = run.charter.deadlines.slowest_bps or MAX_RATE_BPS
+        fastest_bps = run.charter.deadlines.fastest_bps
+        unknown_bps = run.charter.deadlines.slowest_bps or fastest_bps
         if not busy_ms:
-            return cls(unproven, 0, unknown_bps, 0, refused)
-        return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, run.peer_bps, refused)
+            return cls(unproven, 0, unknown_bps, 0, refused, fastest_bps)
+        return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, run.peer_bps, refused, fastest_bps)
 
     def halved(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
         """Shares in which no owner has more than half, if the other owners can carry the rest within the round.
@@ -66,7 +69,7 @@ class Owning:
         if not self.vector_bps:
             return weights
         largest = weights.index(max(weights))
-        spare_bps = [max(0, min(rate or self.unknown_bps, MAX_RATE_BPS) - self.vector_bps) for rate in rates_bps]
+        spare_bps = [max(0, min(rate or self.unknown_bps, self.fastest_bps) - self.vector_bps) for rate in rates_bps]
         spare_bps[largest] = 0
         if 2 * weights[largest] <= sum(weights) or 2 * sum(spare_bps) < max(1, (peers - 2) * self.vector_bps):
             return weights
@@ -104,12 +107,19 @@ class ReducePlan:
     """The tree of groups for one roster and a number of chunks."""
 
     def __init__(
-        self, roster: Roster, chunks: int, levels: int, least_members: int = 1, owning: Owning | None = None
+        self,
+        roster: Roster,
+        chunks: int,
+        levels: int,
+        least_members: int = 1,
+        owning: Owning | None = None,
+        fastest_bps: int = MAX_RATE_BPS,
     ) -> None:
         """`least_members` is the number of members that a region's sum needs before it may cross a border."""
         self._roster = roster
         self._chunks = chunks
         self._owning = owning
+        self._fastest_bps = fastest_bps
         by_region: dict[str, list[int]] = {}
         for number, seat in enumerate(roster.seats):
             by_region.setdefault(seat.region if levels > 1 else "", []).append(number)
@@ -274,7 +284,7 @@ class ReducePlan:
         def rate_bps(number: int) -> int:
             seat = seats[number]
             unknown_bps = cohorts.SERVER_BPS if seat.is_auxiliary and number in proven else owning.unknown_bps
-            return min(seat.up_bps, seat.down_bps, MAX_RATE_BPS) or unknown_bps
+            return min(seat.up_bps, seat.down_bps, self._fastest_bps) or unknown_bps
 
         first, second = {n: rate_bps(n) for n in proven}, {n: rate_bps(n) for n in fit if n not in proven}
         loads = cohorts.owners(first, second, len(dealt), owning.peer_bps)
@@ -319,7 +329,7 @@ class ReducePlan:
         if not able:
             return Group(frozenset(numbers))
         rates_bps = [min(seats[number].up_bps, seats[number].down_bps) for number in able]
-        weights = shares(rates_bps, len(numbers))
+        weights = shares(rates_bps, len(numbers), self._fastest_bps)
         if self._owning is not None and (halves := self._owning.halved(weights, rates_bps, len(numbers))) != weights:
             weights = _whole_chunks(halves, self._chunks)
         turns = in_turn(weights, self._chunks)
@@ -339,17 +349,17 @@ class ReducePlan:
             self._paths.update(dict.fromkeys(group.seats, path))
 
 
-def shares(rates_bps: Sequence[int], peers: int) -> list[int]:
+def shares(rates_bps: Sequence[int], peers: int, fastest_bps: int = MAX_RATE_BPS) -> list[int]:
     """Integer shares of the chunks for owners with these rates (0: not known), among `peers` that send and receive.
 
     In proportion to their sum, the shares w minimise the largest (1 + (n - 2) w_i) / b_i. The slowest owners get none.
     The others get w_i proportional to (n - 2 + k) b_i - B, where k is the number of owners with a share, and B is the
     sum of their rates.
     """
-    known = sorted(min(rate, MAX_RATE_BPS) for rate in rates_bps if rate > 0)
+    known = sorted(min(rate, fastest_bps) for rate in rates_bps if rate > 0)
     if not known or peers <= 2 or known[-1] * 100 <= known[0] * _SAME_PERCENT:
         return [1] * len(rates_bps)
-    rates = [min(rate, MAX_RATE_BPS) if rate > 0 else median_low(known) for rate in rates_bps]
+    rates = [min(rate, fastest_bps) if rate > 0 else median_low(known) for rate in rates_bps]
     total, owning = 0, 0
     for rate in sorted(rates, reverse=True):
         if owning and (peers - 2 + owning) * rate <= total:

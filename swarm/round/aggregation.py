@@ -142,7 +142,8 @@ class Aggregator:
         """The owners of a roster's chunks. Under secure sums groups must not shrink to fit their owners' links."""
         service = self._replica.electorate.origin.service
         owning = Owning.of(run, unproven(roster, service), refused(roster, service)) if run.secure is None else None
-        return ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members, owning)
+        levels, fastest_bps = run.charter.reduce.levels, run.charter.deadlines.fastest_bps
+        return ReducePlan(roster, run.grid.chunks, levels, run.least_members, owning, fastest_bps)
 
     async def sums_of(self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: Limits | None) -> Sums:
         """The sums of a roster, with what the gate lets out of this peer's offer.

@@ -18,7 +18,7 @@ import msgspec
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import Deadlines
-from swarm.reduce.plan import MAX_RATE_BPS, ReducePlan
+from swarm.reduce.plan import ReducePlan
 
 _KEPT = 32
 _SLOWEST_BYTES_PER_S = 500_000.0
@@ -86,7 +86,7 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     if not rule.slowest_bps:
         return within(roster.reduce_s, rule)
     vectors = [plan.vectors_through(seat) for seat in range(len(roster.seats))]
-    rates_bps = [min(seat.up_bps, seat.down_bps, MAX_RATE_BPS) for seat in roster.seats]
+    rates_bps = [min(seat.up_bps, seat.down_bps, rule.fastest_bps) for seat in roster.seats]
     slowness = (rule.slowest_bps / max(rate, rule.slowest_bps) for rate in rates_bps)
     needed_s = HEADROOM * run.vector_s * max(map(mul, vectors, slowness))
     most_s = rule.ceiling_s + HEADROOM * run.vector_s * max(vectors)
