@@ -1,0 +1,231 @@
+"""The consortium's reference run with real processes: three clusters and one machine, under secure sums. Needs root.
+
+`quality` compares it with four built-in trainers. In `requeue` one member's job comes late, dies and returns with
+another mesh, and the members steer the run. Each cluster has two hosts: network namespaces that reach only each other.
+"""
+
+import argparse
+import json
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, chdir, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from benchmarks.harness import commit, fingerprint, say, to_json
+from benchmarks.scaling.continued_task import fetch_fortunes
+from swarm import events
+from tests.lab.continued.texts import LICENCES
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL
+from tests.processes.processes import Peer, Running, descendants, digests_of, done, entrance_of, wait_for
+from tests.processes.test_cluster import EXAMPLE
+
+COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES", "rome": "IT"}
+MESHES = {"berlin": (2, 1), "paris": (1, 2), "madrid": (2, 2)}
+"""Ranks of FSDP and of tensor parallelism."""
+ROUNDS, LIMIT_S = 20, 3600.0
+_POLICY = """version = 2
+isolation = "site"
+
+[[dataset]]
+name = "fortunes"
+files = ["*.txt"]
+label = "sovereign"
+residency = "{country}"
+licence = "{licence}"
+language = "de"
+uses = ["shared-base"]
+"""
+
+
+class Run(ExitStack):
+    """In a new folder below that of the texts."""
+
+    def begin(self, name: str, gateways: Collection[str], *words: object) -> None:
+        Path(name).mkdir()
+        self.enter_context(chdir(name))
+        members = (f"--member={member}={country}" for member, country in COUNTRIES.items())
+        small = "--config=../model.json", "--sequence-length=64", "--batch-size=8"
+        self.parameters = done("found", "run", "--name=fortunes", "--secure", *members, *small, *words)["parameters"]
+        self._invitations = entrance_of(self._start("server", "bootstrap", "--charter=run/charter.toml", "--json"))[
+            "invitations"
+        ]
+        self.peers = {}
+        for member, invitation in self._invitations.items():
+            data = (
+                f"--data=../{member}-policy --cluster={member}-folder" if member in gateways else f"--data=../{member}"
+            )
+            end = [f"--max-rounds={ROUNDS}"] * (f"--rounds={ROUNDS}" in words)
+            self.peers[member] = self._start(member, "join", invitation, "--yes", *data.split(), *end)
+
+    def agree(self, command: str, *words: object) -> dict[str, Any]:
+        first, *others = (f"{member}-member.key" for member in COUNTRIES)
+        said = done("run", command, self._invitations["berlin"], "--identity", first, *words)
+        while said.get("missing_signatures"):
+            said = done(*(others.pop() if word == "KEY" else word for word in shlex.split(said["next"])[1:]))
+        return said
+
+    def await_end(self) -> None:
+        for peer in self.peers.values():
+            assert peer.end(limit_s=LIMIT_S) == 0, peer.stderr
+            done("audit", "verify", peer.state)
+
+    def _start(self, name: str, command: str, *words: object) -> Peer:
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command)
+        self.callback(lambda: Path(f"screen-{name}.txt").write_text(peer.stdout + peer.stderr))
+        self.callback(peer.kill)
+        return peer
+
+
+@contextmanager
+def job_of(member: str, fsdp: int, tp: int) -> Iterator[list[Running]]:
+    """`torchrun` on two hosts. All their processes are killed on exit."""
+
+    def ip(words: str) -> str:
+        return subprocess.run(["ip", *words.split()], check=True, capture_output=True, text=True).stdout
+
+    def kill(launcher: Running) -> None:
+        for pid in descendants(launcher.pid) if launcher.is_running else ():
+            with suppress(psutil.NoSuchProcess):
+                psutil.Process(pid).kill()
+        launcher.kill()
+        Path(f"job-{member}-{launcher.pid}.txt").write_text(launcher.stdout + launcher.stderr)
+
+    with ExitStack() as stack:
+        hosts, launchers = [f"tapestry-{os.getpid()}-{member}-{number}" for number in (0, 1)], []
+        for host in hosts:
+            ip(f"netns add {host}")
+            stack.callback(ip, f"netns delete {host}")
+        ip(f"-n {hosts[0]} link add cable type veth peer name cable netns {hosts[1]}")
+        for number, host in enumerate(hosts):
+            for words in (f"address add 10.0.0.{number + 1}/24 dev cable", "link set cable up", "link set lo up"):
+                ip(f"-n {host} {words}")
+            assert len(ip(f"-n {host} route").splitlines()) == 1
+            command = "ip", "netns", "exec", host, sys.executable, "-m", "torch.distributed.run"
+            ranks = f"--nnodes=2 --node-rank={number} --nproc-per-node={fsdp * tp // 2} --master-addr=10.0.0.1"
+            own = f"{member}-folder --config={member}-folder/model/config.json --text=../{member} --tp={tp}"
+            environment = {"GLOO_SOCKET_IFNAME": "cable"}
+            launchers.append(Running(*ranks.split(), EXAMPLE, *own.split(), command=command, environment=environment))
+            stack.callback(kill, launchers[-1])
+        yield launchers
+
+
+def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
+    with Run() as run:
+        run.begin(name, gateways, f"--rounds={ROUNDS}", "--inner-steps=16")
+        launchers = [each for member in gateways for each in run.enter_context(job_of(member, *MESHES[member]))]
+        first, traffic = run.peers["berlin"], {}
+        for number in range(1, ROUNDS):
+            first.wait_for(events.UpdateReady, lambda event, number=number: event.round >= number, LIMIT_S)
+            say(f"{name}: round {number}")
+            if gateways:
+                counters = psutil.Process(first.child("peers.gateway")).io_counters()
+                traffic[number] = counters.read_chars + counters.write_chars
+        run.await_end()
+        assert not any(each.end() for each in launchers)
+        done("export", first.state, "--out=model")
+        digests = digests_of(*run.peers.values())
+        return {
+            "parameters": run.parameters,
+            "rounds_with_one_digest": sum(len(each) == 1 for number, each in digests.items() if number),
+            "updates_by_round": [len(each.trained) for each in first.happened(events.RoundCommitted)],
+            "isolation": [peer.happened(events.TrainerReady)[0].isolation for peer in run.peers.values()],
+            "unseen_loss": done("eval", "model", "--text=../unseen", "--max-tokens=65536")["loss"],
+            # All that the gateway's process reads and writes, with heartbeats and held-out scores.
+            "folder_bytes_per_parameter": (traffic[19] - traffic[1]) / 18 / run.parameters if gateways else 0,
+        }
+
+
+def quality() -> dict[str, Any]:
+    clusters, machines = twenty_rounds("clusters", MESHES), twenty_rounds("machines", ())
+    ratio = clusters["unseen_loss"] / machines["unseen_loss"]
+    bars = {
+        "20 rounds with one digest": clusters["rounds_with_one_digest"] == ROUNDS,
+        "the loss is at most 1 % above that of four built-in trainers": ratio <= 1.01,
+        "folder traffic is at most 10 bytes a parameter": clusters["folder_bytes_per_parameter"] <= 10,
+    }
+    return {"meshes": MESHES, "clusters": clusters, "machines": machines, "loss_ratio": ratio, "bars": bars}
+
+
+def requeue() -> dict[str, Any]:
+    with Run() as run:
+        run.begin("requeue", ["berlin"])
+        gateway, other, seated, waits = run.peers["berlin"], run.peers["rome"], [], []
+
+        def next_round(*, is_counted: bool) -> Any:
+            before = other.round
+            return other.wait_for(
+                events.RoundCommitted, lambda each: each.round > before and (gateway.id in each.trained) == is_counted
+            )
+
+        def jobs() -> set[Path]:
+            return set(Path("berlin-folder/jobs").iterdir())
+
+        job = run.enter_context(ExitStack())
+        gateway.wait_for(events.TrainerReady)
+        for mesh in ((1, 2), (2, 1)):
+            job.close()
+            without = [next_round(is_counted=False) for _ in range(4)]
+            seated += [(gateway.id in each.peers, each.voters) for each in without]
+            earlier, launchers = jobs(), job.enter_context(job_of("berlin", *mesh))
+            wait_for("the job", lambda earlier=earlier: bool(jobs() - earlier))
+            came = other.round
+            waits.append(next_round(is_counted=True).round - came)
+            say(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
+        run.agree("set", "--inner-lr=0.001")
+        run.agree("rollback", "--round", other.happened(events.CheckpointSaved)[-1].round)
+        gateway.wait_for(events.ChainSwitched)
+        switched = len(gateway.happened(events.RoundCommitted))
+        run.agree("finish", "--rounds=3")
+        run.await_end()
+        models = {(peer.state / "final-model/model.safetensors").read_bytes() for peer in run.peers.values()}
+        after = gateway.happened(events.RoundCommitted)[switched:]
+        bars = {
+            "without a job the gateway keeps seat and vote": set(seated) == {(True, len(COUNTRIES))},
+            "a job with another mesh counts within two rounds": max(waits) <= 2,
+            "it counts after a rollback": any(gateway.id in each.trained for each in after),
+            "a finish ends the job, with one model": len(models) == 1 and not any(each.end() for each in launchers),
+        }
+    return {"seat_and_voters_without_a_job": seated, "rounds_until_counted": waits, "bars": bars}
+
+
+def write_inputs() -> None:
+    wider = {"hidden_size": 96, "intermediate_size": 256, "num_hidden_layers": 2}
+    Path("model.json").write_text(json.dumps(MODEL | wider))
+    (debian := Path("debian").absolute()).mkdir()
+    documents = fetch_fortunes(debian, say)["german"]
+    for number, name in enumerate(names := (*COUNTRIES, "unseen")):
+        Path(name).mkdir()
+        Path(name, "text.txt").write_text("\n".join(documents[number :: len(names)]), "utf-8")
+    for member, country in COUNTRIES.items():
+        Path(f"{member}-policy").mkdir()
+        for folder in (member, f"{member}-policy"):
+            Path(folder, "policy.toml").write_text(_POLICY.format(country=country, licence=LICENCES["german"]))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", choices=(parts := {"quality": quality, "requeue": requeue}))
+    parser.add_argument("--folder", type=Path, help="an empty folder that keeps the runs and the screens")
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    command = f"python -m tests.lab.cluster.consortium {options.part}"
+    result: dict[str, Any] = {"command": command, "commit": commit(), "machine": fingerprint()}
+    with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
+        write_inputs()
+        result |= parts[options.part]()
+    print(text := to_json(result))
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(result["bars"].values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
