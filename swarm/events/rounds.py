@@ -187,11 +187,12 @@ class PeerLost(Event, frozen=True, kw_only=True):
 
 
 class ChunkTakenOver(Event, frozen=True, kw_only=True):
-    """A chunk's owner failed, and its heir reduces the chunk."""
+    """An owner failed, and one heir reduces `chunks` of its chunks. `chunk` is the first of them."""
 
     round: int
     chunk: int
     owner: str
+    chunks: int = 1
 
 
 class Reduced(Event, frozen=True, kw_only=True):

@@ -176,7 +176,7 @@ class ModelDownload:
         head = Head.at(mark, pin_all(vectors))
         await self._partials.clear()  # so the outer steps write in place
         for decided in later:
-            results = () if decided.value.keeps_base else archive.results(decided.value, decided.digest)
+            results = () if decided.value.keeps_base else await archive.results(decided.value, decided.digest)
             if results is None or (head := await replay_round(run, head, decided, results)) is None:
                 return None
         with head:

@@ -139,6 +139,8 @@ class Attempt:
     """Whether this peer sends nothing more for it."""
     failed: set[int] = field(default_factory=set[int])
     """Seats that this peer has given up as owners."""
+    _denied: dict[tuple[int, PeerId], Denied] = field(default_factory=dict[tuple[int, PeerId], Denied])
+    """The gate's denials by members and recipient. Asking again would write an event and a ledger line a chunk."""
     parts_pace: Pace = field(default_factory=Pace)
     results_pace: Pace = field(default_factory=Pace)
     heard: Callable[[PeerId], None] = lambda peer: None
@@ -172,11 +174,14 @@ class Attempt:
 
     def permit(self, members: int, peer: PeerId) -> Permit | Denied:
         """Asks the gate whether an aggregate of so many members' updates may go to a peer. Reports a denial."""
+        if (members, peer) in self._denied:
+            return self._denied[members, peer]
         region = self.roster.regions.get(peer, "")
         verdict = self.gate.check_aggregate(
             members=members, recipient=peer, recipient_region=region, round_number=self.roster.round
         )
         if isinstance(verdict, Denied):
+            self._denied[members, peer] = verdict
             self.sink(denial(self.roster.round, verdict))
         return verdict
 

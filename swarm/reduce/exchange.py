@@ -55,8 +55,10 @@ async def _send_sums(attempt: Attempt, owner: Owner, stream: AuditedStream, chun
     made: asyncio.Queue[int] = asyncio.Queue()
     for chunk in chunks:
         owner.send_up_by(chunk, made)
+    others = Turns()
     for _ in chunks:
         chunk = await made.get()
+        await others.after(attempt.run.grid.length(chunk))
         passed = owner.sums.get(chunk)
         if passed is None or not attempt.roster.contributors(passed.contributors):
             await stream.send(_ask(attempt, (chunk,)))

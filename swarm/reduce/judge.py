@@ -223,8 +223,15 @@ class Judge:
         self._me = me
         self._records: dict[PeerId, _Record] = {}
         self._long: set[PeerId] = set()
+        self._said_long: set[PeerId] = set()
+        """In this attempt. An update near the limit crosses it in every other chunk."""
         self._too_long: set[PeerId] = set()
         self.peaks = Peaks()
+
+    def begin(self, sweep: int, training: Training) -> None:
+        """Starts an attempt, like `Peaks.begin`."""
+        self._said_long.clear()
+        self.peaks.begin(sweep, training)
 
     def leaves_out(self, peer: PeerId) -> bool:
         """Whether a peer's updates count for nothing here."""
@@ -270,8 +277,9 @@ class Judge:
         """Reports a peer whose update is `times` as long as the median, if that is above `most`."""
         if times <= most:
             self._long.discard(peer)
-        elif peer not in self._long:
+        elif peer not in self._long and peer not in self._said_long:
             self._long.add(peer)
+            self._said_long.add(peer)
             self._say(f"an update of {peer} is {times:.3g} times as long as most: it counts as {most:g} times")
 
     def found_too_long(self, peer: PeerId) -> None:

@@ -176,7 +176,7 @@ class GuardedOpenSums(OpenSums):
         super().__init__(run, roster)
         self._limits = limits
         self._judge = judge
-        judge.peaks.begin(roster.round // run.fragments.sweep_rounds, run.charter.training)
+        judge.begin(roster.round // run.fragments.sweep_rounds, run.charter.training)
         self._weight = sum(roster.weights[seat] for seat in self._givers)
         self._open: dict[int, GuardedSum] = {}
         self._own_factors: dict[int, float] = {}

@@ -8,7 +8,7 @@ import asyncio
 import itertools
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Callable, Coroutine, Iterable, Sequence, Set
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
 from swarm.vector.codec_base import Codec, Encoded
+from swarm.vector.turns import chunks_a_turn
 
 _STALL_S = 20.0
 _STALL_FRAMES = 4
@@ -82,6 +83,8 @@ class Owner:
         self._attempt = attempt
         self._open_sums = open_sums
         self.speakers = Speakers(attempt, open_sums)
+        self.spawn: Callable[[Coroutine[None, None, None]], None]
+        """Starts a task that ends with the attempt. The reduction sets it."""
         self._open: set[int] = set()
         """Chunks whose sum is yet to be closed."""
         self._queue = ChunkQueue()
@@ -219,9 +222,12 @@ class Owner:
         self.look_again()
 
     def look_again(self) -> None:
-        """Closes all sums that wait for nothing more."""
-        for chunk in sorted(self._open):
+        """Closes all sums that wait for nothing more. They may be thousands, so a task takes most of them."""
+        chunks, at_once = sorted(self._open), chunks_a_turn(self._attempt.run.grid)
+        for chunk in chunks[:at_once]:
             self._close_if_whole(chunk)
+        if len(chunks) > at_once and not self._attempt.is_closed:
+            self.spawn(self._close_whole(chunks[at_once:]))
 
     def settled(self, chunk: int) -> None:
         """Forgets the sum of a chunk whose result is here."""

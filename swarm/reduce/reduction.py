@@ -128,6 +128,7 @@ class Reduction:
         self.arrivals = Arrivals(self._attempt)
         self._owner = sums.owner(self._attempt)
         self._owner.speakers.on_doubt = self._doubt
+        self._owner.spawn = self._spawn
         self._doubted: set[int] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._errors: list[BaseException] = []
@@ -276,6 +277,7 @@ class Reduction:
     def _assign(self, chunks: Iterable[int], *, is_takeover: bool) -> None:
         """Starts a lane to each owner above for its chunks, and the work on this peer's own chunks."""
         lanes: dict[int, list[int]] = {}
+        heirs: dict[PeerId, list[int]] = {}
         mine: list[int] = []
         for chunk in chunks:
             try:
@@ -284,13 +286,15 @@ class Reduction:
                 self._break(StreamLostError(str(error)))
                 return
             if is_takeover:
-                owner = self.roster.peers[self.seat if above is None else above]
-                self._attempt.sink(events.ChunkTakenOver(round=self.roster.round, chunk=chunk, owner=owner))
+                heirs.setdefault(self.roster.peers[self.seat if above is None else above], []).append(chunk)
             if above is not None:
                 lanes.setdefault(above, []).append(chunk)
             is_new = not self._owner.is_open(chunk) and (above is None or not self._owner.has(chunk))
             if is_new and self.plan.scope(self.seat, chunk, self._attempt.failed) is not None:
                 mine.append(chunk)
+        for heir, taken in heirs.items():
+            event = events.ChunkTakenOver(round=self.roster.round, chunk=taken[0], owner=heir, chunks=len(taken))
+            self._attempt.sink(event)
         self._owner.take_on(mine)
         for above, theirs in lanes.items():
             self._spawn(self._lane(above, theirs))
@@ -351,6 +355,7 @@ class Reduction:
         await self._owner.see_to(chunks)
 
     async def _ask_existing(self, peer: PeerId, request: wire.GetReduced) -> None:
+        others = Turns()
         with suppress(StreamLostError, ProtocolError, TimeoutError):  # then the chunks are reduced anew
             async with asyncio.timeout(_PROBE_LIMIT_S):
                 with closing(await self._caller.open_bulk(peer, request, _PROBE_LIMIT_S)) as stream:
@@ -359,6 +364,7 @@ class Reduction:
                         if isinstance(answer, wire.ChunkResult):
                             check_asked(answer, {chunk})
                             self._attempt.adopt(answer, peer)
+                        await others.after(self._attempt.run.grid.length(chunk))
 
     def _settled(self, chunk: int) -> None:
         self._owner.settled(chunk)

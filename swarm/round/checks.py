@@ -151,7 +151,7 @@ class MeanChecks:
             rms = measured.get(digest)
             if rms is None:
                 rms = measure(run.result_codec, data, scratch_c[: run.grid.length(chunk)])
-                await others.after(run.grid.length(chunk))
+            await others.after(0 if digest in measured else run.grid.length(chunk))
             least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
             if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING):
                 reason = f"it has led the round, and its proposed result {fault}"

@@ -19,6 +19,7 @@ from swarm.round.replica import MAX_ATTEMPT
 from swarm.round.seats import Guest
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
+from swarm.vector.turns import Turns
 
 _ROSTER_RACE_S = 10.0
 """How long a lane may wait until this peer knows the lane's roster. The time of a pass over the state is added, since
@@ -191,7 +192,9 @@ async def _give_reduced(
 ) -> None:
     reduction = ctx.aggregator.reduction
     is_this = reduction is not None and (reduction.roster.round, reduction.roster.ballot) == (round_number, ballot)
+    others = Turns()
     for chunk in chunks:
+        await others.after(ctx.run.grid.chunk_elements)
         if reduction is not None and is_this and chunk in reduction.results:
             await reduction.send_result(stream, reduction.results[chunk])
         else:

@@ -22,7 +22,7 @@ from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.chunk_store import Pinned
-from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, merkle_root, state_leaf
+from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_by_turns, state_leaf
 from swarm.vector.grid import Grid, StateVector, Vector
 from swarm.vector.kernels import kernels
 from swarm.vector.outer import OuterStep
@@ -214,9 +214,8 @@ async def _write_over(
         cpu_s += await do(take, chunk, result, in_mean)
         await asyncio.sleep(0)
     packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
-    return Successor(
-        merkle_root(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums), step
-    )
+    root = await root_by_turns(leaves)
+    return Successor(root, results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums), step)
 
 
 def _step_chunk(

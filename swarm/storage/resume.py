@@ -19,7 +19,7 @@ from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import FileVector, open_vectors
-from swarm.vector.digest import leaves_by_turns, merkle_root, state_leaves
+from swarm.vector.digest import leaves_by_turns, merkle_root, root_by_turns, state_leaves
 from swarm.vector.grid import FLOAT32, Readable, dtype_of
 from swarm.vector.stored import StoredVector
 
@@ -74,7 +74,7 @@ async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | N
     """The state digest of a snapshot's vectors; None if they are not those of this run, or cannot be read."""
     with suppress(StateError):
         if _is_whole(run, vectors):
-            return merkle_root(await leaves_by_turns(run.fragments.whole, vectors))
+            return await root_by_turns(await leaves_by_turns(run.fragments.whole, vectors))
     return None
 
 
@@ -101,7 +101,7 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
         raise  # the chunk store has refused, and the snapshot is not to blame
     with Head.at(mark, vectors if round_number else (*vectors, *outer_zeros(run, store.chunks))) as head:
         leaves = await leaves_by_turns(grid, head.vectors)
-        return Head.at(mark, head.pin().vectors, leaves) if merkle_root(leaves) == mark.state_digest else None
+        return Head.at(mark, head.pin().vectors, leaves) if await root_by_turns(leaves) == mark.state_digest else None
 
 
 async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None], until: int) -> Head | None:
@@ -117,7 +117,7 @@ async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None]
             say(f"the record of round {head.round + 1} is damaged: it is kept aside, and the swarm is asked for it")
             store.set_aside_record(head.round + 1)
             return head
-        results = () if decided.value.keeps_base else archive.results(decided.value, decided.digest)
+        results = () if decided.value.keeps_base else await archive.results(decided.value, decided.digest)
         if results is None:
             return head
         after = await replay_round(run, head, decided, results)

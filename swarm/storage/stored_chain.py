@@ -19,6 +19,7 @@ from swarm.net import wire
 from swarm.storage.store import Store
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer
+from swarm.vector.turns import Turns
 
 
 async def keep(store: Store, decided: Decided) -> None:
@@ -187,7 +188,7 @@ class Archive:
             return None
         return data
 
-    def results(self, value: Value, digest: bytes) -> list[Buffer] | None:
+    async def results(self, value: Value, digest: bytes) -> list[Buffer] | None:
         """All encoded results in grid order, as views of their file; None if one is missing or damaged."""
         run, data = self._run.of_round(value.round), self._store.map_results(value.round, digest)
         if data is None:
@@ -195,7 +196,12 @@ class Archive:
         whole, stride = memoryview(data), run.encoded_bytes(0)
         chunks = range(len(value.chunk_digests))
         found: list[Buffer] = [whole[chunk * stride :][: run.encoded_bytes(chunk)] for chunk in chunks]
-        return found if tuple(map(result_digest, value.contributors, found)) == value.chunk_digests else None
+        others = Turns()
+        for bitmap, result, wanted in zip(value.contributors, found, value.chunk_digests, strict=True):
+            if result_digest(bitmap, result) != wanted:
+                return None
+            await others.after(run.grid.chunk_elements)
+        return found
 
     @property
     def slots(self) -> ChunkStore:

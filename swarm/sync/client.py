@@ -27,7 +27,7 @@ from swarm.net.transport import StreamLostError
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.forks import Fork, find_fork
 from swarm.sync.records import OldRecords, RecordSource, donor_source, verified
-from swarm.vector.digest import merkle_root
+from swarm.vector.digest import root_by_turns
 
 _SURVEY_LIMIT_S = 2.0
 """Donors that take longer to answer are asked for everything else last."""
@@ -78,7 +78,7 @@ async def shows_state_zero(run: Run, caller: Caller, peers: Iterable[PeerId], li
     """Whether one of these peers offers the state that the charter names."""
     for peer in peers:
         shown = await caller.try_ask(peer, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
-        if shown and shown.leaves and merkle_root(shown.leaves).hex() == run.charter.model.state_digest:
+        if shown and shown.leaves and (await root_by_turns(shown.leaves)).hex() == run.charter.model.state_digest:
             return True
     return False
 

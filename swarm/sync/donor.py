@@ -23,7 +23,7 @@ from swarm.net.audited import AuditedStream
 from swarm.storage.head import Head
 from swarm.storage.store import Store
 from swarm.sync.upload import BUSY, IDLE_LIMIT_S, Guests, Upload, check_asked
-from swarm.vector.digest import chunk_bytes, merkle_root, state_leaf
+from swarm.vector.digest import chunk_bytes, merkle_root, root_by_turns, state_leaf
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector, pin_all, release_all
 
@@ -199,7 +199,7 @@ class Donor:
             leaves = head.leaves if is_head and head.leaves else await self._leaves_of(vectors)
         except StateError:
             return None
-        if merkle_root(leaves) != digest:
+        if await root_by_turns(leaves) != digest:
             return None
         return _Held(pin_all(head.vectors) if is_head else vectors, leaves, monotonic_s())
 

@@ -16,7 +16,7 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.sync.partial import Partial, Partials, Target
 from swarm.sync.sources import STALL_LIMIT_S, Pieces, Sources
-from swarm.vector.digest import LEAF_BYTES, chunk_bytes, merkle_root, state_leaf
+from swarm.vector.digest import LEAF_BYTES, chunk_bytes, root_by_turns, state_leaf
 from swarm.vector.stored import StoredVector
 
 _PROGRESS_EVERY_S = 0.5
@@ -86,7 +86,7 @@ class Download(Sources):
             answer = await stream.receive(wire.StateIs | wire.Missing | wire.Refusal, limit_bytes)
         if not isinstance(answer, wire.StateIs):
             return answer
-        if len(answer.leaves) != count or merkle_root(answer.leaves) != self._target.state_digest:
+        if len(answer.leaves) != count or await root_by_turns(answer.leaves) != self._target.state_digest:
             raise ProtocolError("its state is not the one that its quorum signed")
         # The first right leaves show which pieces of an earlier download fit.
         async with self._checking:

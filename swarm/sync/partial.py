@@ -29,7 +29,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import write_at
 from swarm.storage.store import DiskStore, Store, open_snapshot, snapshot_header
-from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, merkle_root
+from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, root_by_turns
 from swarm.vector.grid import DType, Grid, StateVector
 from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
@@ -257,7 +257,7 @@ class Partials:
         """The file, if it is a snapshot of the state. A write that was cancelled may be missing in it."""
         if self._file is not None and (vectors := open_snapshot(path := self._file.path(target))) is not None:
             with suppress(StateError):
-                if merkle_root(await leaves_by_turns(self._run.grid, vectors)) == target.state_digest:
+                if await root_by_turns(await leaves_by_turns(self._run.grid, vectors)) == target.state_digest:
                     return path
         return None
 

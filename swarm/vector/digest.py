@@ -5,6 +5,7 @@ leaf also contains the chunk's place and length, so equal bytes at another place
 peer can check every chunk by itself, from any sender.
 """
 
+import asyncio
 import struct
 from collections.abc import Sequence
 
@@ -21,6 +22,8 @@ LEAF_BYTES = 56
 _LEAF_HEAD = struct.Struct("<QQQ")
 _LEAF_TAG = b"\x00"
 _NODE_TAG = b"\x01"
+_SUBTREE_LEAVES = 4096
+"""A power of two, since the tree splits at those. Hashing so many takes about ten milliseconds."""
 
 Buffer = bytes | bytearray | memoryview
 
@@ -37,7 +40,19 @@ def merkle_root(leaves: Sequence[bytes]) -> bytes:
     """
     if not leaves:
         return chunk_digest(b"")
-    level = [chunk_digest(_LEAF_TAG + leaf) for leaf in leaves]
+    return _root_over([chunk_digest(_LEAF_TAG + leaf) for leaf in leaves])
+
+
+async def root_by_turns(leaves: Sequence[bytes]) -> bytes:
+    """As `merkle_root`, but lets other tasks run between subtrees."""
+    roots = [merkle_root(leaves[:_SUBTREE_LEAVES])]
+    for start in range(_SUBTREE_LEAVES, len(leaves), _SUBTREE_LEAVES):
+        await asyncio.sleep(0)
+        roots.append(merkle_root(leaves[start : start + _SUBTREE_LEAVES]))
+    return _root_over(roots)
+
+
+def _root_over(level: list[bytes]) -> bytes:
     # Pairing neighbours and lifting an odd last node gives RFC 9162's tree, which splits at powers of two.
     while len(level) > 1:
         pairs = [chunk_digest(_NODE_TAG + a + b) for a, b in zip(level[::2], level[1::2], strict=False)]

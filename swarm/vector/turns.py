@@ -20,6 +20,8 @@ from swarm.vector.kernels import kernels
 
 _ELEMENTS = 2**20
 """Elements between two pauses: a few milliseconds of work."""
+_LEAST_PIECE = 2**12
+"""A shorter piece counts as so many elements, because its cost is the Python code around it."""
 DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="chunks")
 """The loop of virtual time does their work itself, at once."""
 
@@ -35,10 +37,15 @@ class Turns:
 
     async def after(self, elements: int) -> None:
         """Call this after each piece of work with its number of elements."""
-        self._done += elements
+        self._done += max(elements, _LEAST_PIECE)
         if self._done >= _ELEMENTS:
             self._done = 0
             await asyncio.sleep(0)
+
+
+def chunks_a_turn(grid: Grid) -> int:
+    """How many chunks a pass takes between two pauses."""
+    return -(-_ELEMENTS // max(grid.chunk_elements, _LEAST_PIECE))
 
 
 async def on_disk(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:

@@ -98,7 +98,7 @@ async def _outer_step(run: Run, store: DiskStore, held: Head | _Checkpoint, step
     decided, after = step.decided, step.after
     if decided.value.keeps_base:
         return held if isinstance(held, _Checkpoint) else Head.at(after, held.vectors, held.leaves)
-    results = Archive(run, store).results(decided.value, decided.digest)
+    results = await Archive(run, store).results(decided.value, decided.digest)
     if results is None:
         return None
     if isinstance(held, _Checkpoint):

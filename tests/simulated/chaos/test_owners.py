@@ -42,7 +42,8 @@ def warned(sim: Simulation, number: int, words: str) -> bool:
 
 def result_lengths(sim: Simulation, number: int, round_number: int) -> list[float]:
     decided, run = sim.decided(number, round_number), sim.run_info.of_round(round_number)
-    results = Archive(run, sim.peers[number].store).results(decided.value, decided.digest) or ()
+    archive, chunks = Archive(run, sim.peers[number].store), range(len(decided.value.chunk_digests))
+    results = [data for chunk in chunks if (data := archive.result(decided.value, decided.digest, chunk))]
     return [rms_of(run.result_codec.decode(data, run.grid.length(chunk))) for chunk, data in enumerate(results)]
 
 
