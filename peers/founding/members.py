@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.founding.pacing import LONG, usual_outer, with_codec
+from peers.founding.pacing import LONG, needed_fragments, usual_outer, with_codec
 from peers.founding.presets import Preset, with_ranges
 from peers.founding.recipe import usual_decay
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS
@@ -66,6 +66,8 @@ def for_members(preset: Preset) -> Preset:
         charter = preset.complete(draft, options)
         weights = replace(charter.weights, cap_percent=draft.weights.cap_percent)
         charter = replace(charter, aggregation=draft.aggregation, quorum=draft.quorum, weights=weights)
+        if not charter.model.is_adapter:  # any member may bring a cluster
+            charter = replace(charter, training=replace(charter.training, fragment_layout="contiguous"))
         if options.is_secure or options.rounds:
             charter = _in_step(replace(charter, weights=draft.weights), options)
         return stated(_with_noise(charter, options) if options.epsilon else charter)
@@ -82,14 +84,19 @@ def with_planned_tokens(charter: Charter, options: RunOptions) -> Charter:
 
 
 def _in_step(charter: Charter, options: RunOptions) -> Charter:
-    """Rounds wait for everybody's steps: by the clock, a slow member would be missing from most sums."""
-    training, rounds = charter.training, options.rounds
-    training = replace(training, waits=True, fragments=1, round_seconds=options.round_seconds or 0.0)
+    """Rounds wait for everybody's steps: by the clock, a slow member would be missing from most sums.
+
+    `--rounds` counts the rounds of each fragment.
+    """
+    training, rounds = replace(charter.training, fragments=needed_fragments(charter)), options.rounds
+    made_steps = training.round_steps * training.fragments  # a privacy budget must count all of them
+    training = replace(training, waits=True, inner_steps=made_steps, round_seconds=options.round_seconds or 0.0)
     if not training.round_seconds:  # the warm-up then counts one peer's steps
         most = int(WARM_UP_SHARE * rounds * training.inner_steps) if rounds else math.inf
         steps = int(min(most, math.ceil(training.recipe.warmup_steps / len(charter.members))))
         training = replace(training, recipe=replace(training.recipe, warmup_steps=steps))
-    charter = replace(charter, training=training, lr_decay=usual_decay(rounds) if rounds else charter.lr_decay)
+    decay = usual_decay(rounds * training.fragments) if rounds else charter.lr_decay
+    charter = replace(charter, training=training, lr_decay=decay)
     if charter.model.config_json:
         outer = usual_outer(charter, rounds, waits=True)
         # A long run from scratch keeps its adaptive schedule, unless more momentum would multiply added noise.

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from peers.data.tokenizer import TOKENIZER_NAME
 from peers.founding.options import RunOptions
-from peers.founding.pacing import PRETRAINED, usual_chunk_elements, with_codec
+from peers.founding.pacing import PRETRAINED, needed_fragments, usual_chunk_elements, with_codec
 from peers.founding.presets import Preset, link_round_seconds
 from peers.models.hub import CONFIG_NAME
 from swarm.charter.manifest import Charter, Mean, Quorum, RateDecay, Weights
@@ -25,7 +25,7 @@ _RATE = 1e-3
 
 
 def _complete(draft: Charter, options: RunOptions) -> Charter:
-    """The model travels in one fragment, because weights in `channels_last` cannot be cut."""
+    """A small model travels in one fragment, because weights in `channels_last` cannot be cut."""
     from peers.models.state_dict import read_state_dict  # imports torch
 
     file = options.adopt
@@ -49,6 +49,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
     )
     charter = replace(
         draft,
+        training=training,
         model=read_state_dict(file).named_in(draft.model),
         lr_decay=RateDecay(tokens=options.tokens or 0),
         outer=PRETRAINED,
@@ -57,7 +58,8 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         weights=Weights(policy="tokens"),
         quorum=Quorum(kind="committee"),
     )
-    charter = with_codec(charter, options.codec or "int8")
+    training = replace(training, fragments=needed_fragments(charter))
+    charter = with_codec(replace(charter, training=training), options.codec or "int8")
     usual_s = min(MAX_ROUND_S, max(_LEAST_ROUND_S, link_round_seconds(charter, options.link_mbit)))
     return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
 
@@ -82,6 +84,6 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
         f"rounds average the floating-point tensors of {options.adopt}, {buffers}",
         f"a round is due every {training.round_seconds:g} s (--round-seconds)"
         if training.round_seconds
-        else f"a round is due after {training.inner_steps:,} steps of every peer (--inner-steps)",
+        else f"a round is due after {training.round_steps:,} steps of every peer (--inner-steps)",
         f"a loop keeps its own learning rate, or follows the run's {training.inner_lr:g} (--inner-lr) with set_rate",
     ]

@@ -11,15 +11,14 @@ from typing import Annotated, TypeVar
 import typer
 
 from peers.founding.options import RunOptions, option
-from peers.founding.recipe import CPU_TFLOPS, GPU_TFLOPS, USUAL_SWARM
+from peers.founding.recipe import CLUSTER_TFLOPS, CPU_TFLOPS, GPU_TFLOPS, USUAL_SWARM
 from swarm.errors import UsageError
 
 _Number = TypeVar("_Number", int, float)
 _PEERS = 1, 10_000
-_TFLOPS = 0.001, 2000
-"""Commit records count no more tokens of one peer than the upper limit makes."""
+_TFLOPS = 0.001, 100_000_000
 _NAMED = {"cpu": CPU_TFLOPS, "gpu": GPU_TFLOPS}
-_SPEEDS = f"a gaming GPU has {GPU_TFLOPS:g}, a CPU {CPU_TFLOPS:g}"
+_SPEEDS = f"a gaming GPU has {GPU_TFLOPS:g}, a CPU {CPU_TFLOPS:g}, a cluster {CLUSTER_TFLOPS:g} or more"
 _PANEL = "The expected swarm (asked for in a terminal, if left out)"
 PeersOption = Annotated[
     int | None, option(_PANEL, "N", "Machines that train at once, on average over a day.", min=_PEERS[0], max=_PEERS[1])
@@ -61,5 +60,5 @@ def _answer(question: str, read: Callable[[str], _Number], least: float, most: f
         with suppress(ValueError):
             if least <= (number := read(text)) <= most:
                 return number
-        print(f"Type a {'whole ' * (read is int)}number from {least:g} to {most:g}, or only Enter.")
+        print(f"Type a {'whole ' * (read is int)}number from {least} to {most}, or only Enter.")
     return None

@@ -4,15 +4,20 @@
 the command was released with, and departs from them only for adopted models and for slow links.
 """
 
+import dataclasses
 from collections.abc import Callable
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from peers.founding import clusters
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.recipe import (
+    LEAST_ROUND_S,
+    LEAST_STEP_S,
     TINY,
+    is_for_clusters,
     peer_step_seconds,
     rounded,
     step_seconds,
@@ -29,9 +34,6 @@ from swarm.charter.sizes import part_bytes, result_bytes
 _TRANSFERS = 4.4
 """A round's length, in `transfer_seconds`. With four of five peers behind NAT, a chunk owner sends for 3.2 of them.
 Newcomers download in the rest."""
-_LEAST_ROUND_S = 1.0
-_LEAST_STEP_S = 0.05
-"""The step of a tiny model takes so long on any device, because its overhead outweighs its arithmetic."""
 FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.9, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The limits of the outer step (`swarm.chain.schedule`). The rate counts in runs that are too short for momentum.
 From rate 2 on, a direction in which peers have converged would swing ever further."""
@@ -51,7 +53,8 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
     A round lasts as long as the links need, and at least as long as a gaming GPU or a slower expected peer needs
     for its share of the inner steps. Updates are int8 if that makes the round no longer, and else int2.
     """
-    optimizer = options.inner_optimizer or ("adamw" if draft.model.checkpoint_digest else "muon")
+    has_clusters = is_for_clusters(draft.model, options)  # their jobs bring their own optimizer, mostly AdamW
+    optimizer = options.inner_optimizer or ("adamw" if draft.model.checkpoint_digest or has_clusters else "muon")
     recipe = usual_recipe("diloco", optimizer, Training().inner_steps, None)
     training = Training(
         waits=False,
@@ -68,6 +71,10 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
         deadlines=MEASURED_DEADLINES,
         quorum=Quorum(kind="committee"),
     )
+    if has_clusters:
+        charter = clusters.with_rounds(charter, options)
+        # The planned tokens follow the inner steps, where trainers wait for rounds.
+        return stated(with_recipe(charter, dataclasses.replace(options, inner_steps=charter.training.inner_steps)))
     training = replace(charter.training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
     # A high mean speed does not shorten rounds, since the slower peers need their steps too.
@@ -75,9 +82,9 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
     is_free = not (options.inner_steps or options.round_seconds or options.rounds or options.is_secure)
     if is_free and charter.outer == FROM_SCRATCH and charter.model.parameters >= TINY:
         link_s = link_round_seconds(with_codec(charter, options.codec or "int2"), options.link_mbit)
-        steps = max(_FEWEST_INNER_STEPS, int(link_s * training.fragments / step_s))
+        steps = max(_FEWEST_INNER_STEPS, training.fragments, int(link_s * training.fragments / step_s))
         training = replace(training, inner_steps=min(training.inner_steps, steps))
-    steps_s = max(_LEAST_ROUND_S, step_s * training.inner_steps / training.fragments)
+    steps_s = max(LEAST_ROUND_S, step_s * training.inner_steps / training.fragments)
     if options.codec is None and link_round_seconds(charter, options.link_mbit) > (options.round_seconds or steps_s):
         charter = with_codec(charter, "int2")
     usual_s = min(MAX_ROUND_S, max(rounded(steps_s), link_round_seconds(charter, options.link_mbit)))
@@ -127,7 +134,7 @@ def with_ranges(charter: Charter) -> Charter:
         return charter
     steps, warmup_steps = training.inner_steps, max(1, training.recipe.warmup_steps)
     if training.due == "seconds":
-        steps = max(1, int(training.round_seconds / max(_LEAST_STEP_S, step_seconds(charter))))
+        steps = max(1, training.fragments * int(training.round_seconds / max(LEAST_STEP_S, step_seconds(charter))))
     rising = min(steps, warmup_steps)
     full_steps = rising * (rising + 1) / (2 * warmup_steps) + steps - rising
     first = lasting = rounded(_FIRST_SHARE * training.inner_lr * full_steps)

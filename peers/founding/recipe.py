@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
 from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, SecureSum, Training
-from swarm.charter.model import Model, context_of
+from swarm.charter.model import Model, context_of, text_config
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
+from swarm.charter.sizes import part_bytes, result_bytes
 
 PEERS = 8
 """The swarm that batches are chosen for. The schedule follows tokens, so it suits any other size."""
@@ -24,6 +25,15 @@ TINY = 5_000_000
 _ANCHOR = 1e9
 GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
 """Speeds in training: of a gaming GPU, and of one or two cores."""
+CLUSTER_TFLOPS, USUAL_CLUSTERS = 1000.0, 3
+"""A peer of this speed or more is planned as a cluster. Without `--peers`, a run has so many of them."""
+NODE_NS_A_PARAMETER = 25.0
+"""A node's time for each parameter of a round, with guards and ledger. Measured at 34 M parameters in int8."""
+_CLUSTER_STEP_S, _MOST_CLUSTER_STEP_TOKENS = 15.0, 2**22
+"""So long a step gives each GPU several sequences of a 70 B model."""
+LEAST_ROUND_S = 1.0
+LEAST_STEP_S = 0.05
+"""The step of a tiny model takes so long on any device, because its overhead outweighs its arithmetic."""
 USUAL_SWARM, _USUAL_PEERS = f"{PEERS} PCs for 8 hours a day", PEERS / 3
 """Assumed without `--peers`: in words, and as machines that train at once."""
 SPARE_SHARE = 0.15
@@ -74,7 +84,7 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
     parameters, is_pretrained = charter.model.all_parameters, bool(charter.model.checkpoint_digest)
     length = options.sequence_length or _usual_length(charter.model)
-    cpu_tokens = _CPU_STEP_S / peer_seconds(parameters, 1, options) if is_for_cpus(options) else None
+    cpu_tokens = _CPU_STEP_S / peer_seconds(charter.model, 1, options) if is_for_cpus(options) else None
     if cpu_tokens and not options.sequence_length:
         length = min(length, max(_LEAST_LENGTH, _power_of_two(cpu_tokens / 2)))
     tokens = options.tokens or _planned_tokens(charter, options)
@@ -84,6 +94,9 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
     else:
         step_tokens = (2**19 if is_pretrained else 2**21) / PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
         most_tokens = _ADAPTER_STEP_TOKENS if charter.model.is_adapter else _MOST_STEP_TOKENS
+        if is_for_clusters(charter.model, options):
+            step_tokens = 2**21 / PEERS * math.sqrt(parameters / _ANCHOR)
+            most_tokens = min(_MOST_CLUSTER_STEP_TOKENS, _CLUSTER_STEP_S / peer_seconds(charter.model, 1, options))
         sequences = min(step_tokens, most_tokens, tokens / (PEERS * _LEAST_STEPS)) / length
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
         inner_steps = _INNER_STEPS
@@ -152,24 +165,62 @@ def is_for_cpus(options: RunOptions) -> bool:
     return (options.tflops or GPU_TFLOPS) < 1
 
 
-def peer_seconds(parameters: int, tokens: float, options: RunOptions) -> float:
-    """An expected peer's time for so many tokens."""
+def is_for_clusters(model: Model, options: RunOptions) -> bool:
+    """An adapter is small at any speed, and keeps its usual rounds."""
+    return (options.tflops or 0) >= CLUSTER_TFLOPS and not model.is_adapter
+
+
+def active_parameters(model: Model) -> int:
+    """The parameters that compute one token: without the experts that it skips, as far as the config tells."""
+    config = text_config(json.loads(model.config_json or "{}"))
+
+    def size(*names: str) -> int:
+        return next((value for value in map(config.get, names) if isinstance(value, int) and value > 0), 0)
+
+    chosen, experts = size("num_experts_per_tok"), size("num_experts", "num_local_experts", "n_routed_experts")
+    layers = size("num_hidden_layers") - size("first_k_dense_replace")
+    layers //= size("decoder_sparse_step", "interleave_moe_layer_step") or 1
+    skipped = layers * (experts - chosen) * 3 * size("hidden_size") * size("moe_intermediate_size", "intermediate_size")
+    return model.all_parameters - (skipped if chosen and 0 < skipped < model.all_parameters else 0)
+
+
+def peer_seconds(model: Model, tokens: float, options: RunOptions) -> float:
+    """An expected peer's time for so many tokens. Clusters state their speed by the active parameters."""
+    parameters = active_parameters(model) if is_for_clusters(model, options) else model.all_parameters
     return gpu_seconds(parameters, tokens) * (GPU_TFLOPS / (options.tflops or GPU_TFLOPS))
 
 
 def peer_step_seconds(charter: Charter, options: RunOptions) -> float:
     training = charter.training
-    return peer_seconds(charter.model.all_parameters, training.batch_size * training.sequence_length, options)
+    return peer_seconds(charter.model, training.batch_size * training.sequence_length, options)
 
 
 def peers_at_once(options: RunOptions) -> float:
-    return options.peers or _USUAL_PEERS
+    return options.peers or (USUAL_CLUSTERS if (options.tflops or 0) >= CLUSTER_TFLOPS else _USUAL_PEERS)
+
+
+def link_seconds(charter: Charter, options: RunOptions) -> float:
+    """A link's time for the updates and results of all fragments."""
+    plain_bits = 8 * (part_bytes(charter.reduce) + result_bytes(charter.reduce))
+    bits = _MASKED_BITS if _is_secure(charter, options) else plain_bits
+    return bits * charter.model.parameters / (options.link_mbit * 1e6)
+
+
+def node_seconds(charter: Charter) -> float:
+    """A node's time for the same."""
+    return NODE_NS_A_PARAMETER * 1e-9 * charter.model.parameters
 
 
 def waiting_seconds(charter: Charter, options: RunOptions) -> float:
-    """A link's time for a round of secure sums. In the other runs of `found`, trainers do not wait."""
-    is_secure = options.is_secure or isinstance(charter.aggregation, SecureSum)
-    return is_secure * _MASKED_BITS * charter.model.parameters / (options.link_mbit * 1e6)
+    """The time that trainers wait for the rounds of all fragments. PCs wait noticeably only for secure sums."""
+    if is_for_clusters(charter.model, options):
+        waits = options.is_secure or charter.training.waits
+        return waits * max(link_seconds(charter, options), node_seconds(charter))
+    return _is_secure(charter, options) * link_seconds(charter, options)
+
+
+def _is_secure(charter: Charter, options: RunOptions) -> bool:
+    return options.is_secure or isinstance(charter.aggregation, SecureSum)
 
 
 def tokens_per_s(charter: Charter, options: RunOptions) -> float:
@@ -182,7 +233,7 @@ def tokens_per_s(charter: Charter, options: RunOptions) -> float:
 def possible_tokens(charter: Charter, options: RunOptions) -> float:
     """The tokens of the expected swarm until the charter expires, if no trainer waits."""
     run_s = charter.run.expires - charter.run.created
-    return peers_at_once(options) * run_s / peer_seconds(charter.model.all_parameters, 1, options)
+    return peers_at_once(options) * run_s / peer_seconds(charter.model, 1, options)
 
 
 def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:

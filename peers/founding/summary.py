@@ -7,11 +7,11 @@ from typing import Any
 from msgspec.structs import asdict
 
 from peers.data.shards.conversations import too_long
-from peers.founding import plan, recipe
+from peers.founding import clusters, plan, recipe
 from peers.founding.enough import predicted
 from peers.founding.first_model import usual_memory_gb
 from peers.founding.options import RunOptions
-from peers.founding.presets import link_round_seconds, transfer_seconds
+from peers.founding.presets import link_round_seconds
 from peers.founding.recipe import DAY_S, MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
 from peers.machine import wear
 from peers.machine.accelerator import Rung
@@ -21,7 +21,7 @@ from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_time
 from swarm.chain.run import Run
 from swarm.chain.schedule import MOST_INNER_FACTOR
-from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov
+from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, SecureSum
 from swarm.charter.model import text_config
 
 _OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
@@ -40,10 +40,12 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     keys = ("accelerator_bytes", "memory_bytes", "without_files_bytes")
     rungs = [{"rung": rung} | {key: getattr(least, key) for key in keys} for rung, least in _least(charter).items()]
     fields = {"recipe": document(charter), "rungs": rungs, "enough": asdict(predicted(charter))}
-    return fields | {"plan": plan_document(charter, options), "warnings": dangers}, [
+    has_clusters = recipe.is_for_clusters(charter.model, options)
+    passes = clusters.document(charter, options) if has_clusters else None
+    return fields | {"plan": plan_document(charter, options), "clusters": passes, "warnings": dangers}, [
         *lines(charter, options),
         *plan_lines(charter, options),
-        *rungs_lines(charter, options.gpu_gb),
+        *(clusters.lines(charter, options) if has_clusters else rungs_lines(charter, options.gpu_gb)),
         *(f"warning: {text}" for text in dangers),
     ]
 
@@ -121,7 +123,8 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
     """The same in words, with the text's repeats, and the remedy if the tokens do not fit the days."""
     planned, days, tokens = plan_document(charter, options), _days(charter), charter.lr_decay.tokens
     from_s, to_s = planned["decay_day"] * DAY_S, planned["decayed_day"] * DAY_S
-    swarm = f"{counted(options.peers, 'peer')} at once" if options.peers else recipe.USUAL_SWARM
+    peers = options.peers or recipe.USUAL_CLUSTERS * (planned["tflops"] >= recipe.CLUSTER_TFLOPS)
+    swarm = f"{counted(peers, 'peer')} at once" if peers else recipe.USUAL_SWARM
     assumed = " and ".join(f"--{name}" for name in planned["assumed"])
     said = [
         f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each"
@@ -136,7 +139,7 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
         repeats = zip(corpora, epochs(corpora, tokens), strict=True)
         said += [f"  by then, corpus {corpus.name} is read {times:,.2f} times" for corpus, times in repeats]
     else:
-        each = tokens // (options.peers or recipe.PEERS)
+        each = tokens // (peers or recipe.PEERS)
         said.append(f"  by then, each peer reads {each:,} tokens, and repeats its own text if that is shorter")
     cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=recipe.CPU_TFLOPS))
     if options.tflops is None and not plan.has_gpu():
@@ -191,6 +194,8 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         found.append("the loss does not balance the experts: set output_router_logits in the model's config.json")
+    if recipe.is_for_clusters(model, options):
+        return found + clusters.warnings(charter, options)
     found += small_pc_warnings(charter, options.gpu_gb)
     if charter.training.due != "seconds":
         return found
@@ -207,7 +212,10 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
 
 def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, str]]:
     training, step_s = charter.training, peer_step_seconds(charter, options)
-    waiting_s, steps = recipe.waiting_seconds(charter, options), f"{training.inner_steps:,} inner steps"
+    is_masked, steps = (
+        isinstance(charter.aggregation, SecureSum) or options.is_secure,
+        f"{training.inner_steps:,} inner steps",
+    )
     if training.due == "seconds":
         steps += " or more"
         most = f"up to {int(training.round_seconds / step_s):,} steps of {_peer(options)}"
@@ -215,7 +223,7 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
     else:
         steps_s = training.round_steps * step_s
         due = "round", f"after everybody's steps: {in_time(steps_s)} on {_peer(options)}", "--inner-steps"
-    link_s = waiting_s or transfer_seconds(charter, options.link_mbit)
+    link_s = recipe.link_seconds(charter, options) / training.fragments
     outer = charter.outer
     rate, momentum = f"outer rate {outer.lr:g}", []
     if isinstance(outer, Nesterov) and outer.schedule == "adaptive":
@@ -227,7 +235,7 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         ("DiLoCo", f"{steps}, {rate}", "--inner-steps"),
         *momentum,
         due,
-        ("updates", masked, "--secure") if waiting_s else ("updates", plain, "--codec"),
+        ("updates", masked, "--secure") if is_masked else ("updates", plain, "--codec"),
         ("link", f"{options.link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),
     ]
 

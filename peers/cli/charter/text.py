@@ -184,6 +184,8 @@ def _round_rule(charter: Charter) -> str:
     end = f"at {training.target_tokens:,} tokens of the swarm" if training.target_tokens else "after the inner steps"
     if training.due == "seconds":
         end = f"after {training.round_seconds:g} s or more"
+    if training.fragments > 1:
+        end += f", and averages one of {training.fragments} {training.fragment_layout} fragments"
     return f"ends {end}; a late update {fate}"
 
 
