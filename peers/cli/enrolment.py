@@ -25,7 +25,7 @@ from peers.cli.long_work import ended_by_signals
 from peers.cli.output import say
 from peers.data.choice import choose, require_state_outside
 from peers.privacy.demanded import write_policy
-from peers.running import state_folders
+from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
 from peers.running.options import Options
 from swarm import growing
@@ -81,7 +81,7 @@ def enrol(typed: Options, invitation: Invitation) -> Options:
         enrolment.greet()
     if unlabelled := options.unlabelled_data:
         ask_for_labels(unlabelled, options.country() or invitation.country, shows_all=bool(options.trainer))
-    check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country))
+    check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country, member_key=typed.member_key))
     bound = _restrictions(options, invitation)
     # The node can read its state folder, and must not be able to sign for the member.
     key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
@@ -152,9 +152,12 @@ class _Enrolment:
 
     def _check_usable(self, charter: Charter, bound: Restrictions) -> None:
         """After the last signature, the others could no longer go on without a member that cannot train."""
+        cluster.check_run(self._options, charter)
         if charter.privacy.epsilon and self._options.trainer:
             raise UsageError("the run's differential privacy needs the built-in trainer: leave out --trainer")
-        if not (charter.model.config_json or self._options.trainer or self._options.no_trainer):
+        if not (
+            charter.model.config_json or self._options.trainer or self._options.no_trainer or self._options.cluster
+        ):
             raise UsageError(
                 'the run trains a model of its own: give --trainer "python SCRIPT" with the founder\'s script'
             )
@@ -225,12 +228,14 @@ class _Enrolment:
 def _restrictions(options: Options, invitation: Invitation) -> Restrictions:
     """Those of the member's text. Finds an invitation that went to the wrong member, before it is used up."""
     homes, bound = [options.country()], list[Restrictions]()
-    if options.data is not None:
+    if options.cluster is not None:
+        bound = [cluster.restrictions(cluster.policy_of(options))[0]]
+    elif options.data is not None:
         shows_all = options.trainer is not None
         require_state_outside(options.folder, options.data, options.policy, shows_all=shows_all)
         choice = choose(options.data, options.policy, shows_all=shows_all)
         bound = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
-        homes += [code for each in bound for code in each.residency or ()]
+    homes += [code for each in bound for code in each.residency or ()]
     if home := next((code for code in homes if code not in (None, invitation.country)), None):
         raise UsageError(
             f"this invitation is for {invitation.name} in {name_of(invitation.country)}, and this machine or its text "
@@ -256,7 +261,7 @@ def _compare(expected: str, digest: str) -> None:
 
 def _with_privacy(options: Options) -> Options:
     charter, path = files.read(options.folder / _SHOWN_NAME).charter, options.folder / _POLICY_NAME
-    if not charter.privacy.epsilon or options.data is None:
+    if not charter.privacy.epsilon or options.data is None or options.cluster:
         return options
     dp = write_policy(path, choose(options.data, options.policy), charter)
     say(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")

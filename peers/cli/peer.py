@@ -62,6 +62,7 @@ def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) 
     totals = Totals(options.folder)
     console = Console(stderr=options.as_json)
     screen = Screen(console, totals, is_detailed=is_detailed, may_ask=not options.yes, state=options.state)
+    screen.is_gateway = options.cluster is not None
     if options.invite:
         key = shlex.quote(str(options.member_key or "KEY"))
         screen.how_to_sign = f"tapestry run sign {encode(decode_any(options.invite))} --identity {key}"

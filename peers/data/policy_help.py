@@ -67,9 +67,12 @@ def _examples(globs: Sequence[str], residency: str) -> dict[str, str]:
 def unlabelled(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> TapestryError:
     """The refusal of a data folder without a policy file, with a policy to save in its notes."""
     try:
-        text = suggested_policy(folder, jurisdiction, shows_all=shows_all)
+        return missing_policy(folder, suggested_policy(folder, jurisdiction, shows_all=shows_all))
     except DataError as no_data:
         return no_data
+
+
+def missing_policy(folder: Path, text: str) -> TapestryError:
     error = UnlabelledDataError(
         f"{folder} has no {POLICY_NAME}: data without a label is refused; save the text above there, once it is true"
     )

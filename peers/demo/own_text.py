@@ -23,7 +23,7 @@ from peers.demo.settings import HELD_OUT_BYTES
 from peers.demo.text.regions import PilotRegion, dataset, write_policy
 from peers.demo.text.store import Corpus
 from swarm.errors import PolicyError
-from swarm.sandbox.levels import LADDER
+from swarm.sandbox.levels import LEVELS
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules
@@ -86,7 +86,7 @@ def write_own_folder(kept: Corpus, region: PilotRegion, own: OwnText, folder: Pa
         _write(folder / "held-out" / f"{language}.txt", scored_text(path))
         label = own.bound[language].label
         datasets.append(_dataset(kept, own, language, "held-out", "txt", label, Use.EVALUATION))
-    write_policy(folder, datasets, max((each.isolation for each in own.bound.values()), key=LADDER.index), own.dp)
+    write_policy(folder, datasets, max((each.isolation for each in own.bound.values()), key=LEVELS.index), own.dp)
 
 
 def recipe(languages: Sequence[str]) -> dict[str, Any]:

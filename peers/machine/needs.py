@@ -91,7 +91,7 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
         round_bytes=round_bytes,
         least_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
         frozen=holding_of(charter, choices).form if charter.model.is_adapter and has_trainer else None,
-        rung=rung if has_trainer and not (choices.own_trainer or charter.model.is_adapter) else None,
+        rung=rung if choices.is_built_in and not charter.model.is_adapter else None,
         placement=placement,
         round_written_bytes=vectors.written_bytes,
         without_files_bytes=math.ceil((_NODE_BYTES + trainer.host_bytes + in_memory.memory_bytes) / _USABLE),
@@ -102,7 +102,7 @@ def rungs_for(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
     """The rungs that such a peer has in this run, the fastest first."""
     is_plain = charter.training.mode == "diloco" and not (charter.model.is_adapter or choices.is_private)
     wants_parts = choices.split == "parts" and ranks_of(charter, choices) > 1
-    if not is_plain or choices.own_trainer or not choices.has_trainer or wants_parts:
+    if not is_plain or not choices.is_built_in or wants_parts:
         return ("float32",)
     streams = choices.on_accelerator and shape_of(charter.model).is_chain
     return ("float32", "lean", "streamed") if streams else ("float32", "lean")
@@ -182,6 +182,8 @@ def _shards_float32(charter: Charter, choices: Choices) -> bool:
 def _trainer(charter: Charter, choices: Choices, rung: Rung) -> Taken:
     if not choices.has_trainer:
         return Taken(0, 0)
+    if choices.is_gateway:
+        return trainer_memory.gateway(charter)
     if charter.model.is_adapter:
         return trainer_memory.with_adapter(charter, choices, holding_of(charter, choices))
     match rung:

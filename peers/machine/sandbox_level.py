@@ -14,7 +14,7 @@ from peers.machine.accelerator import Device
 from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.errors import DeviceError, PolicyError, UsageError
 from swarm.sandbox import levels
-from swarm.sandbox.levels import CONFINED, FILTERED, LADDER, NONE, is_enough
+from swarm.sandbox.levels import CONFINED, FILTERED, LEVELS, NONE, SITE, is_enough
 from swarm.sovereignty.reasons import Reason
 
 _LIMIT_S = 60.0
@@ -37,7 +37,7 @@ class Allowed:
 
     @property
     def lowest(self) -> str:
-        return self.typed or max(self.required, NONE if self.is_open else FILTERED, key=LADDER.index)
+        return self.typed or max(self.required, NONE if self.is_open else FILTERED, key=LEVELS.index)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +62,15 @@ class SandboxChoice:
         if self.level == NONE:
             return f'the trainer has no sandbox (level "none"), and could use the network: {self.because}'
         return f'the trainer has no network (sandbox level "{self.level}"){self.because and ": "}{self.because}'
+
+    @property
+    def gateway_sentence(self) -> str:
+        if self.level == NONE:
+            return f'neither the gateway nor its job is isolated, and the ledger records "none": {self.because}'
+        return (
+            f'the gateway has no network (sandbox level "{self.level}"). The ledger records "{SITE}": your statement '
+            "that the site keeps the job off the internet. If it does not, give --sandbox none"
+        )
 
 
 HIGHEST = SandboxChoice()

@@ -81,6 +81,11 @@ class Shape:
         return min(stacked, self.parameters - self.outside_layers)
 
     @property
+    def of_largest(self) -> int:
+        """The elements of the largest parameter. transformers stacks two matrices of all a layer's experts in one."""
+        return self.width * max(self.words, self.inner_width, 2 * self.expert_width * self.experts)
+
+    @property
     def of_layer(self) -> int:
         return (self.parameters - self.outside_layers) // max(1, self.layers)
 

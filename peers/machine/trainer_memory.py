@@ -53,10 +53,16 @@ class Choices(TrainerOptions):
     """False for an auxiliary peer."""
     own_trainer: bool = False
     """Whether the peer's own script trains: only the size of its weights is known."""
+    is_gateway: bool = False
+    """Whether a cluster's job trains, on other hosts."""
     has_bf16: bool = True
     """Whether the device has units for bf16, which decides the precision in such a run."""
     memory_bytes: int = 0
     """The machine's memory that the peer may take; 0 if unknown. It decides the placement, and how a CPU trains."""
+
+    @property
+    def is_built_in(self) -> bool:
+        return self.has_trainer and not (self.own_trainer or self.is_gateway)
 
     @property
     def ranks(self) -> int:
@@ -191,6 +197,13 @@ def with_adapter(charter: Charter, choices: Choices, holding: Holding) -> Taken:
     return Taken(ranks * host, DRIVER_BYTES + held + passing)
 
 
+def gateway(charter: Charter) -> Taken:
+    """It keeps the fragment that its job last gave, and reads two parameters at a time to check the job's model."""
+    fragment = charter.model.parameters // charter.training.fragments
+    largest = shape_of(charter.model).of_largest or fragment  # a guess, where no config tells
+    return Taken(_TRAINER_BYTES + FLOAT_BYTES * (fragment + 2 * largest), 0)
+
+
 def _aside_bytes(charter: Charter, scoring: int, in_flight: int) -> float:
     """Bytes a parameter of the copies that a trainer keeps in the machine's memory.
 
@@ -204,7 +217,7 @@ def _aside_bytes(charter: Charter, scoring: int, in_flight: int) -> float:
 
 def inner_state_bytes(charter: Charter, choices: Choices, rung: Rung = "float32") -> float:
     """Bytes a parameter that the built-in trainer's inner steps keep beside weights and gradients."""
-    if choices.own_trainer:
+    if choices.own_trainer or choices.is_gateway:
         return 0
     adamw = 2 * FLOAT_BYTES
     if charter.training.mode == "gradient":

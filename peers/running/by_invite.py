@@ -16,7 +16,7 @@ from peers.machine.wear import HOME_BPS
 from peers.models.hub import cached
 from peers.models.resolver import Hub
 from peers.models.state0_file import state0_from_weights
-from peers.running import consent, jurisdiction, messages
+from peers.running import cluster, consent, jurisdiction, messages
 from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
 from peers.running.screen import Screen
@@ -58,16 +58,21 @@ def estimate_lines(options: Options, charter: Charter, found: Found, device: Dev
     several = "" if planned.choices.ranks == 1 else f"{planned.choices.ranks} x "
     whose = "each GPU's" if several else "the GPU's"
     gpu = f", {in_bytes(needs.accelerator_bytes)} of {whose}" if needs.accelerator_bytes else ""
-    corpora = () if options.data or options.no_trainer else charter.data.corpora
+    corpora = charter.data.corpora if options.takes_corpora else ()
     text_bytes = min(sum(each.bytes for each in corpora), options.data_disk * 1e9)
     disk = f"{in_bytes(needs.disk_bytes + text_bytes)} of disk in {options.folder}"
     shared = f"a shared model of {in_words(needs.parameters)} parameters"
     if frozen := charter.model.adapter.frozen_parameters:
         shared = f"a shared adapter of {in_words(needs.parameters)} parameters on {in_words(frozen)} frozen ones"
     link = f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"
+    work = _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}"
+    if options.cluster is not None:
+        work = f"this machine will be the gateway of your cluster's job in {options.cluster}, and reads no text"
+        if options.data is None:
+            work += "; without --data, that text counts as open"
     return (
         f"{charter.run.name}: {shared}; {_others(found)}",
-        _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
+        work,
         f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
         *([] if needs.frozen is None else [frozen_in_words(needs.frozen)]),
         *_frozen(charter.model, found, planned),
@@ -143,7 +148,8 @@ def _carried(rate_bps: float) -> str:
 def start_scout(options: Options, node: NodeConfig) -> PreflightProcess:
     """Starts the process that looks at the run, and later becomes this node."""
     assert node.run_id is not None, "an invite names its run"
-    return PreflightProcess(node, () if options.data is None else (options.data, *places_of(options.folder)))
+    text = () if options.data is None else (options.data, *places_of(options.folder))
+    return PreflightProcess(node, (*text, *filter(None, [options.cluster])))
 
 
 def enter(
@@ -158,12 +164,13 @@ def enter(
     found = scout.found()
     founding = Run(files.read(options.folder / CHARTER_NAME).charter)
     charter = asyncio.run(governed(founding, (), DiskStore(options.folder))).charter  # members may have closed the run
-    if charter.model.named_tensors and not (options.no_trainer or options.trainer):
+    cluster.check_run(options, charter)
+    if charter.model.named_tensors and not (options.no_trainer or options.trainer or options.cluster):
         raise UsageError(
             f"the run {charter.run.name} trains a model of its founder's own: ask for the script, which calls "
             "swarm.join(INVITE) (docs/loops.md)"
         )
-    if not options.no_trainer and options.data is None and not charter.data.corpora:
+    if options.takes_corpora and not charter.data.corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
     if measured := [rate for rate in (found.up_bps, found.down_bps, node.upload_bps) if rate]:
         plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))

@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from peers.data.policy_help import faults, policy_text, unlabelled
+from peers.data.policy_help import faults, missing_policy, policy_text, unlabelled
 from peers.machine.trainer_options import TRAINER_OPTIONS
+from peers.running.cluster import folder_faults
 from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level, typed_name
 from swarm.charter import passport as passports
 from swarm.charter import restart
@@ -26,6 +27,7 @@ from swarm.net.offered import parse_announced
 from swarm.sovereignty.policy import POLICY_NAME
 
 _OF_TRAINERS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
+_NOT_OF_GATEWAYS = ("trainer", "no_trainer", "data_disk", "hours", "device", "devices", *TRAINER_OPTIONS)
 
 
 def check_ready(typed: Options) -> list[str]:
@@ -34,6 +36,9 @@ def check_ready(typed: Options) -> list[str]:
     Raises:
         TapestryError: the first cause's type, with all causes in the message. Text to paste is in the notes.
     """
+    of_gateway = ("threads", "device") if typed.device == "cpu" else ("threads",)
+    if typed.cluster and (given := _given(typed, (name for name in _NOT_OF_GATEWAYS if name not in of_gateway))):
+        raise UsageError(f"with --cluster your job decides how and when it trains: leave out {', '.join(given)}")
     if typed.no_trainer and (given := _given(typed, _OF_TRAINERS)):
         raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(given)}")
     if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
@@ -41,7 +46,7 @@ def check_ready(typed: Options) -> list[str]:
     typed_name(typed.name)
     memory_limit_bytes(typed.memory_gb)
     _check_rung(typed)
-    causes = [*_addresses(typed), *_papers(typed), *_data(typed)]
+    causes = [*_addresses(typed), *_papers(typed), *_data(typed), *folder_faults(typed)]
     if not causes:
         script_words(typed.trainer)
         sandbox_level(typed.sandbox)
@@ -96,7 +101,7 @@ def _likely_next(typed: Options) -> Iterator[TapestryError]:
         yield UsageError(
             "a members' run wants --passport as well, and an open one of several jurisdictions --jurisdiction"
         )
-    if typed.data is None and not typed.no_trainer:
+    if typed.takes_corpora:
         error = UsageError(
             f"a run that provides no text wants --data, a folder of text with a {POLICY_NAME}: that above is one to "
             "begin with"
@@ -172,6 +177,8 @@ def _data(typed: Options) -> Iterator[TapestryError]:
         yield from faults(path, _jurisdiction(typed))
     elif typed.policy is not None:
         yield UsageError(f"policy file {typed.policy} does not exist")
+    elif typed.cluster and typed.data.is_dir():  # the text may be on other hosts
+        yield missing_policy(typed.data, policy_text(["**/*"], _jurisdiction(typed)))
     elif typed.data.is_dir():
         yield unlabelled(typed.data, _jurisdiction(typed), shows_all=bool(typed.trainer))
 

@@ -26,6 +26,7 @@ from peers.machine.trainer_memory import Choices
 from peers.machine.trainer_options import TrainerOptions
 from peers.models.locate import resolve
 from peers.models.lora.frozen_sources import here_bytes
+from peers.running import cluster
 from peers.running.checks import script_words
 from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
 from peers.running.screen import Screen
@@ -38,11 +39,13 @@ from swarm.net.web import parse_address
 from swarm.node.lifecycle.config import ANY_PORT, NodeConfig, Service
 from swarm.node.sinks.keys import TRACKIO_ADDRESS, WANDB_KEY, key_of
 from swarm.sandbox.places import program
+from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.attestation import Refused, attest
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.lattice import join_all, restrictions_of
+from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
+from swarm.sovereignty.policy import Policy
 from swarm.sovereignty.reasons import Reason
-from swarm.sovereignty.uses import Privacy
+from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.policies import keep_policy
 
 _WANDB_ADDRESS = "WANDB_BASE_URL"
@@ -102,6 +105,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         run_id=options.invited.run_id if options.invited else options.run_id,
         began_s=process_began_s(),
         has_trainer=not options.no_trainer,
+        is_gateway=options.cluster is not None,
         is_part_time=options.hours is not None,
         max_rounds=options.max_rounds,
         checkpoints=options.checkpoints,
@@ -113,11 +117,13 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         lock_fd=lock_fd,
         needs_frozen=not options.no_trainer,
         upload_bps=options.upload_bps,
-        corpora_bytes=0 if options.data or options.no_trainer else round(options.data_disk * 1e9),
+        corpora_bytes=round(options.data_disk * 1e9) if options.takes_corpora else 0,
     )
 
 
-def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[TrainerLaunch, Device, Planned]:
+def for_trainer(
+    options: Options, me: PeerId, text: "OwnText | JobText | None"
+) -> tuple[TrainerLaunch, Device, Planned]:
     """The trainer's settings, its device, and the machine's room.
 
     Raises:
@@ -126,8 +132,12 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     command = script_words(options.trainer)
     adopted = options.adopt and resolve(options.adopt, weights=False).folder.absolute()
     # The trials see folders of the same file systems as the trainer: some of them allow no overlay.
-    shown = [*filter(None, (options.data, adopted)), options.folder, *map(Path, program(command))]
-    device = find("cpu" if options.no_trainer else options.device, shown)
+    shown = [
+        *filter(None, (None if options.cluster else options.data, adopted)),
+        options.folder,
+        *map(Path, program(command)),
+    ]
+    device = find("cpu" if options.no_trainer or options.cluster else options.device, shown)
     ranks = devices_to_use(device, 1 if options.rung == "streamed" else options.devices, is_own_script=bool(command))
     is_private = text is not None and text.dp is not None
     sandbox = HIGHEST
@@ -147,12 +157,13 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         memory_bytes=room.planned_bytes or cpu().memory_bytes,
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),
+        is_gateway=options.cluster is not None,
         is_private=is_private,
         dp=None if text is None else text.dp,
     )
-    data = options.data and options.data.absolute()
+    data, folder = options.data and options.data.absolute(), options.cluster and options.cluster.resolve()
     training = TrainerLaunch(
-        Given(trained=()), data, options=choices, adopted=adopted, command=command, sandbox=sandbox
+        Given(trained=()), data, options=choices, adopted=adopted, command=command, sandbox=sandbox, cluster=folder
     )
     here = partial(here_bytes, options.folder, adopted)
     planned = Planned(
@@ -171,25 +182,67 @@ def placed(
     return msgspec.structs.replace(node, placement=needs.placement), training
 
 
+def text_of(options: Options) -> "OwnText | JobText | None":
+    """None if the peer has no text of its own. Writes nothing. Raises TapestryError if the text cannot be used."""
+    if options.cluster is not None:
+        return JobText(options)
+    return None if options.data is None else OwnText(options, options.data)
+
+
+def _allowed(rules: Policy, bound: Restrictions) -> Allowed:
+    """Raises PolicyError if the text demands an enclave."""
+    if Privacy.ENCLAVE in bound.privacy and isinstance(answer := attest(None, None, unix_s()), Refused):
+        raise PolicyError(answer.reason, Reason.PRIVACY_MISSING)
+    # Every data set counts, whatever its use: the trainer can read the whole folder.
+    is_open = all(dataset.label is Label.OPEN for dataset in rules.datasets) and not bound.privacy
+    return Allowed(is_open=is_open, required=rules.isolation)
+
+
+class JobText:
+    """The text of a cluster's job, of which this peer knows only the policy."""
+
+    dp = None
+
+    def __init__(self, options: Options) -> None:
+        self._state, self._rules = options.folder, cluster.policy_of(options)
+        self._bound, self._held_out = cluster.restrictions(self._rules)
+        self._services = tuple(parse_sink(text, self._rules.figures_to) for text in options.sink or ())
+        self.allowed = _allowed(self._rules, self._bound)
+
+    def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
+        """The data sets go on record by their names, without digests or sizes."""
+        rules = self._rules
+        keep_policy(self._state, rules)
+        if names := ", ".join(dataset.name for dataset in rules.datasets):
+            screen.say(f"the job's text counts as {self._bound.label}, since all of these data sets bind it: {names}")
+        else:
+            screen.warn(["no policy: the job's text counts as open data (--data labels it)"])
+        node = msgspec.structs.replace(
+            node,
+            policy=rules.digest,
+            restrictions=self._bound,
+            held_out=self._held_out,
+            data=tuple(DataUsed.of(dataset) for dataset in rules.datasets if Use.SHARED_BASE in dataset.uses),
+            services=self._services,
+            figures_to=rules.figures_to,
+        )
+        return node, replace(training, required=rules.isolation)
+
+
 class OwnText:
     """The text in a data folder that its policy lets this peer train on."""
 
     def __init__(self, options: Options, data: Path) -> None:
-        """Writes nothing. Raises TapestryError if the text cannot be used."""
         self._data, self._state = data, options.folder
         require_state_outside(self._state, data, options.policy, shows_all=options.trainer is not None)
         # A user's own script sees the whole folder, so all of it must be for training.
         choice = self._choice = choose(data, options.policy, shows_all=options.trainer is not None)
         self._services = tuple(parse_sink(text, choice.rules.figures_to) for text in options.sink or ())
         self._bound = join_all(restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained)
-        if Privacy.ENCLAVE in self._bound.privacy and isinstance(answer := attest(None, None, unix_s()), Refused):
-            raise PolicyError(answer.reason, Reason.PRIVACY_MISSING)
         rules = choice.rules
         # A user's own script makes no receipts for differential privacy, so its data must not demand it.
         self.dp = rules.dp if Privacy.DP in self._bound.privacy and options.trainer is None else None
-        # Every data set counts, whatever its use: the trainer can read the whole folder.
-        is_open = all(dataset.label is Label.OPEN for dataset in rules.datasets) and not self._bound.privacy
-        self.allowed = Allowed(is_open=is_open, required=rules.isolation)
+        self.allowed = _allowed(rules, self._bound)
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
         """Reads all of the text. The node gets its restrictions, and the trainer its files."""

@@ -317,7 +317,7 @@ def _clock(event: events.ClockWrong) -> str:
     )
 
 
-def activity(event: events.AnyEvent, *, has_trainer: bool = True) -> str | None:
+def activity(event: events.AnyEvent, *, has_trainer: bool = True, who: str = "trainer") -> str | None:
     """The peer's work after an event; None if the event does not change it."""
     work = "training" if has_trainer else "keeping the model until updates are due"
     match event:
@@ -329,7 +329,7 @@ def activity(event: events.AnyEvent, *, has_trainer: bool = True) -> str | None:
             rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {event.donors} peers"
             return f"downloading the Shared Base of round {event.round}: {done}, {rate}"
         case events.StateReady():
-            return f"has the Shared Base of round {event.round}; {'the trainer starts' if has_trainer else work}"
+            return f"has the Shared Base of round {event.round}; {f'the {who} starts' if has_trainer else work}"
         case events.TrainerReady() | events.CaughtUp():
             return work
         case events.TrainingProgress():
@@ -353,6 +353,6 @@ def activity(event: events.AnyEvent, *, has_trainer: bool = True) -> str | None:
         case events.LastSaveBegan():
             return "stopping: saving the checkpoint"
         case events.NodeStopped():
-            return "stopping: the trainer writes the model" if has_trainer else "stopping"
+            return f"stopping: the {who} writes the model" if has_trainer else "stopping"
         case _:
             return None

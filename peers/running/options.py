@@ -28,6 +28,7 @@ _MOST_DISK_GB = _MOST_MEMORY_GB = 1e6
 _LEAST_MEMORY_GB = 0.1
 MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit lie in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
+_CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
 _LEVELS = ", ".join(map(levels.typed, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
 
@@ -89,6 +90,7 @@ class Options(TrainerOptions, _FirstOptions):
     """A peer's options as typed. The properties fill in those that follow from others."""
 
     trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
+    cluster: Annotated[Path | None, _trainer(_CLUSTER_HELP, metavar="DIR")] = None
     sandbox: Annotated[str | None, _trainer(SANDBOX_HELP, metavar="LEVEL")] = None
     no_trainer: Annotated[
         bool, _trainer("Be an auxiliary peer: average, vote and keep the model, and train nothing.", "--no-trainer")
@@ -139,9 +141,14 @@ class Options(TrainerOptions, _FirstOptions):
         return self.identity or self.folder / IDENTITY_NAME
 
     @property
+    def takes_corpora(self) -> bool:
+        """Whether it trains on the run's own text."""
+        return not (self.data or self.no_trainer or self.cluster)
+
+    @property
     def unlabelled_data(self) -> Path | None:
         """The data folder, if a person can be asked for its missing labels."""
-        is_asked = not (self.policy or self.yes) and sys.stdin and sys.stdin.isatty()
+        is_asked = not (self.policy or self.yes or self.cluster) and sys.stdin and sys.stdin.isatty()
         return self.data if self.data and is_asked and not os.path.lexists(self.data / POLICY_NAME) else None
 
     def country(self, known: Collection[str] = ()) -> str | None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
 from peers.models.state0_file import state0_from_weights
-from peers.running import by_invite, configs, consent, pausing, state_folders, supervisor
+from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, supervisor
 from peers.running.options import Options
 from peers.running.pausing import Hours, parse_hours
 from peers.running.screen import Screen
@@ -42,17 +42,22 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
     state, charter = options.folder, options.folder / CHARTER_NAME
     hours = None if options.hours is None else parse_hours(options.hours)
     schedule = Schedule(state, hours, screen.do, pausing.command("resume", options.state))
-    text = None if options.data is None else configs.OwnText(options, options.data)  # a refusal leaves no state folder
+    text = configs.text_of(options)  # a refusal leaves no state folder
     is_compared = False
+
+    def compare() -> Charter | None:
+        if rules := _rules(charter):
+            cluster.check_run(options, rules)
+            screen.warn(check_fit(charter, planned))
+            consent.tell(rules, planned, screen)
+        return rules
 
     def see(stamped: events.Stamped) -> None:
         nonlocal is_compared
         is_outdated = False
         if isinstance(stamped.event, events.CharterReady) and not is_compared:  # before the model is downloaded
             is_compared = True
-            screen.warn(check_fit(charter, planned))
-            if rules := _rules(charter):
-                consent.tell(rules, planned, screen)
+            if rules := compare():
                 is_outdated = configs.placed(node, training, planned, rules) != (node, training)
         for listener in listeners:
             listener(stamped)
@@ -79,15 +84,12 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if scout is not None:
             node = by_invite.enter(options, node, scout, device, planned, screen)
             if options.data is not None:  # the policy may have changed while the peer waited for an answer
-                before, text = text, configs.OwnText(options, options.data)
-                if before is None or (text.allowed, text.dp) != (before.allowed, before.dp):
+                before, text = text, configs.text_of(options)
+                if before and text and (text.allowed, text.dp) != (before.allowed, before.dp):
                     training, device, planned = configs.for_trainer(options, me, text)
                     screen.say_sandbox(training.sandbox)
-        elif charter.exists():
-            screen.warn(check_fit(charter, planned))
-            if rules := _rules(charter):
-                consent.tell(rules, planned, screen)
-                consent.ask(options, rules, planned, screen)
+        elif charter.exists() and (rules := compare()):
+            consent.ask(options, rules, planned, screen)
         consent.remember_name(state, options.name)  # only now has the volunteer agreed
         is_compared = charter.exists()
         if text is not None:

@@ -114,6 +114,7 @@ class Screen:
         """How others reach this machine, as the user was last told."""
         self.rung = ""
         """The trainer's rung, as the user was last told."""
+        self.is_gateway = False
         self.how_to_sign = "tapestry run sign INVITE --identity KEY"
         self._awaited: list[str] = []
         self.console = console
@@ -141,7 +142,9 @@ class Screen:
         self._totals.fields.update(choice.for_peer().about_files)
 
     def say_sandbox(self, chosen: SandboxChoice) -> None:
-        self.say(chosen.sentence, "yellow" if chosen.level == NONE else "")
+        self.say(
+            chosen.gateway_sentence if self.is_gateway else chosen.sentence, "yellow" if chosen.level == NONE else ""
+        )
         self.warn(filter(None, [chosen.fewer]))
 
     def do(self, text: str) -> None:
@@ -221,7 +224,9 @@ class Screen:
             case _:
                 pass
         has_trainer = self._started is None or not self._started.is_auxiliary
-        self._work = activity(event, has_trainer=has_trainer) or self._work
+        self._work = (
+            activity(event, has_trainer=has_trainer, who="gateway" if self.is_gateway else "trainer") or self._work
+        )
         self._waits.see(event)
         is_download = isinstance(event, events.StateProgress)
         self._show(self._work if is_download else self._waits.instead_of(self._work), says_so=is_news)

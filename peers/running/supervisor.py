@@ -39,7 +39,7 @@ from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import HOLD_KEYS
 from swarm.output_log import trim
-from swarm.sandbox.levels import LADDER, NONE
+from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sandbox.places import program
 from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.storage.disk import disk_errors
@@ -82,20 +82,26 @@ class TrainerLaunch:
     sandbox: SandboxChoice = HIGHEST
     command: Sequence[str] = ()
     """A user's own training script, which calls `swarm.join`; empty for the built-in trainer."""
+    cluster: Path | None = None
+    """The folder of a cluster's job. Its gateway then takes the trainer's place, and may not read the data either."""
+
+    @property
+    def takes_corpora(self) -> bool:
+        return self.data is None and self.cluster is None
 
     @property
     def hidden(self) -> tuple[Path, ...]:
         """The folders that the node may not read."""
-        return tuple(filter(None, (self.data, self.packed)))
+        return tuple(filter(None, (self.data, self.packed, self.cluster)))
 
     def readable(self, state: Path) -> tuple[Path, ...]:
         """The paths that the trainer may read: its data or the run's corpora, and the model's files."""
-        data = state / CORPORA_NAME if self.data is None else self.data
+        data = () if self.cluster else (self.data or state / CORPORA_NAME,)
         if self.adopted is None:
-            return data, state / MODEL_FILES, state / FROZEN
+            return *data, state / MODEL_FILES, state / FROZEN
         # The files of a hub snapshot are links that lead out of its folder.
         linked = (path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file())
-        return data, state / MODEL_FILES, state / FROZEN, self.adopted, *linked
+        return *data, state / MODEL_FILES, state / FROZEN, self.adopted, *linked
 
 
 class Peer:
@@ -240,6 +246,8 @@ class Peer:
         """Whether to end a node that was asked to stop. It may still wait for its trainer's step."""
         if self._is_hurried or since_asked_s > STEP_LIMIT_S:
             return True
+        if self._training.cluster and not self.is_machine_free:
+            return False  # a gateway is idle while its job ends a step on other hosts
         quiet_s = since_asked_s if self._movement is None else self._movement.quiet_s(counts_work=True)
         return min(quiet_s, since_asked_s) > NODE_STOP_LIMIT_S
 
@@ -262,23 +270,28 @@ class Peer:
         try:
             scratch = Scratch(state)
             # A folder that is missing at the start stays hidden from the trainer.
-            for name in (MODEL_FILES, FROZEN, *([CORPORA_NAME] if training.data is None else [])):
+            for name in (MODEL_FILES, FROZEN, *([CORPORA_NAME] if training.takes_corpora else [])):
                 (state / name).mkdir(exist_ok=True)
         except OSError as error:
             raise StateError(f"cannot use the state folder {self.settings.state}: {error.strerror}") from None
+        if training.cluster is not None:
+            with disk_errors(training.cluster):
+                training.cluster.mkdir(mode=0o770, exist_ok=True)
         shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
         config = TrainerConfig(
             **fds,
             data="" if training.command else str(hand_over(training.given, scratch.path.absolute())),
             packed=str(training.packed or ""),
-            provided=training.data is None,
+            provided=training.takes_corpora,
+            cluster=str(training.cluster or ""),
             adopted=str(training.adopted or ""),
             state=self.settings.state,
             options=training.options,
             scratch=str(scratch.path.absolute()),
             export=str(scratch.path.absolute() / EXPORT),
         )
-        built_in = [sys.executable, "-P", "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
+        module = "peers.gateway" if training.cluster else "peers.training.trainer"
+        built_in = [sys.executable, "-P", "-m", module, msgspec.json.encode(config).decode()]
         command = [*training.command] or built_in
         if training.options.ranks > 1:
             launch = Launch(ranks=training.options.ranks, threads=training.options.threads_of_rank, **fds)
@@ -294,10 +307,10 @@ class Peer:
                 scratch=scratch,
                 output=output if training.command else subprocess.DEVNULL,
                 errors=subprocess.PIPE,
-                required=max(training.required, training.sandbox.lowest, key=LADDER.index),
+                required=max(training.required, training.sandbox.lowest, key=LEVELS.index),
                 highest=training.sandbox.highest,
                 has_driver=training.sandbox.has_driver,
-                own=() if training.packed is None else (training.packed,),
+                own=tuple(filter(None, (training.packed, training.cluster))),
                 withheld=() if training.command else HOLD_KEYS,
             )
             self._output_fd = os.dup(output.fileno())
@@ -320,7 +333,8 @@ class Peer:
         if trainer.returncode in (0, NODE_GONE) or (failed and self._training.command):
             return ""
         cause = "" if self._words is None else read_cause(self._words.after_end(), trainer.returncode)
-        return cause or f"the trainer process {describe_exit(trainer.returncode)}"
+        who = "gateway" if self._training.cluster else "trainer"
+        return cause or f"the {who} process {describe_exit(trainer.returncode)}"
 
     def _await_export(self, trainer: subprocess.Popen[bytes]) -> None:
         """Waits until the trainer has ended, or must be killed: it makes no progress, or the user is in a hurry."""

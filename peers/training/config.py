@@ -1,4 +1,4 @@
-"""The settings of the built-in trainer, as its supervisor passes them. Imports nothing slow."""
+"""The settings of the built-in trainer or of a gateway, as its supervisor passes them. Imports nothing slow."""
 
 import msgspec
 
@@ -23,6 +23,8 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Folder with the tokenizer of the checkpoint that the run began from."""
     state: str = ""
     """The state folder, of which the trainer may read the model's files."""
+    cluster: str = ""
+    """The folder that a gateway shares with its cluster's job. A gateway gets no data."""
     options: Choices
     scratch: str = ""
     """The only other folder that the trainer may write to. It keeps the trainer's state for a restart."""

@@ -164,7 +164,10 @@ def ranks_here() -> Ranks:
     ranks = among(int(os.environ[_NUMBER]), count)
     # Ranks open the first one's files by its process id. Elsewhere, that id would name an unrelated process.
     if len(set(ranks.gather(_pid_namespace().encode()))) > 1:
-        raise UsageError("a peer is one machine or container: start the loop in each with `torchrun --standalone`")
+        raise UsageError(
+            "a peer is one machine or container: start the loop in each with `torchrun --standalone`. A job on several "
+            "hosts takes part through a gateway, `tapestry join INVITE --cluster DIR` (docs/clusters.md)"
+        )
     return ranks
 
 

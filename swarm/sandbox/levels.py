@@ -17,6 +17,10 @@ CONFINED = "confined"
 """Adds Landlock, which enforces the access to files a second time, by other means."""
 
 LADDER = (NONE, FILTERED, NETWORK_NAMESPACE, NAMESPACES, CONFINED)
+SITE = "site"
+"""No sandbox: the owner states that the site keeps a cluster's job off the internet."""
+LEVELS = (NONE, SITE, *LADDER[1:])
+"""All that a policy may demand and a ledger may record, the weakest first."""
 
 _REMEDIES = {
     NONE: "use Linux on x86-64 or 64-bit Arm, with CONFIG_SECCOMP_FILTER",
@@ -47,7 +51,14 @@ def judge(missing: Mapping[str, str], done: str) -> tuple[str, str]:
 
 
 def is_enough(reached: str, required: str) -> bool:
-    return LADDER.index(reached) >= LADDER.index(required)
+    return LEVELS.index(reached) >= LEVELS.index(required)
+
+
+def of_cluster(gateway_level: str, detail: str) -> tuple[str, str]:
+    """The level of a job and its gateway together, and a sentence on it. The weaker of the two decides."""
+    if gateway_level == NONE:
+        return NONE, f"a cluster's job trains, and its gateway has no sandbox: {detail}"
+    return SITE, f'the owner states that the site keeps the job off the internet; the gateway is at "{gateway_level}"'
 
 
 def above(level: str) -> str:

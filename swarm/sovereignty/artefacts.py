@@ -34,7 +34,7 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     privacy: Privacy
     language: str = ""
     digest: str = ""
-    """Hex BLAKE3 over names and contents of its files; empty where a script reads the data itself."""
+    """Hex BLAKE3 over names and contents of its files; empty where a script or a cluster's job reads the data itself."""
     files: int = 0
     bytes: int = 0
 
@@ -102,6 +102,7 @@ def record_of(data: DataUsed, restrictions: Restrictions, *, owner: str, salt: b
     """The record of a data set, under a salt of 32 bytes from the system's generator, drawn once for each content."""
     assert len(salt) == SALT_BYTES, len(salt)
     residency = restrictions.residency
+    measured = f"{data.files} files, {data.bytes} bytes, on the owner's machine"
     return Artefact(
         artifact_id=id_of(salt, data.name, data.digest),
         artifact_type="dataset",
@@ -113,7 +114,7 @@ def record_of(data: DataUsed, restrictions: Restrictions, *, owner: str, salt: b
         privacy=tuple(sorted(restrictions.privacy)),
         language=data.language,
         source=data.name,
-        provenance=f"{data.files} files, {data.bytes} bytes, on the owner's machine",
+        provenance=measured if data.digest else "named by the owner's policy; this peer has not read it",
         version=data.digest,
         salt=salt,
     )

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import reduce
 from typing import Protocol
 
-from swarm.sandbox.levels import LADDER, NONE
+from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sovereignty.labels import Label, strictest
 from swarm.sovereignty.uses import Privacy, Use
 
@@ -43,7 +43,7 @@ class Restrictions:
             residency=bounds[0].intersection(*bounds[1:]) if bounds else None,
             uses=self.uses & other.uses,
             licences=self.licences | other.licences,
-            isolation=max(self.isolation, other.isolation, key=LADDER.index),
+            isolation=max(self.isolation, other.isolation, key=LEVELS.index),
             privacy=self.privacy | other.privacy,
             votes=self.votes and other.votes,
         )

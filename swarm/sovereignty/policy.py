@@ -21,7 +21,7 @@ import rfc8785
 from swarm import growing
 from swarm.charter.rules import is_jurisdiction
 from swarm.errors import PolicyError, UnlabelledDataError, UsageError
-from swarm.sandbox.levels import LADDER, NONE
+from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
@@ -223,8 +223,8 @@ def _code_of(cause: str) -> Reason:
 
 
 def _check(policy: Policy, path: Path) -> None:
-    if policy.isolation not in LADDER:
-        raise PolicyError(f"{path}: isolation is {policy.isolation!r}, not one of {', '.join(LADDER)}")
+    if policy.isolation not in LEVELS:
+        raise PolicyError(f"{path}: isolation is {policy.isolation!r}, not one of {', '.join(LEVELS)}")
     if policy.dp is not None:
         for key in ("epsilon", "noise_multiplier", "max_grad_norm"):
             value = getattr(policy.dp, key)

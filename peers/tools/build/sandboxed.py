@@ -21,7 +21,7 @@ from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Job,
 from peers.training.launcher import Launch
 from swarm.clock import process_s
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
-from swarm.sandbox.levels import LADDER, NONE
+from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sandbox.start import Scratch, start_sandboxed
 
 STOP_LIMIT_S = 30.0
@@ -88,7 +88,7 @@ def run_sandboxed(
             scratch=scratch,
             output=log,
             errors=log,
-            required=max(required, sandbox.lowest, key=LADDER.index),
+            required=max(required, sandbox.lowest, key=LEVELS.index),
             highest=sandbox.highest,
             has_driver=sandbox.has_driver,
         )

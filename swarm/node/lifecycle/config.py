@@ -78,6 +78,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """File of a founders' restart, for this peer to follow and to pass on."""
     has_trainer: bool = True
     """False for an auxiliary peer."""
+    is_gateway: bool = False
+    """Whether the trainer only stands in for a cluster's job. Its isolation is then at most "site"."""
     needs_frozen: bool = False
     """Whether the trainer of an adapter run gets the frozen weights from this peer. The supervisor searches first."""
     is_part_time: bool = False
@@ -123,5 +125,5 @@ def require_label(policy: str, charter: Charter) -> None:
     if policy == OPEN_ONLY.digest and charter.admission.kind != "open":
         raise UnlabelledDataError(
             f"{charter.run.name} is a members' run, and nothing labels this loop's data: give policy=FILE, or put a "
-            "policy.toml beside the charter"
+            "policy.toml beside the charter. A gateway takes --data"
         )

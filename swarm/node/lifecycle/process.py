@@ -103,7 +103,7 @@ class Node:
         """This peer's published figures, once there is a run."""
         self._services = Services(config, self._ledger, self._say)
         self._private = None if config.dp is None else PrivateTraining(config.dp, self._state, self._sink)
-        self._reports = Reports(self._sink, self._ledger, self._startup, self._private)
+        self._reports = Reports(self._sink, self._ledger, self._startup, self._private, is_gateway=config.is_gateway)
         self._keeping: list[asyncio.Task[None]] = []
         self.stopping = Stopping(self._state, self._sink)
 

@@ -7,7 +7,7 @@ from swarm import events
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.training import messages
 from swarm.node.training.spending import PrivateTraining
-from swarm.sandbox.levels import UNCONFINED, typed
+from swarm.sandbox.levels import UNCONFINED, of_cluster, typed
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import SANDBOX_ENTRY
@@ -19,7 +19,16 @@ if TYPE_CHECKING:
 class Reports:
     """Call it with each message of the trainer."""
 
-    def __init__(self, sink: events.Sink, ledger: Ledger, startup: Startup, private: PrivateTraining | None) -> None:
+    def __init__(
+        self,
+        sink: events.Sink,
+        ledger: Ledger,
+        startup: Startup,
+        private: PrivateTraining | None,
+        *,
+        is_gateway: bool = False,
+    ) -> None:
+        self._is_gateway = is_gateway
         self._sink = sink
         self._ledger = ledger
         self._startup = startup
@@ -39,8 +48,10 @@ class Reports:
         match message:
             case messages.Confined():
                 self._isolation = (message.isolation, message.detail)
+                if self._is_gateway:  # its sandbox does not hold the job, which reads the text
+                    self._isolation = of_cluster(*self._isolation)
                 if self._gate is not None:
-                    self._gate.isolated(message.isolation)
+                    self._gate.isolated(self._isolation[0])
             case messages.Imported():
                 self._startup.trainer_imports_s = message.seconds
             case messages.TrainerHello():

@@ -11,11 +11,11 @@ import msgspec
 
 from peers.tools.build import recipe
 from swarm import events
-from swarm.sandbox.levels import LADDER
+from swarm.sandbox.levels import LEVELS
 from swarm.sovereignty import policy
 from tests.compat.programs.type_text import is_struct, text_of
 
-_WORDS = {"policy.toml": {"isolation": LADDER}}
+_WORDS = {"policy.toml": {"isolation": LEVELS}}
 """Texts with a few allowed words, which a check beside the type enforces."""
 
 

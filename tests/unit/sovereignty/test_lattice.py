@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.sandbox.levels import LADDER
+from swarm.sandbox.levels import LEVELS
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.policy import Dataset
@@ -19,7 +19,7 @@ RESTRICTIONS = st.builds(
     residency=st.none() | CODES,
     uses=st.frozensets(st.sampled_from(Use)),
     licences=st.frozensets(st.sampled_from(("CC0-1.0", "GPL-2.0"))),
-    isolation=st.sampled_from(LADDER),
+    isolation=st.sampled_from(LEVELS),
     privacy=st.frozensets(st.sampled_from((Privacy.DP, Privacy.SECAGG, Privacy.ENCLAVE))),
     votes=st.booleans(),
 )
@@ -65,7 +65,7 @@ def test_an_output_allows_nothing_that_an_input_forbids(a: Restrictions, b: Rest
         assert made.licences >= given_one.licences and made.privacy >= given_one.privacy
         assert made.label.tightness >= given_one.label.tightness
         assert given_one.votes or not made.votes
-        assert LADDER.index(made.isolation) >= LADDER.index(given_one.isolation)
+        assert LEVELS.index(made.isolation) >= LEVELS.index(given_one.isolation)
 
 
 LOOSER = {
@@ -94,7 +94,7 @@ def test_loosening_any_single_part_is_seen(name: str) -> None:
     assert is_at_least(strict, loosened) and not is_at_least(loosened, strict)
 
 
-@given(st.lists(DATASETS, min_size=1, max_size=4), st.sampled_from(LADDER))
+@given(st.lists(DATASETS, min_size=1, max_size=4), st.sampled_from(LEVELS))
 def test_what_is_made_from_data_sets_is_bound_by_each(datasets: list[Dataset], isolation: str) -> None:
     made = join_all(restrictions_of(dataset, isolation) for dataset in datasets)
     for dataset in datasets:

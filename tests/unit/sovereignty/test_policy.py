@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
-from swarm.sandbox.levels import LADDER
+from swarm.sandbox.levels import LEVELS
 from swarm.sovereignty.files.labelling import is_held_out, is_silent, label_folder
 from swarm.sovereignty.labels import Label, strictest
 from swarm.sovereignty.policy import POLICY_VERSION, Dataset, _decode, find_policy, read_policy
@@ -221,7 +221,7 @@ def test_mixing_in_more_data_never_loosens(some: list[Label], more: list[Label])
 
 def test_a_policy_may_demand_a_level_of_isolation(folder: Path) -> None:
     assert read_policy(folder / "policy.toml").isolation == "none"
-    for level in LADDER:
+    for level in LEVELS:
         path = _with_policy(folder, f'version = 2\nisolation = "{level}"\n{GERMAN}')
         assert read_policy(path).isolation == level
 
