@@ -1,4 +1,4 @@
-"""The Slurm job script, with a stand-in for `scontrol`. The tests send the signals that Slurm would send."""
+"""The Slurm job scripts, with stand-ins for Slurm's commands. The tests send the signals that Slurm would send."""
 
 import os
 import re
@@ -37,12 +37,12 @@ class Cluster:
     def asked(self) -> list[str]:
         return (self.home / "asked").read_text().splitlines() if (self.home / "asked").exists() else []
 
-    def start(self, job: int, *words: object, **variables: int) -> Peer:
+    def start(self, job: int, *words: object, script: Path = SCRIPT, **variables: int) -> Peer:
         """Bash takes the job's age from the variable SECONDS."""
         path = f"{self.home / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         named = {"HOME": self.home, "PATH": path, "SLURM_JOB_ID": job, "SLURM_CLUSTER_NAME": "c", "SECONDS": 3600}
         named |= {"XDG_STATE_HOME": "", **variables}
-        command = ("env", *(f"{name}={value}" for name, value in named.items()), str(SCRIPT))
+        command = ("env", *(f"{name}={value}" for name, value in named.items()), str(script))
         started = Job(self.home / f".local/state/tapestry/slurm-c-{job}", *words, command=command)
         self._stack.callback(started.kill)
         return started
@@ -132,3 +132,35 @@ def test_a_cluster_that_does_not_requeue_is_said(cluster: Cluster) -> None:
     cluster.has_program("scontrol", "exit 1")
     job = waiting(cluster, "exit 0")
     assert job.end(WARNING) == 1 and "submit the job again with --state" in job.stderr
+
+
+def on_two_hosts(cluster: Cluster, torchrun: str, requeues: str = "true", **variables: int) -> Running:
+    """The job of a gateway. Its `srun` takes the hosts in turn."""
+    cluster.has_program("scontrol", f'[[ $1 = show ]] && exec printf "a\\nb\\n"; echo "$@" >> ~/asked; {requeues}')
+    cluster.has_program("srun", 'while [[ $1 = -* ]]; do shift; done; SLURM_NODEID=0 "$@" && SLURM_NODEID=1 "$@"')
+    cluster.has_program("torchrun", f'printf "%s|" "$@"; echo; {torchrun}')
+    script, hosts = SCRIPT.with_name("cluster.sbatch"), {"SLURM_JOB_NODELIST": 0, "SLURM_JOB_NUM_NODES": 2}
+    assert f"--signal=B:{WARNING.name[3:]}@" in script.read_text()
+    job = cluster.start(7, "job.py", "my folder", script=script, **hosts, **variables)
+    wait_for("torchrun", lambda: "job.py" in job.stdout)
+    return job
+
+
+def test_each_host_starts_torchrun_with_its_own_rank(cluster: Cluster) -> None:
+    job = on_two_hosts(cluster, "exit 0")
+    assert job.end() == 0 and cluster.asked == []
+    rest = "--nnodes=2|--master-addr=a|--master-port=20007|--nproc-per-node=gpu|job.py|my folder|"
+    assert job.stdout.splitlines() == [f"--node-rank={rank}|{rest}" for rank in (0, 1)]
+
+
+def test_failing_ranks_get_three_starts(cluster: Cluster) -> None:
+    job = on_two_hosts(cluster, "exit 5")
+    assert job.end() == 5 and job.stdout.count("job.py") == 3 and cluster.asked == []
+
+
+def test_a_gateways_job_requeues_itself_only_at_its_time_limit(cluster: Cluster) -> None:
+    assert on_two_hosts(cluster, "sleep 60").end(signal.SIGTERM) == 128 + signal.SIGTERM
+    assert on_two_hosts(cluster, "sleep 60", SECONDS=0).end(WARNING) == 1 and cluster.asked == []
+    assert on_two_hosts(cluster, "sleep 60").end(WARNING) == 0 and cluster.asked == ["requeue 7"]
+    refused = on_two_hosts(cluster, "sleep 60", requeues="false")
+    assert refused.end(WARNING) == 1 and "submit the job again" in refused.stderr

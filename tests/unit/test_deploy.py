@@ -1,4 +1,4 @@
-"""The service units and container files: every program that they start exists, and confinement keeps all it needs."""
+"""Units, containers and manifests: every program that they start exists, and confinement keeps all it needs."""
 
 import json
 import os
@@ -8,8 +8,10 @@ import subprocess
 import sys
 from configparser import ConfigParser
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 from typer.main import get_command
 
 from peers.cli.app import app
@@ -105,6 +107,8 @@ def test_the_containers_last_stage_has_the_compilers_that_torch_calls() -> None:
 def test_systemd_itself_finds_nothing_wrong(tmp_path: Path) -> None:
     """This test needs a machine with systemd; the tests above make the other checks."""
     analyze = shutil.which("systemd-analyze")
+    (drop_ins := tmp_path / "tapestry-peer@.service.d").mkdir()
+    shutil.copy(DEPLOY / "systemd" / "gateway.conf.example", drop_ins / "gateway.conf")
     for unit in UNITS:
         text = unit.read_text().replace("/opt/tapestry/bin/tapestry", "/bin/true")
         (tmp_path / unit.name).write_text(text)
@@ -114,3 +118,37 @@ def test_systemd_itself_finds_nothing_wrong(tmp_path: Path) -> None:
                 [analyze, "verify", tmp_path / unit.name], capture_output=True, text=True, timeout=60, check=False
             )
             assert (done.returncode, done.stderr) == (0, ""), done.stderr
+
+
+def manifest(kind: str) -> dict[str, Any]:
+    found = (each for path in DEPLOY.glob("kubernetes/*.yaml") for each in yaml.safe_load_all(path.read_text()))
+    (only,) = (each for each in found if each["kind"] == kind)
+    return only["spec"] | only["metadata"]
+
+
+def claims(pod: dict[str, Any]) -> dict[str, str]:
+    """The mount points of a pod's claims."""
+    places = {each["name"]: each["mountPath"] for each in pod["containers"][0]["volumeMounts"]}
+    claimed = (each for each in pod["volumes"] if "persistentVolumeClaim" in each)
+    return {each["persistentVolumeClaim"]["claimName"]: places[each["name"]] for each in claimed}
+
+
+def test_gateway_and_job_share_their_folder_and_nothing_else() -> None:
+    gateway, job = (manifest(kind)["template"]["spec"] for kind in ("StatefulSet", "Job"))
+    words, folder = gateway["containers"][0]["args"], manifest("PersistentVolumeClaim")
+    assert {word for word in words if word.startswith("--")} <= options(words)
+    assert claims(gateway) == {folder["name"]: words[words.index("--cluster") + 1]}
+    assert claims(job)[folder["name"]] == job["containers"][0]["args"][1] and folder["accessModes"] == ["ReadWriteMany"]
+    assert gateway["securityContext"]["runAsUser"] == job["securityContext"]["runAsUser"]
+
+
+def test_the_jobs_pods_reach_only_each_other_and_the_resolver() -> None:
+    job, policy, names = map(manifest, ("Job", "NetworkPolicy", "Service"))
+    labels, pod = job["template"]["metadata"]["labels"], job["template"]["spec"]
+    assert policy["podSelector"] == {"matchLabels": labels} and set(policy["policyTypes"]) == {"Ingress", "Egress"}
+    ranks, resolver = policy["egress"]
+    assert ranks == {"to": [{"podSelector": policy["podSelector"]}]} and not pod.get("hostNetwork")
+    assert {each["port"] for each in resolver["ports"]} == {53} and all("podSelector" in to for to in resolver["to"])
+    assert (names["name"], names["selector"], job["completionMode"]) == (pod["subdomain"], labels, "Indexed")
+    meeting = {f"--nnodes={job['completions']}", f"--master-addr={job['name']}-0.{names['name']}"}
+    assert meeting <= set(pod["containers"][0]["command"]) and job["parallelism"] == job["completions"]
