@@ -34,7 +34,7 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     privacy: Privacy
     language: str = ""
     digest: str = ""
-    """Hex BLAKE3 over names and contents of its files; empty where a script or a cluster's job reads the data itself."""
+    """Hex BLAKE3 over names and contents of its files; empty where a script or a cluster's job reads them."""
     files: int = 0
     bytes: int = 0
 
