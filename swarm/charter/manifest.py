@@ -101,6 +101,9 @@ class Training(_Part, frozen=True, kw_only=True):
     """Whether the loss has the load-balancing term that the config of a mixture of experts asks for."""
     round_seconds: float = 0.0
     """The least time from one round of updates to the next; 0: a round is due after its steps or tokens."""
+    fragment_layout: Literal["strided", "contiguous"] = "strided"
+    """`strided`: a fragment is every P-th chunk. `contiguous`: it has neighbouring chunks, and so touches few tensors,
+    which a cluster's job can hand over by themselves."""
 
     @property
     def due(self) -> Literal["seconds", "tokens", "steps"]:
@@ -226,6 +229,8 @@ class Deadlines(_Part, frozen=True, kw_only=True):
     slowest_bps: int = 0
     """Bits a second of the slowest link that rounds wait for. The ceiling then grows with the bytes of the model, and a
     silent peer is given up before it. 0: the ceiling is the same for every size."""
+    fastest_bps: int = 1_000_000_000
+    """Faster links count as this fast, for their share of the chunks and for deadlines: processors limit them."""
 
 
 MEASURED_DEADLINES = Deadlines(slowest_bps=10_000_000)
