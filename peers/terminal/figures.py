@@ -30,7 +30,7 @@ def in_time(seconds: float) -> str:
 
 def in_words(number: int) -> str:
     """A large number, such as "1.24 billion"."""
-    for unit, of_unit in (("billion", 1e9), ("million", 1e6)):
+    for unit, of_unit in (("trillion", 1e12), ("billion", 1e9), ("million", 1e6)):
         if number >= of_unit:
             return f"{number / of_unit:.3g} {unit}"
     return f"{number:,}"

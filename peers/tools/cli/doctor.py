@@ -56,6 +56,7 @@ def doctor(
     """Check this machine: libraries, memory, disk, accelerator, sandbox, ports, and with --join, NAT and clock.
 
     Says the largest model that it trains on each rung. With --gpu-gb it only predicts, for the machine described.
+    With --config it also predicts a cluster's gateway, which does not count for the verdict.
     Takes no part in anything and leaves nothing behind. Exit status 1 if something stands in the way.
     """
     granted_bytes = memory_limit_bytes(memory_gb)
@@ -68,7 +69,7 @@ def doctor(
 
     from peers.founding.first_model import llamas, run_of_config
     from peers.machine.fit import described
-    from peers.tools.doctor import machine, needs, network, sandbox
+    from peers.tools.doctor import gateway, machine, needs, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import ways_in
@@ -84,10 +85,13 @@ def doctor(
     if config is not None:
         run = run_of_config(compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer)
     of_run = needs.rungs(llamas(optimizer), planned) if run is None else needs.needs(run, planned)
+    of_gateway = None
     if run is not None and config is not None:
+        of_gateway = gateway.predicted(run, link_bps, checkpoints)
         of_run.insert(0, good("model", needs.planned_in_words(run)))
     if run is not None and not joins:
         of_run += needs.days(run, needs.USUAL_OTHERS, planned.choices, link_bps)
+    of_run += of_gateway.findings() if of_gateway else []
     console = Console(stderr=json, highlight=False, soft_wrap=True)
     found: list[Finding] = []
 
@@ -110,7 +114,7 @@ def doctor(
     is_ready = all(finding.verdict is not Verdict.WRONG for finding in found)
     if json:
         document = {"ready": is_ready, "findings": found} | ({} if run is None else needs.document_of(run, planned))
-        typer.echo(msgspec.json.encode(document).decode())
+        typer.echo(msgspec.json.encode(document | ({"gateway": of_gateway} if of_gateway else {})).decode())
     elif gpu_gb is None:
         console.print("ready to take part" if is_ready else "not ready: mend what is marked wrong", style="bold")
     elif run is not None:

@@ -40,6 +40,20 @@ def test_a_config_or_its_folder(tmp_path: Path) -> None:
     assert "these needs are those of the streamed rung" in str(small["findings"])
 
 
+def test_a_gateway_for_235_billion_parameters(tmp_path: Path) -> None:
+    sizes = {"hidden_size": 4096, "num_hidden_layers": 94, "num_attention_heads": 64, "head_dim": 128}
+    experts = {"model_type": "qwen3_moe", "num_experts": 128, "moe_intermediate_size": 1536}
+    (tmp_path / "config.json").write_text(json.dumps(sizes | experts))
+    found = said("--config", tmp_path, *PC)[1]
+    gateway, parameters = found["gateway"], found["needs"]["parameters"]
+    fragment, stacked = parameters / gateway["fragments"], 2 * 128 * 4096 * 1536
+    assert round(parameters / 1e9) == 235 and fragment < 3e9
+    assert gateway["folder_round_bytes"] == pytest.approx(8 * fragment)
+    assert gateway["least_memory_bytes"] == pytest.approx(4 * (fragment + 2 * stacked) + 0.5e9)
+    assert 4 * parameters <= gateway["download_bytes"] < gateway["memory_bytes"] < gateway["disk_bytes"]
+    assert [each["found"].split()[0] for each in found["findings"] if "gateway" in each["check"]] == ["predicted"] * 5
+
+
 def test_a_charter_and_a_cpu(tmp_path: Path) -> None:
     code, found = said("--charter", written(tmp_path, large()), "--gpu-gb", 0, "--memory-gb", 12)
     assert (code, found["rung"], found["needs"]["accelerator_bytes"]) == (0, "lean", 0)

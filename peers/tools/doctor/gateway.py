@@ -1,0 +1,76 @@
+"""Predicts what a cluster's gateway takes of its host, of its link, and of the folder that it shares with its job."""
+
+import math
+from dataclasses import dataclass
+
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_settings
+from peers.founding.recipe import node_seconds
+from peers.machine.needs import needs_of
+from peers.machine.trainer_memory import Choices
+from peers.terminal.figures import counted, in_bytes, in_mbit_s, in_time
+from peers.tools.doctor.finding import Finding, good
+from swarm.charter.manifest import Charter
+from swarm.charter.sizes import FLOAT_BYTES, state_bytes
+
+_TFLOPS, _LINK_BPS = 25_600.0, 10e9
+"""The assumed cluster has 64 GPUs of 400 TFLOP/s."""
+_CORES_BESIDE_NODE = 2
+"""For the gateway's own process, and the libp2p daemon."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GatewayNeeds:
+    predicted: bool = True
+    fragments: int
+    memory_bytes: int
+    disk_bytes: int
+    least_memory_bytes: int
+    most_disk_bytes: int
+    """Both with the node's vectors in files."""
+    cores: int
+    round_cpu_s: float
+    folder_round_bytes: int
+    """Written to the folder in a round, and read once. It never holds more."""
+    folder_model_bytes: int
+    """The same at each start of a job, and for each held-out score."""
+    download_bytes: int
+    link_bps: float
+
+    def findings(self) -> list[Finding]:
+        in_files, download_s = "with the node's vectors in files", 8 * self.download_bytes / self.link_bps
+        rows = {
+            "memory": f"{in_bytes(self.memory_bytes)} and no GPU, or {in_bytes(self.least_memory_bytes)} {in_files}",
+            "disk": f"{in_bytes(self.disk_bytes)}, or {in_bytes(self.most_disk_bytes)} {in_files}",
+            "cores": f"{self.cores}; its node computes for {in_time(self.round_cpu_s)} a round",
+            "folder traffic": f"{in_bytes(self.folder_round_bytes)} a round with "
+            f"{counted(self.fragments, 'fragment')}, and the folder holds no more; {in_bytes(self.folder_model_bytes)} "
+            "at each start of a job, and in every third pass for the held-out score",
+            "first download": f"{in_bytes(self.download_bytes)}, at least {in_time(download_s)} at "
+            f"{in_mbit_s(self.link_bps)}",
+        }
+        return [good(f"a gateway's {name}", f"predicted {text}") for name, text in rows.items()]
+
+
+def predicted(run: Charter, link_bps: float | None, checkpoints: int) -> GatewayNeeds:
+    """For the run of this model that `tapestry found` would write for clusters."""
+    link_bps = link_bps or _LINK_BPS
+    options = RunOptions(sequence_length=run.training.sequence_length, tflops=_TFLOPS, link_mbit=link_bps / 1e6)
+    run = with_settings(run, options)
+    parameters, fragments = run.model.parameters, run.training.fragments
+    in_memory = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints))
+    in_files = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints, memory_bytes=1))
+    cpu_s = node_seconds(run) / fragments
+    return GatewayNeeds(
+        fragments=fragments,
+        memory_bytes=in_memory.memory_bytes,
+        disk_bytes=in_memory.disk_bytes,
+        least_memory_bytes=in_files.memory_bytes,
+        most_disk_bytes=in_files.disk_bytes,
+        cores=_CORES_BESIDE_NODE + math.ceil(cpu_s / run.training.round_seconds),
+        round_cpu_s=cpu_s,
+        folder_round_bytes=2 * FLOAT_BYTES * parameters // fragments,
+        folder_model_bytes=FLOAT_BYTES * parameters,
+        download_bytes=state_bytes(run.outer) * parameters,
+        link_bps=link_bps,
+    )
