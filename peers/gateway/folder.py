@@ -88,6 +88,8 @@ class Folder:
         self._looked_s = 0.0
         self.job: Job | None = None
         """The chosen one."""
+        self.silent_s = 0.0
+        """Its time without a heartbeat, at the last look."""
 
     def close(self) -> None:
         self._lock.close()
@@ -109,7 +111,8 @@ class Folder:
                 if other.rival_beats >= RIVAL_BEATS:
                     self.refuse(other, f"job {job.path.name} uses this folder: end it, or give each job a gateway")
         is_replaced = any(other.beats >= RIVAL_BEATS for other in others)
-        if job.status.ended or is_replaced or process_s() - job.beat_s > DEAD_AFTER_S:
+        self.silent_s = process_s() - job.beat_s
+        if job.status.ended or is_replaced or self.silent_s > DEAD_AFTER_S:
             self.job, job.beats = None, 0
             for tensors in job.path.glob("*/"):
                 shutil.rmtree(tensors, ignore_errors=True)

@@ -1,6 +1,6 @@
 """Takes a job through the rounds, as `swarm.diloco.optimizer` takes a training loop.
 
-To its node the gateway is an ordinary trainer. Without a job it is one that makes no steps, so the peer keeps its vote.
+To its node the gateway is an ordinary trainer. Without a job it says that it is idle, and the peer keeps its vote.
 """
 
 import math
@@ -33,6 +33,8 @@ RATES_AHEAD = 256
 """So many steps a job makes at most after its gateway has died."""
 SCORED_EVERY_PASSES = 3
 """A score sends the whole base, which adds a sixth to the folder's traffic."""
+IDLE_AFTER_S = 3.0
+"""Without a heartbeat. Rounds then stop waiting for the job, which keeps its steps if it was only slow to be seen."""
 RETRY_S, _LONGEST_RETRY_S = 2.0, 300.0
 _POLL_S, _REPORT_EVERY_S = 0.1, 1.0
 _MOST_PIECES, _MOST_TEXT_BYTES, _MOST_TEXTS = 16, 600, 16
@@ -67,7 +69,7 @@ class Gateway:
         self._give_s = 0.0
         """The last hand-over took so long, so the next one is ordered that much earlier."""
         self._retry_s = RETRY_S
-        self._is_awaited = self._may_train = self._must_reset = False
+        self._is_awaited = self._may_train = self._must_reset = self._is_idle = False
         self._scored_round = self._probed_round = 0
         self._probed: Job | None = None
 
@@ -227,6 +229,11 @@ class Gateway:
         self._weights = None
 
     def _rest(self, seconds: float) -> None:
+        """Every wait passes here, so that the node is heard, and knows whether steps can come."""
+        is_idle = self._weights is None or self.folder.silent_s > IDLE_AFTER_S
+        if self._base.round and is_idle != self._is_idle:
+            self._is_idle = is_idle
+            self._send(messages.Idle(is_idle))
         if self._inbox and isinstance(self._inbox[-1], messages.Stop):
             pause_s(seconds)
         elif (message := self._end.wait(seconds)) is not None:

@@ -72,7 +72,7 @@ class TrainerRounds:
         last = ctx.replica.archive.committed(ctx.head.round)
         self.updates.begin(ctx.head, None if last is None else last.roster, ctx.due.left_s)
         self._presence.mine.tokens = 0
-        self._presence.enter("training")
+        self._announce_training()
         await self.save()
         self._round = ctx.round
         self._bring(self.updates.next_offer)
@@ -118,7 +118,17 @@ class TrainerRounds:
 
     def start_over(self) -> None:
         self._bring(partial(self.updates.replace_offer, lost=self.pending.result()))
-        self._presence.enter("training")
+        self._announce_training()
+
+    def set_idle(self, *, is_idle: bool) -> None:
+        """While the trainer cannot make steps, this peer takes part like an auxiliary one."""
+        self._ctx.peer.is_idle = self.updates.is_idle = is_idle
+        if self._presence.mine.phase in ("training", "auxiliary"):
+            self._announce_training()
+        self._ctx.news.changed.fire()
+
+    def _announce_training(self) -> None:
+        self._presence.enter("training" if self._ctx.peer.makes_steps else "auxiliary")
 
     def _bring(self, bring: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
         head = self._ctx.head.pin()  # the round may commit before the trainer has got its base

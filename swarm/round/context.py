@@ -258,7 +258,7 @@ class Context:
     def _told_time(self, voter: PeerId, status: wire.Status) -> None:
         if status.due_in_s is not None:
             self.due.told(status.due_in_s)
-        if status.phase == FORMING or (status.phase == AWAITING_STEPS and self.peer.is_auxiliary):
+        if status.phase == FORMING or (status.phase == AWAITING_STEPS and not self.peer.makes_steps):
             self.open.want()
         if not self.is_voter and voter == self.ballot(max(1, self.news.called_attempt)).leader:
             self.news.called_attempt = min(self.news.called_attempt, status.attempt)  # it may have started again

@@ -242,7 +242,7 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
     left_s, wanted_s = ctx.due.left_s, ctx.open.wanted_s
     if ctx.is_leaving and not ctx.is_voter:
         return poll_s(ctx.run)
-    if wanted_s is not None and (ctx.peer.is_auxiliary or ctx.is_leaving or not is_about_due(ctx)):
+    if wanted_s is not None and (not ctx.peer.makes_steps or ctx.is_leaving or not is_about_due(ctx)):
         return 0.0
     if has_update:
         return min(left_s, pause_s(ctx))
@@ -252,9 +252,8 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
 
 
 def _wants_seat(ctx: Context) -> bool:
-    """Whether this auxiliary peer joins without a call, as a round of steps begins. Without a seat it is always
-    late."""
-    if not (ctx.peer.is_auxiliary and monotonic_s() < ctx.open.began_s + poll_s(ctx.run) and ctx.due.is_busy):
+    """Whether a peer without steps joins uncalled, as a round of steps begins. Without a seat it is always late."""
+    if ctx.peer.makes_steps or not (monotonic_s() < ctx.open.began_s + poll_s(ctx.run) and ctx.due.is_busy):
         return False
     last = ctx.replica.archive.committed(ctx.head.round)
     return last is not None and ctx.me not in last.roster.index
@@ -267,7 +266,7 @@ def _has_guests(ctx: Context) -> bool:
     if any(guest.seat.contributes for guest in guests):
         if ctx.due.stated_s is None:
             ctx.due.told(0.0)
-        return not ctx.due.left_s and (ctx.peer.is_auxiliary or _are_steps_overdue(ctx, ballot, guests))
+        return not ctx.due.left_s and (not ctx.peer.makes_steps or _are_steps_overdue(ctx, ballot, guests))
     if guests and ctx.open.attempt % _EMPTY_EVERY == 0:
         return True
     if ctx.due.is_busy and not any(guest.seat.leaves for guest in guests):

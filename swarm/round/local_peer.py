@@ -87,9 +87,16 @@ class LocalPeer:
     """Peers through which this one joined. It sends new rules to them as well, for newcomers that join there later."""
     is_part_time: bool = False
     is_auxiliary: bool = False
+    is_idle: bool = False
+    """Whether its trainer cannot make steps at present, like a gateway without a job."""
     warned: set[str] = field(default_factory=set[str])
     """Warnings that later attempts of a round need not repeat."""
     _background: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
+
+    @property
+    def makes_steps(self) -> bool:
+        """If not, it joins as soon as it is called, and so keeps its seat without holding a round up."""
+        return not (self.is_auxiliary or self.is_idle)
 
     @property
     def me(self) -> PeerId:

@@ -85,7 +85,7 @@ def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
         raise ProtocolError("a call to an attempt by another peer than its leader")
     ctx.call_to(ballot.attempt)
     if ballot.attempt >= ctx.open.attempt:
-        if call.awaits_steps and not ctx.peer.is_auxiliary:
+        if call.awaits_steps and ctx.peer.makes_steps:
             ctx.open.wanted_s = None
         else:
             ctx.open.want()

@@ -86,6 +86,12 @@ class Busy(Message, frozen=True):
     text: str
 
 
+class Idle(Message, frozen=True):
+    """A gateway has lost its job, or has one again. No round waits for the steps of an idle trainer."""
+
+    is_idle: bool
+
+
 class Skipped(Message, frozen=True):
     """The trainer has left out inner steps whose loss or gradient was no finite number."""
 
@@ -190,6 +196,7 @@ FromTrainer = (
     | SetUp
     | Warned
     | Busy
+    | Idle
     | Skipped
     | Progress
     | UpdateMade

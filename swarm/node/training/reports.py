@@ -65,6 +65,8 @@ class Reports:
                 self._sink(events.Note(text=message.text, is_warning=True, holds_up=holds_up))
             case messages.Busy():
                 self._sink(events.Note(text=message.text, holds_up="trainer"))
+            case messages.Idle() if self.engine is not None and self.engine.training is not None:
+                self.engine.training.set_idle(is_idle=message.is_idle)
             case messages.Skipped():
                 self._sink(events.StepsSkipped(round=message.round, steps=message.steps, in_a_row=message.in_a_row))
             case messages.Progress(round=number, step=step, tokens=tokens, tokens_per_s=pace):

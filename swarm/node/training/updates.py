@@ -72,10 +72,8 @@ class UpdateTracker:
         carried_tokens: int = 0,
     ) -> None:
         """Takes over the residual that earlier rounds have left, with the tokens of the whole updates in it."""
-        self._rulebook = rulebook
-        self._me = me
-        self._trainer = trainer
-        self._sink = sink
+        self._rulebook, self._me, self._trainer, self._sink = rulebook, me, trainer, sink
+        self.is_idle = False
         self._residual = residual
         self._carried = Counter[int]()
         """Tokens of whole updates in the residual, by fragment."""
@@ -220,7 +218,8 @@ class UpdateTracker:
         else:
             await self._keep_offer(round_number, offer, is_known=decided is not None)
             self._end_island(round_number, tokens)
-        if self._is_too_old:
+        # An idle trainer has no steps that could grow old.
+        if self._is_too_old or (self.is_idle and not self.carried_tokens):
             self._missed = 0
 
     @property

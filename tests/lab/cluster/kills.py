@@ -21,11 +21,11 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from peers.cluster import job
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 from benchmarks.harness import commit, fingerprint, say, to_json
+from peers.cluster import job
 from swarm.charter.manifest import Training
 from swarm.node.training.messages import UpdateMade
 from tests.unit.peers.gateway.site import LIMIT_S, Site, tensors_of
@@ -62,7 +62,7 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
 
 def measure(folder: Path, kills: int) -> dict[str, Any]:
     context, draws = multiprocessing.get_context("forkserver"), random.Random(SEED)
-    context.set_forkserver_preload(["tests.lab.cluster.kills"])
+    context.set_forkserver_preload(["benchmarks.harness", "tests.unit.peers.gateway.site"])
     steps, fatal, moments = context.RawValue("i"), context.RawValue("i"), Counter[str]()
     training = Training(inner_steps=2 * FRAGMENTS, fragments=FRAGMENTS, fragment_layout="contiguous", waits=False)
     counted_RC, torn, is_over = np.zeros((ROWS, COLUMNS)), 0, threading.Event()

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 import torch
 from msgspec.structs import replace
-from peers.cluster import job as job_side
 from torch import nn
 
+from peers.cluster import job as job_side
 from peers.gateway import folder, rounds, weights
 from peers.gateway.probe import Probe
 from peers.gateway.tensors import Tensors
@@ -23,7 +23,18 @@ from peers.models.outline import weightless
 from peers.models.weights import flat
 from swarm.charter.manifest import Recipe, Training
 from swarm.errors import UsageError
-from swarm.node.training.messages import Finish, GoOn, HeldOut, Release, Released, Score, Scored, UpdateMade, Warned
+from swarm.node.training.messages import (
+    Finish,
+    GoOn,
+    HeldOut,
+    Idle,
+    Release,
+    Released,
+    Score,
+    Scored,
+    UpdateMade,
+    Warned,
+)
 from tests.processes.papers import MODEL
 from tests.processes.processes import wait_for
 from tests.unit.peers.gateway.site import LIMIT_S, Job, Site, tensors_of
@@ -125,6 +136,7 @@ def test_a_timed_round_ends_when_it_is_due_or_called(site: Site, job: Counting) 
 
 def test_without_a_job_the_node_gets_all_its_answers(site: Site) -> None:
     site.begin()
+    assert site.hear(Idle).is_idle
     site.tell(Release())
     site.hear(Released)
     site.tell(Score(1, site.table(site.base_N)))
