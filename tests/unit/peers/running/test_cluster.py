@@ -39,7 +39,7 @@ from tests.unit.peers.running.test_checks import PEER
 from tests.unit.peers.running.test_joining import INVITE
 from tests.unit.peers.running.test_options import WAYS_IN
 
-CHARTER = large()
+CHARTER = replace(large(), model=replace(large().model, config_json='{"model_type": "llama"}'))
 LINE = f"{INVITE} --cluster folder --data site/text"
 DP = "[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
 
