@@ -317,9 +317,10 @@ def _clock(event: events.ClockWrong) -> str:
     )
 
 
-def activity(event: events.AnyEvent, *, has_trainer: bool = True, who: str = "trainer") -> str | None:
+def activity(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bool = False) -> str | None:
     """The peer's work after an event; None if the event does not change it."""
     work = "training" if has_trainer else "keeping the model until updates are due"
+    who, work = ("gateway", "the gateway is ready") if is_gateway else ("trainer", work)  # it may have no job
     match event:
         case events.CharterReady():
             return "looking for the Shared Base"

@@ -224,9 +224,7 @@ class Screen:
             case _:
                 pass
         has_trainer = self._started is None or not self._started.is_auxiliary
-        self._work = (
-            activity(event, has_trainer=has_trainer, who="gateway" if self.is_gateway else "trainer") or self._work
-        )
+        self._work = activity(event, has_trainer=has_trainer, is_gateway=self.is_gateway) or self._work
         self._waits.see(event)
         is_download = isinstance(event, events.StateProgress)
         self._show(self._work if is_download else self._waits.instead_of(self._work), says_so=is_news)

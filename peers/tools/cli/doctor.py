@@ -118,7 +118,8 @@ def doctor(
     elif gpu_gb is None:
         console.print("ready to take part" if is_ready else "not ready: mend what is marked wrong", style="bold")
     elif run is not None:
-        console.print(f"predicted: the run {'fits' if is_ready else 'does not fit'} such a machine", style="bold")
+        verdict = "fits" if is_ready else "does not fit"
+        console.print(f"predicted: the run {verdict} such a machine, with the built-in trainer", style="bold")
     if not is_ready:
         raise typer.Exit(FAILED)
 

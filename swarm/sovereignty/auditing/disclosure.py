@@ -71,7 +71,7 @@ class Disclosure:
         elif UNRECORDED in self.sandboxes or (self.has_trainer and not self.sandboxes):
             gap = "It does not show whether every trainer had a sandbox, without which text can leave unrecorded."
         if levels.SITE in self.sandboxes:
-            gap = f"{gap} A cluster's job trained, and only its owner's statement says that it had no internet.".strip()
+            gap = f"{gap} Only its owner's statement says that this gateway's job had no internet.".strip()
         shared = "open text that the run's charter shares with its peers"
         unclear = f"{self.unclear_bytes:,} bytes that are either model files or"
         if self.text_bytes:
