@@ -258,8 +258,11 @@ class Gateway:
             yield
         except _FAILURES as error:
             failure = f"rank {self._rank}: {type(error).__name__}: {error}"
-        if first := self._broadcast(next(filter(None, self._gather(failure)), None)):
-            raise _OrderError(first)
+        failures = torch.tensor([int(failure is not None)], device="cpu")
+        if self._ranks > 1:
+            dist.all_reduce(failures, group=self._group)
+        if failures:
+            raise _OrderError(self._broadcast(next(filter(None, self._gather(failure)), None)))
 
     def _gather(self, own: T) -> list[T]:
         """The values of all ranks on rank 0, and none elsewhere."""
