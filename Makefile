@@ -131,6 +131,15 @@ epochs: setup #: the text that unequal peers leave unread in an epoch, in virtua
 simulate: setup #: 200 peers in four regions under churn, with a majority and rounds by steps, in virtual time
 	$(BIN)/python -m tests.simulated.scale
 
+# torchtitan pins an older `datasets` than Tapestry does, so it gets an environment of its own.
+.cache/titan/.ready: tests/lab/titan/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --no-compile torch==2.13.0 --requirement $<
+	@touch $@
+
+titan: setup .cache/titan/.ready #: torchtitan jobs of many meshes: exact hand-overs, and the losses of transformers
+	$(BIN)/python -m tests.lab.titan --out benchmarks/results/cluster/titan.json
+
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
 	$(BIN)/python -m tests.lab.unequal
 
