@@ -31,10 +31,13 @@ def loss_in(roster: Roster) -> Point | None:
     return max(0, roster.round - 1 - median_low(age for age, _ in stated)), median_low(loss for _, loss in stated)
 
 
-def loss_near(roster_of: Callable[[int], Roster | None], state: int) -> Point | None:
-    """The first measured loss from a state on, since it shows that state's damage; else the last one before it."""
+def loss_near(roster_of: Callable[[int], Roster | None], state: int, fragments: int = 1) -> Point | None:
+    """The first measured loss from a state on, since it shows that state's damage; else the last one before it.
+
+    Trainers score once in a pass over the fragments, which may be longer than joins repeat a score.
+    """
     found = None
-    for number in range(max(1, state), state + MAX_HELD_OUT_AGE + 1):
+    for number in range(max(1, state), state + max(MAX_HELD_OUT_AGE, 2 * fragments) + 1):
         if (roster := roster_of(number)) is None:
             break
         found = loss_in(roster) or found

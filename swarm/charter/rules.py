@@ -110,9 +110,9 @@ def check_charter(charter: manifest.Charter) -> None:
     Raises:
         CharterError: one sentence with the first rule that is broken.
     """
+    _check_run_and_model(charter)  # first, because no `needs` helps a model that is too large
     check_needs(charter)
-    _check_run_and_model(charter)
-    _check_round(charter)  # first, because fragments are counted in its chunks
+    _check_round(charter)  # early, because fragments are counted in its chunks
     _check_training(charter)
     _check_people(charter)
     if charter.training.round_seconds:

@@ -110,7 +110,8 @@ class DiLoCo:
 
         # 4. The all-reduce gives every peer the same weighted mean (reduce/reduction.py).
         judges = {replica.name: replica.judge for replica in givers} if run.is_guarded else None
-        reduced = all_reduce(run.of_round(number).grid, run.codec, x_MF, number, judges, run.result_codec, weights)
+        grid, sweep_rounds = run.of_round(number).grid, run.fragments.sweep_rounds
+        reduced = all_reduce(grid, run.codec, x_MF, number, judges, run.result_codec, weights, sweep_rounds)
 
         # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
         for replica, residual_F in zip(givers, reduced.residuals_MF, strict=True):
@@ -187,6 +188,7 @@ def all_reduce(
     judges: Mapping[PeerId, Judge] | None = None,
     result_codec: Codec | None = None,
     weights: Sequence[int] | None = None,
+    sweep_rounds: int = 1,
 ) -> Reduced:
     """The weighted mean of the updates: through `codec` to a chunk's owner, through `result_codec` on the way back.
 
@@ -203,7 +205,7 @@ def all_reduce(
     residuals_MF = tuple(np.zeros_like(x_F) for x_F in x_MF)
     in_means: list[float] = []
     for judge in (judges or {}).values():
-        judge.peaks.begin(round_number, Training())
+        judge.begin(round_number // sweep_rounds, Training())
     for chunk in range(grid.chunks):
         bounds, length = grid.bounds(chunk), grid.length(chunk)
         owner = (chunk + round_number) % peers

@@ -155,7 +155,7 @@ class Rollback:
             return None if chain.record(number) is None else archive.roster(number)
 
         for number in sorted(rounds):  # upwards, so that each record is counted once
-            measured, loss = loss_near(roster_of, number) or (None, None)
+            measured, loss = loss_near(roster_of, number, self._run.fragments.count) or (None, None)
             found[number] = Figures(tokens.at(number, kept_digest(chain.record, number) or b""), loss, measured)
         return found
 

@@ -164,7 +164,7 @@ class History:
         for number, digest in digests.items():
             if digest in self._losses:
                 losses[number] = self._losses[digest]
-            elif found := loss_near(self._roster, number):
+            elif found := loss_near(self._roster, number, self._run.fragments.count):
                 losses[number] = found[1]
             await asyncio.sleep(0)
         # The newest checkpoint's own loss may not be on record yet.
