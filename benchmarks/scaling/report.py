@@ -10,6 +10,7 @@ from benchmarks.harness import Machine
 from benchmarks.report import changes_percent, table
 from benchmarks.scaling.jobs import Size
 from benchmarks.scaling.setting import (
+    CONTIGUOUS,
     DEFAULTS,
     MANY_PEERS,
     OPTIMIZERS,
@@ -29,6 +30,7 @@ _GAINS = {(DEFAULTS, USUAL_PEERS): 1.7, (DEFAULTS, MANY_PEERS): 2.0, (PUBLIC, US
 """The least worth in a long setting, over that of 0.9's recipe. Other rows must only be no worse."""
 _GAIN_OVER_0_8 = 1.5
 _AIMS = {USUAL_PEERS: 6.0, MANY_PEERS: 13.0}
+_LAYOUT_PERCENT = 0.5
 _BAR_SEEDS = 3
 
 
@@ -151,6 +153,9 @@ def _bars(rows: dict[tuple[str, int], Result], is_long: bool) -> Iterator[Bar]:
                 yield _gain(f"{who}: at least {gain:g} times the worth of 0.9", row, before, gain)
             else:
                 yield _no_worse(f"{who}: no worse than 0.9", row, before)
+        if name == CONTIGUOUS and (strided := rows.get((DEFAULTS, peers))):
+            text = f"{who}: at most {_LAYOUT_PERCENT:g} % more loss than {DEFAULTS}"
+            yield _no_worse(text, row, strided, _LAYOUT_PERCENT)
         if name != DEFAULTS:
             continue
         if is_long and (aim := _AIMS.get(peers)):
@@ -172,9 +177,9 @@ def _gain(text: str, row: Result, before: Result, least: float) -> Bar:
     return Bar(text, f"{_spread(gains, '.2f')} times{bounded}", is_sure and min(gains) >= least)
 
 
-def _no_worse(text: str, row: Result, other: Result) -> Bar:
+def _no_worse(text: str, row: Result, other: Result, most_percent: float = 0.0) -> Bar:
     changes = changes_percent(*([one.bits_per_byte for one in each.seeds] for each in (row, other)))
-    return Bar(text, f"loss {_spread(changes, '+.2f')} %", max(changes) <= 0)
+    return Bar(text, f"loss {_spread(changes, '+.2f')} %", max(changes) <= most_percent)
 
 
 def _spread(values: Sequence[float], form: str) -> str:

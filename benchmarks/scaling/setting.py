@@ -34,7 +34,7 @@ from swarm.errors import DataError, UsageError
 
 DEFAULTS, RELEASE_0_9, RELEASE_0_8, CEILING = "defaults", "0.9", "0.8", "averaged in every step"
 PUBLIC, MISSING, UNEQUAL, NIGHTS = "public run's rounds", "a third missing", "speeds 1 to 10", "1 by day, 50 by night"
-LATE = "a whole step late"
+LATE, CONTIGUOUS = "a whole step late", "contiguous fragments"
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 """Of the baselines, with their titles."""
 USUAL_PEERS, MANY_PEERS, _NIGHT_PEERS = 8, 32, 50
@@ -185,7 +185,7 @@ def short_rows(setting: Setting, peers: int) -> Iterator[Row]:
 
 
 def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Iterator[Row]:
-    """The same for a long setting, where all have the same tokens. `is_rough` adds unequal and absent peers."""
+    """The same for a long setting, where all have the same tokens. `is_rough` adds harder conditions."""
     steps, usual = max(1, size.steps // peers), setting.defaults.training
     defaults, equal = setting.paced(peers, steps, max(1, steps // size.outer_steps))
     yield from _with_both_recipes(DEFAULTS, defaults, equal)
@@ -196,6 +196,8 @@ def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Itera
         missing = replace(equal, missing_share=1 / 3, rounds=equal.rounds * 3 // 2)
         yield from _with_both_recipes(MISSING, defaults, missing)
         yield from _with_both_recipes(UNEQUAL, defaults, _unequal(equal))
+        training = replace(defaults.training, fragment_layout="contiguous")
+        yield Row(CONTIGUOUS, replace(defaults, training=training), equal)
     if peers == MANY_PEERS and is_rough:
         yield from _with_both_recipes(LATE, defaults, replace(equal, delay_steps=math.ceil(equal.delay_steps)))
         charter, crowd = setting.paced(_NIGHT_PEERS, steps, usual.fragments)

@@ -203,6 +203,12 @@ def _result(name: str, peers: int, *seeds: tuple[float, float]) -> report.Result
     return report.Result(name=name, peers=peers, optimizer="", rate=1, tried=(), seeds=each, **means, **shape)
 
 
+@pytest.mark.parametrize(("bits", "is_met"), [(2.009, True), (2.011, False)])
+def test_contiguous_fragments_may_cost_half_a_per_cent(bits: float, is_met: bool) -> None:
+    rows = [_result(setting.CONTIGUOUS, 8, (bits, 7.0)), _result("defaults", 8, (2.0, 7.0))]
+    assert report.bars(rows, is_long=True)[0].is_met == is_met
+
+
 def test_a_bar_is_met_only_by_every_seed() -> None:
     rows = [
         _result("defaults", 8, (2.5, 7.0), (2.5, 5.9)),
