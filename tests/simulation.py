@@ -39,6 +39,7 @@ from swarm.charter.manifest import (
 from swarm.charter.model import Model
 from swarm.charter.needs import stated
 from swarm.charter.passport import Passport, issue, volunteer
+from swarm.charter.sizes import fragments_of
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -59,7 +60,7 @@ from swarm.storage.placement import IN_MEMORY
 from swarm.storage.resume import leaves_of_zero, outer_zeros
 from swarm.storage.stored_chain import Archive, StoredChain
 from swarm.vector.digest import state_digest
-from swarm.vector.grid import Fragments, Grid, Readable
+from swarm.vector.grid import Grid, Readable
 from tests.simulated.chaos.checks import check_all
 from tests.simulated.chaos.chunks import StrictStores
 from tests.simulated.chaos.disk import Disk, Mount
@@ -203,7 +204,7 @@ class FakeTrainer:
         update_N = head.base_N[:] * np.float32(0.1) + noise_N * np.float32(0.01)
         charter = head.rules.charter
         if charter.training.fragments > 1:  # the round's fragment goes to the front
-            fragments = Fragments(Grid(update_N.size, charter.reduce.chunk_elements), charter.training.fragments)
+            fragments = fragments_of(charter)
             for there, here in fragments.places(fragments.of_round(head.round + 1)):
                 update_N[here] = update_N[there]
         pace = 1000 / self._step_s if charter.training.target_tokens and self._step_s else 0.0

@@ -63,7 +63,10 @@ class Learning(FakeTrainer):
         return Update(update_N, BATCH_TOKENS * STEPS * self._speed)
 
 
-@pytest.mark.parametrize(("fragments", "delay_steps"), [(1, 0), (1, 2), (2, 0), (2, 2)])
+@pytest.mark.parametrize(
+    ("fragments", "delay_steps", "layout"),
+    [(1, 0, "strided"), (1, 2, "strided"), (2, 0, "strided"), (2, 2, "strided"), (2, 2, "contiguous")],
+)
 @pytest.mark.parametrize(
     ("codec", "share", "schedule"),
     [("float32", 1e-6, "constant"), ("int8", 1e-2, "constant"), ("float32", 1e-6, "adaptive")],
@@ -72,6 +75,7 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
     monkeypatch: pytest.MonkeyPatch,
     fragments: int,
     delay_steps: int,
+    layout: Literal["strided", "contiguous"],
     codec: str,
     share: float,
     schedule: Literal["constant", "adaptive"],
@@ -81,7 +85,9 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
     One peer is twice as fast, and weighs twice as much. The others scale their updates up, and the outer rate
     follows the weights. The adaptive schedule fades from the third round on.
     """
-    training = Training(inner_steps=STEPS * fragments, fragments=fragments, waits=not delay_steps)
+    training = Training(
+        inner_steps=STEPS * fragments, fragments=fragments, fragment_layout=layout, waits=not delay_steps
+    )
     charter = make_charter(PEERS, codec=codec, chunk_elements=64)
     outer = Nesterov(lr=1.8, momentum=0.5, full_lr_peers=8, schedule=schedule)
     decay = RateDecay(from_round=3, rounds=40, tokens=30 * sum(SPEEDS) * STEPS * BATCH_TOKENS)

@@ -54,6 +54,11 @@ class AnyRulesSchedule(ClockedSchedule):
         shape = shape.streamed(draw) if draw.random() < 0.1 else shape
         return with_values(shape, waits=shape.waits and draw.random() < 0.6)
 
+    def draw_layout(self, draw: random.Random) -> Shape:
+        if self.is_secure and draw.random() < 0.25:
+            self.shape = with_values(self.shape, fragments=draw.choice((2, 3)))
+        return super().draw_layout(draw)
+
     def draw_due(self) -> str:
         return self.random.choice(("steps", "steps", "tokens", "seconds"))
 

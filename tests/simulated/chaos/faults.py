@@ -37,6 +37,8 @@ from tests.simulated.home import flip_bit, narrow_tree
 from tests.simulation import Simulation, clocked, peer_identity
 
 WITNESS = 9
+LAID_OUT_FROM = 700
+"""In each range of seeds. Tests pin earlier ones, which keep their strided fragments."""
 UNSTREAMED = (2664, 20004, 6000205, 1000072)
 """Seeds that are regression tests for rounds of the whole model, with trainers that wait."""
 FAULTS_END_S = 40.0
@@ -71,6 +73,8 @@ class Schedule:
     def __post_init__(self) -> None:
         self.random = random.Random(self.seed)
         self.shape = self.draw_shape()
+        if self.seed % 10_000_000 >= LAID_OUT_FROM:
+            self.shape = self.draw_layout(random.Random(f"layout {self.seed}"))
         self.genesis = self.random.randint(2, 5 if self.shape.group_peers is None else 6)
         most = 6 if self.shape.group_peers is None else 8
         self.newcomers = list(range(self.genesis, self.random.randint(max(3, self.genesis), most)))
@@ -101,6 +105,11 @@ class Schedule:
     def draw_shape(self) -> Shape:
         shape = Shape.draw(self.random)
         return shape if self.seed in UNSTREAMED else shape.streamed(random.Random(f"streamed {self.seed}"))
+
+    def draw_layout(self, draw: random.Random) -> Shape:
+        return (
+            replace(self.shape, layout="contiguous") if self.shape.fragments > 1 and draw.random() < 0.5 else self.shape
+        )
 
     def charter(self, witnesses: tuple[PeerId, ...]) -> Charter:
         return self.shape.charter(self.genesis, witnesses)
@@ -475,5 +484,6 @@ class ClockedSchedule(Schedule):
         ctx = None if engine is None else engine.ctx
         if ctx is not None:
             self.strike("flip", str(number))
-            flip_bit(self.sim, number, ctx.run.fragments.of_round(ctx.round) * ctx.run.grid.chunk_elements)
+            there, _ = next(ctx.run.fragments.places(ctx.run.fragments.of_round(ctx.round)))
+            flip_bit(self.sim, number, there.start)
             self.sim.flipped.add(number)

@@ -4,6 +4,7 @@ import random
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from typing import Literal
 from unittest.mock import patch
 
 import msgspec
@@ -47,6 +48,7 @@ class Shape:
     """False if trainers make steps beside the rounds."""
     is_founded: bool = False
     """Whether the code of `tapestry found` chooses codecs, fragments, overlap and outer step."""
+    layout: Literal["strided", "contiguous"] = "strided"
 
     @classmethod
     def draw(cls, draw: random.Random) -> "Shape":
@@ -92,6 +94,9 @@ class Shape:
         )
         reduce = msgspec.structs.replace(made.reduce, levels=self.levels, result_codec=self.result_codec)
         made = msgspec.structs.replace(made, reduce=reduce, aggregation=Mean(guarded=self.is_guarded))
+        made = msgspec.structs.replace(
+            made, training=msgspec.structs.replace(made.training, fragment_layout=self.layout)
+        )
         if self.is_founded:
             made = paced(made, _SLOW_LINK)
             # State 0 holds the outer rule's vectors, and that rule is another one now.

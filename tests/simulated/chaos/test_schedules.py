@@ -154,3 +154,9 @@ def test_an_interrupted_suite_keeps_the_seeds_so_far() -> None:
 def _fail_at_three(seed: int) -> Outcome:
     assert seed != 3, "seed 3"
     return Outcome((), Counter(kill=1), rounds=seed, recovery_s=float(seed))
+
+
+@pytest.mark.parametrize("seed", long_after(0, (703, schedules.CLOCKED + 705, schedules.ANY_RULES + 744)))
+def test_schedules_with_contiguous_fragments_recover(seed: int) -> None:
+    """The last one has secure sums."""
+    assert play(seed).rounds >= faults.MORE_ROUNDS

@@ -7,6 +7,7 @@ middle of a vote. Its sources come from git. The peers then start with today's c
 import asyncio
 import atexit
 import io
+import random
 import shutil
 import subprocess
 import sys
@@ -24,7 +25,7 @@ from swarm.round.acceptor import AcceptorState
 from tests.extensions import CAN_COMPILE, compile_into
 from tests.simulated.chaos.any_rules import AnyRulesSchedule
 from tests.simulated.chaos.faults import WITNESS
-from tests.simulated.chaos.shapes import JURISDICTIONS
+from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
 
 RELEASES = ("7b796c8", "4de837a")
 _ROOT = Path(growing.__file__).parents[1]
@@ -41,6 +42,10 @@ class OldDisk(msgspec.Struct):
 
 
 class UpgradedSchedule(AnyRulesSchedule):
+    def draw_layout(self, draw: random.Random) -> Shape:
+        """Earlier releases know only the stride, and no fragments under secure sums."""
+        return self.shape
+
     def draw_due(self) -> str:
         return self.random.choice(("steps", "steps", "tokens"))
 

@@ -13,7 +13,7 @@ from peers.founding.presets import FROM_SCRATCH
 from swarm import events
 from swarm.chain.committee import barred
 from swarm.chain.lengths import MOST_REACHES
-from swarm.charter.manifest import Mean, Outer
+from swarm.charter.manifest import Charter, Mean, Outer
 from swarm.charter.needs import stated
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
@@ -43,6 +43,22 @@ def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> N
         assert max(phase.most_counted for phase in phases) == 6
         assert max(phase.refused_from for phase in phases) < 1000
 
+    with memoised():
+        run_virtual(main())
+
+
+@LAB
+def test_the_same_run_with_an_idle_contiguous_fragment(monkeypatch: pytest.MonkeyPatch) -> None:
+    def contiguous(charter: Charter) -> Charter:
+        return stated(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
+
+    async def main() -> None:
+        crew = Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH)
+        assert crew.sim.run_info.fragments.layout == "contiguous"
+        phases = await Story(crew, crowd=6).play()
+        assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
+
+    monkeypatch.setattr("tests.simulated.lengths.stated", contiguous)
     with memoised():
         run_virtual(main())
 

@@ -459,3 +459,16 @@ def test_a_single_update_goes_through_no_relay_abroad() -> None:
                 stream.close()
 
     run(scenario)
+
+
+def test_requests_that_come_together_keep_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.net.nat.relay.MAX_JOINED_PER_PEER", 3)
+
+    async def scenario() -> None:
+        async with Crew() as crew:
+            opened = await asyncio.gather(*(crew.bo.hello(CY.peer_id) for _ in range(6)), return_exceptions=True)
+            assert sum("too many streams" in str(each) for each in opened) == 3
+            await asyncio.sleep(1)
+            assert crew.cy.served == [BO.peer_id] * 3
+
+    run(scenario)

@@ -336,3 +336,9 @@ def test_lanes_of_unequal_owners_have_the_rates_at_which_all_links_end_together(
 def test_lanes_of_equal_owners_are_not_limited(rates_bps: tuple[int, ...]) -> None:
     plan = ReducePlan(roster_of(["eu"] * 3, rates_bps=rates_bps), 100, 1)
     assert plan.lane_rate_bps(0, 33) is None
+
+
+def test_links_above_a_gigabit_count_only_if_the_charter_says_so() -> None:
+    roster = roster_of(["eu"] * 4, rates_bps=[10_000 * MBIT, 10_000 * MBIT, 1000 * MBIT, 1000 * MBIT])
+    assert ReducePlan(roster, 64, 2).root.owned == dict.fromkeys(range(4), 16)
+    assert ReducePlan(roster, 64, 2, fastest_bps=10_000 * MBIT).root.owned == {0: 32, 1: 32}

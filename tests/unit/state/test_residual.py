@@ -59,14 +59,13 @@ def test_a_residual_goes_into_the_fragment_that_it_was_left_of(count: int) -> No
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("count", [1, 3])
-def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(count: int) -> None:
-    fragments = Fragments(WHOLE, count)
+@pytest.mark.parametrize("fragments", [Fragments(WHOLE), Fragments(WHOLE, 3), Fragments(WHOLE, 3, "contiguous")])
+def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(fragments: Fragments) -> None:
     values = values_of(fragments)
 
     async def main() -> None:
         residual = await left(fragments, values)
-        if count > 1:
+        if fragments.count > 1:
             residual.forget(1)
             values[1][:] = 0
         parts = residual.parts(7, 300)

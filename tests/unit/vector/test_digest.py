@@ -1,5 +1,6 @@
 """Merkle roots against RFC 9162's recursive definition, and the content that a state digest binds."""
 
+import asyncio
 from collections.abc import Sequence
 
 import numpy as np
@@ -11,6 +12,7 @@ from swarm.vector.digest import (
     chunk_bytes,
     chunk_digest,
     merkle_root,
+    root_by_turns,
     state_digest,
     state_leaf,
     state_leaves,
@@ -88,3 +90,9 @@ def test_chunk_bytes_are_little_endian_and_not_a_copy() -> None:
     assert bytes(view) == bytes.fromhex("0000803f")
     values[0] = 2
     assert bytes(view) == bytes.fromhex("00000040")
+
+
+@pytest.mark.parametrize("count", [0, 1, 4096, 4097, 5 * 4096 - 3])
+def test_a_root_that_is_hashed_by_turns_is_the_same(count: int) -> None:
+    leaves = [number.to_bytes(4) for number in range(count)]
+    assert asyncio.run(root_by_turns(leaves)) == merkle_root(leaves)

@@ -115,13 +115,15 @@ def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
 
 
 def test_secure_sums_by_seconds_expect_the_steps_of_that_time() -> None:
-    def ranges(round_seconds: float, inner_steps: int) -> tuple[float, float]:
+    def ranges(round_seconds: float, inner_steps: int, fragments: int = 1) -> tuple[float, float]:
         made = founded(135e6, RunOptions(batch_size=8, sequence_length=1024))
         training = replace(made.training, inner_lr=3e-5, inner_steps=inner_steps, round_seconds=round_seconds)
+        training = replace(training, fragments=fragments)
         rule = with_ranges(replace(made, training=training, aggregation=SecureSum())).aggregation
         assert isinstance(rule, SecureSum)
         return rule.initial_rms, rule.floor_rms
 
     assert ranges(600, 10) == ranges(600, 500)
+    assert ranges(60, 10, fragments=4) == pytest.approx(ranges(240, 10), rel=0.05)
     assert ranges(0, 10)[0] < ranges(60, 10)[0] < ranges(600, 10)[0] < ranges(86_400, 10)[0] == SecureSum().initial_rms
     assert ranges(600, 10)[1] == ranges(86_400, 10)[1] == 3e-5 / 16, "a slow machine makes one step in any round"
