@@ -189,7 +189,8 @@ class Leader:
         encoded = [result.data for result in results]
         digests = reduction.results.digests()
         await ctx.hardware.ensure_unflipped()
-        step = ctx.replica.step_for(ctx.run, roster, contributors)
+        run = ctx.replica.run_of(empty)  # an amendment may have come since
+        step = ctx.replica.step_for(run, roster, contributors)
         successor = await ctx.replica.compute(encoded, roster.effective_peers(contributors), step)
         scored = ComputedState(digests, encoded, successor)
         verdict = await ctx.quality.put_to_members(roster, self._forming.guests, scored, self._trainer.scorer)
@@ -203,7 +204,7 @@ class Leader:
             is_rejected=verdict.is_rejected,
             service=service,
             ranges=empty.ranges if verdict.is_rejected else verdict.successor.ranges,
-            step=ctx.replica.step_for(ctx.run, roster, contributors, is_rejected=verdict.is_rejected),
+            step=ctx.replica.step_for(run, roster, contributors, is_rejected=verdict.is_rejected),
         )
         value = msgspec.structs.replace(value, lengths=await ctx.means.summary(value, roster, encoded))
         data = records.packed(value)
