@@ -69,7 +69,8 @@ class InnerSteps:
         """Takes a new base, in which some fragments have changed. Steps since their last updates stay on top of it."""
         # Plain 16-bit weights would lose steps in their rounding, so their y keeps the difference.
         is_coarse = any(place.tensor.itemsize < 4 and not place.is_corrected for place in self._weights)
-        for fragment in changed:
+        # A failed secure sum asks again on the same base. Spent steps must go, or the next update would repeat them.
+        for fragment in sorted({*changed} if self._at_rest is None else {*changed, self._at_rest}):
             begun = self._begun.pop(fragment, None)
             if fragment == self._at_rest:
                 write_pieces((piece, base_N[piece.there]) for piece in self._pieces(fragment))

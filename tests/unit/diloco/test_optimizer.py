@@ -261,6 +261,27 @@ def test_who_does_not_wait_has_every_step_in_one_update_whatever_bases_come(
         np.testing.assert_array_equal(update_N, np.full_like(update_N, made * 2.0**-5))
 
 
+def test_a_fragment_that_is_asked_for_again_has_only_new_steps(model: nn.Module, node: FakeNode) -> None:
+    """That happens after a failed secure sum. The other fragment keeps all its steps."""
+    moved: list[float] = []
+
+    def script() -> None:
+        node.hear()
+        for number in (1, 1, 2):
+            node.send(Base(number, keeps=True))
+            moved.append(node.hear_update()[0])
+        node.stop(np.zeros(node.elements, np.float32), 2)
+
+    with Script(script):
+        inner, training = torch.optim.SGD(model.parameters(), lr=1.0), Training(inner_steps=2, fragments=2)
+        optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, 4)
+        while not optimizer.is_finished:
+            for parameter in model.parameters():
+                parameter.grad = torch.ones_like(parameter)
+            optimizer.step()
+    assert moved == [1, 1, 3]
+
+
 def test_a_stop_between_steps_leaves_the_shared_base(model: nn.Module, node: FakeNode) -> None:
     final_N = np.full(node.elements, 0.3, np.float32)
 
