@@ -57,8 +57,8 @@ class TrainerRounds:
         self.updates = UpdateTracker(
             ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
         )
-        # If only empty or rejected records have come since the spent round, the trainer may repeat its update.
-        since = map(ctx.replica.archive.committed, range(spent_round, ctx.round))
+        # If the spent round's fragment has had only empty or rejected records since, the trainer may repeat its update.
+        since = map(ctx.replica.archive.committed, range(spent_round, ctx.round, ctx.run.fragments.count))
         is_same = 0 < spent_round <= ctx.round and all(each is not None and each.value.keeps_base for each in since)
         self.updates.spent_round = ctx.round if is_same else spent_round
         self.scorer = Scorer(trainer.score)

@@ -72,8 +72,7 @@ class UpdateTracker:
         carried_tokens: int = 0,
     ) -> None:
         """Takes over the residual that earlier rounds have left, with the tokens of the whole updates in it."""
-        self._rulebook = rulebook
-        self._me = me
+        self._rulebook, self._me = rulebook, me
         self._trainer = trainer
         self._sink = sink
         self._residual = residual
@@ -136,7 +135,8 @@ class UpdateTracker:
         tokens = (0 if is_void else update.tokens) + self._carried[fragment]
         async with self._adding:
             await self._residual.add_to(fragment, x_F, self._scale)
-        is_spent = round_number == self.spent_round
+        if (is_spent := round_number == self.spent_round) and self.run.fragments.count > 1:
+            self._steps = Steps.DROPPED  # the repeated batches have moved the other fragments too
         return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent)
 
     async def _take_late(self) -> None:
