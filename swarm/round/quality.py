@@ -187,7 +187,7 @@ class QualityFloor:
         """
         value, roster = self._replica.head.mark.read(self._replica.run, encoded)
         charter = self._replica.run_of(value).charter
-        if roster.ballot == ballot and not isinstance(charter.quality, NoFloor):
+        if roster.ballot == ballot and not (isinstance(charter.quality, NoFloor) or value.is_empty):
             floor_s = charter.deadlines.floor_s
             until_s = max(asked_s + floor_s, monotonic_s() + _ON_ITS_WAY * floor_s)
             while self.told_votes.unheard(roster, value) and (left_s := until_s - monotonic_s()) > 0:
@@ -203,7 +203,8 @@ class QualityFloor:
         accepted = self._replica.acceptor.accepted_in(self._replica.round)
         is_voted = accepted is not None and accepted.value == encoded
         run = self._replica.run_of(value)
-        if isinstance(run.charter.quality, NoFloor) or is_voted or not stands(roster.ballot, ballot):
+        is_unscored = isinstance(run.charter.quality, NoFloor) or value.is_empty
+        if is_unscored or is_voted or not stands(roster.ballot, ballot):
             return None
         is_its_own = roster.ballot.leader == ballot.leader
         if is_its_own and self._peer.me in roster.index and not self.told_votes.was_put(value):
