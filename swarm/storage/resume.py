@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from swarm.chain.position import ChainPosition, kept_digest, kept_mark, kept_state
+from swarm.chain.records import value_in
 from swarm.chain.run import Run
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import ProtocolError, StateError
@@ -33,6 +34,9 @@ async def resume(run: Run, store: Store, say: Callable[[str], None], *, until: i
         StateError: the disk refuses the chunk store.
     """
     for round_number in (number for number in store.snapshots() if number <= until):
+        if until == wire.MAX_ROUND and (damaged := _damaged_ranges(run, store, round_number)):
+            _set_aside_record(store, damaged, say)
+            continue
         head = await _head_at(run, store, round_number)
         if head is not None:
             return await _replay(run, store, head, say, until)
@@ -86,6 +90,21 @@ def _fits(run: Run, vector_N: Readable) -> bool:
     return vector_N.size == run.fragments.whole.elements and vector_N[:0].ndim == 1
 
 
+def _damaged_ranges(run: Run, store: Store, last: int) -> int | None:
+    """A round before `last` whose record is damaged or missing, although secure sums still need its ranges."""
+    first = last if run.secure is None else max(1, last - run.fragments.count + 1)
+    with suppress(ProtocolError):  # `_head_at` refuses a damaged last record
+        for number in reversed(range(first, last)):
+            if kept_digest(store.load_record, number) != value_in(store.load_record(number + 1) or b"").previous:
+                return number
+    return None
+
+
+def _set_aside_record(store: Store, round_number: int, say: Callable[[str], None]) -> None:
+    say(f"the record of round {round_number} is damaged: it is kept aside, and the swarm is asked for it")
+    store.set_aside_record(round_number)
+
+
 async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
     found, grid = await store.fetch_snapshot(round_number), run.fragments.whole
     if found is None or not _is_whole(run, found):
@@ -114,8 +133,7 @@ async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None]
         try:
             decided = head.mark.verify(run, data)
         except ProtocolError:
-            say(f"the record of round {head.round + 1} is damaged: it is kept aside, and the swarm is asked for it")
-            store.set_aside_record(head.round + 1)
+            _set_aside_record(store, head.round + 1, say)
             return head
         results = () if decided.value.keeps_base else await archive.results(decided.value, decided.digest)
         if results is None:
