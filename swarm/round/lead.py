@@ -189,7 +189,7 @@ class Leader:
         encoded = [result.data for result in results]
         digests = reduction.results.digests()
         await ctx.hardware.ensure_unflipped()
-        run = ctx.replica.run_of(empty)  # an amendment may have come since
+        run = ctx.replica.run_of(empty)  # a finish gets its rounds only from the value that carries it
         step = ctx.replica.step_for(run, roster, contributors)
         successor = await ctx.replica.compute(encoded, roster.effective_peers(contributors), step)
         scored = ComputedState(digests, encoded, successor)

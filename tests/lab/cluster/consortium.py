@@ -54,11 +54,9 @@ class Run(ExitStack):
         members = (f"--member={member}={country}" for member, country in COUNTRIES.items())
         small = "--config=../model.json", "--sequence-length=64", "--batch-size=8"
         self.parameters = done("found", "run", "--name=fortunes", "--secure", *members, *small, *words)["parameters"]
-        self._invitations = entrance_of(self._start("server", "bootstrap", "--charter=run/charter.toml", "--json"))[
-            "invitations"
-        ]
+        self._server = self._start("server", "bootstrap", "--charter=run/charter.toml", "--json")
         self.peers = {}
-        for member, invitation in self._invitations.items():
+        for member, invitation in entrance_of(self._server)["invitations"].items():
             data = (
                 f"--data=../{member}-policy --cluster={member}-folder" if member in gateways else f"--data=../{member}"
             )
@@ -67,7 +65,8 @@ class Run(ExitStack):
 
     def agree(self, command: str, *words: object) -> dict[str, Any]:
         first, *others = (f"{member}-member.key" for member in COUNTRIES)
-        said = done("run", command, self._invitations["berlin"], "--identity", first, *words)
+        invite = (self._server.stdout + self._server.stderr).partition("the run's invite: ")[2].split()[0]
+        said = done("run", command, invite, "--identity", first, *words)
         while said.get("missing_signatures"):
             said = done(*(others.pop() if word == "KEY" else word for word in shlex.split(said["next"])[1:]))
         return said
@@ -156,7 +155,8 @@ def quality() -> dict[str, Any]:
 
 def requeue() -> dict[str, Any]:
     with Run() as run:
-        run.begin("requeue", ["berlin"])
+        # The default steps of so small a model take less time than it takes to miss a heartbeat.
+        run.begin("requeue", ["berlin"], "--inner-steps=128")
         gateway, other, seated, waits = run.peers["berlin"], run.peers["rome"], [], []
 
         def next_round(*, is_counted: bool) -> Any:

@@ -11,10 +11,6 @@ from benchmarks.shared_work import memoised
 from swarm.chain.position import kept_chain, kept_end
 from swarm.charter.manifest import LEAST_SHARE, QualityVotes, RateDecay
 from swarm.node.training.interface import Update
-from swarm.reduce.reduction import Reduction
-from swarm.round.asking import read_documents
-from swarm.round.context import Context
-from swarm.round.shared_steps import reduce
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.outer import OuterStep
@@ -141,20 +137,14 @@ def test_no_step_of_a_leaders_own_choice_is_committed(monkeypatch: pytest.Monkey
     run_virtual(main())
 
 
-def test_a_finish_during_the_all_reduce_costs_no_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def reduce_and_hear(ctx: Context, reduction: Reduction) -> None:
-        await reduce(ctx, reduction)
-        if ctx.round == 3 and not ctx.run.rules.epoch:
-            finish = amendment(ctx.run.rules, MEMBER_KEYS[:1], run={"final_rounds": 4})
-            await ctx.replica.store.save_document("finish.json", finish)
-            read_documents(ctx)
-            assert ctx.run.rules.epoch
-
+def test_a_round_of_updates_can_carry_a_finish() -> None:
     async def main() -> None:
-        sim = await swarm({}, adaptive(make_charter(3)))
-        await sim.until_round(5, within_s=60.0)
-        assert step_of(sim).fade < 1 == sim.decided(0, 3).value.step.fade
+        sim = await swarm({}, adaptive(make_charter(3, members=1, regions=REGIONS[:1])))
+        await sim.until_round(2)
+        await amend(sim, run={"final_rounds": 4})
+        value = sim.decided(0, context(sim, 0).head.rules.finish_from).value
+        assert not any("another outer step" in str(event) for peer in sim.peers.values() for event in peer.seen)
+        assert not value.is_empty and value.step.fade < 1
         await sim.finish()
 
-    monkeypatch.setattr("swarm.round.lead.reduce", reduce_and_hear)
     run_virtual(main())
