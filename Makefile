@@ -138,6 +138,7 @@ simulate: setup #: 200 peers in four regions under churn, with a majority and ro
 	@touch $@
 
 titan: setup .cache/titan/.ready #: torchtitan jobs of many meshes: exact hand-overs, and the losses of transformers
+	@mkdir -p benchmarks/results/cluster
 	$(BIN)/python -m tests.lab.titan --out benchmarks/results/cluster/titan.json
 
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)

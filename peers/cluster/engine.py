@@ -23,9 +23,9 @@ class Layer(NamedTuple):
 
     read: Callable[[], dict[str, Tensor]]
     """This rank's tensors as the Hugging Face checkpoint has them. The names of a tied tensor share one object."""
-    write: Callable[[dict[str, Tensor]], None]
-    """Takes them back, after they were changed in place."""
     trained: set[str]
+    write: Callable[[dict[str, Tensor]], None] | None = None
+    """Takes them back, after they were changed in place. Views of the weights need none."""
 
 
 class Engine:
@@ -63,7 +63,7 @@ class Engine:
                 if isinstance(each, Tensor):
                     found[block[0] if (block := re.match(r".*?\b\d+\.", name)) else ""][name] = each
         return {
-            key: Layer(tensors.copy, lambda _: None, {name for name, each in tensors.items() if each.requires_grad})
+            key: Layer(tensors.copy, {name for name, each in tensors.items() if each.requires_grad})
             for key, tensors in found.items()
         }
 

@@ -203,7 +203,8 @@ class Gateway:
                 with self._together():
                     for name, own, offsets in boxes_in(tensors, rows):
                         apply(own, sources[name].get_slice(name)[slices(offsets, own.shape)].to(own.device))
-                layer.write(tensors)
+                if layer.write is not None:
+                    layer.write(tensors)
 
     def _give(self, rows: Rows) -> dict[str, int]:
         folder, files = self.path / str(self._number), dict[str, int]()
@@ -226,7 +227,7 @@ class Gateway:
         for name, (start, stop) in rows.items():
             if not 0 <= start <= stop <= heights.get(name, -1):
                 raise _OrderError(f"it has no rows {start} to {stop} of {name}")
-        own, elsewhere = self._engine.layers(), Layer(dict, lambda _: None, set())
+        own, elsewhere = self._engine.layers(), Layer(dict, set())
         return [own.get(key, elsewhere) for key in sorted({each.layer for each in self._held if each.name in rows})]
 
     def _survey(self) -> tuple[list[_Held], set[str]]:

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.tensor import Shard
 from torchtitan import train
 from torchtitan.components.loss import IGNORE_INDEX, compute_logprobs
 from torchtitan.tools.logging import logger
@@ -41,8 +42,17 @@ class TitanEngine(Engine):
         config, self._trainer = trainer.config, trainer
         if config.model_spec.state_dict_adapter is None:
             raise GatewayError("the model's spec needs a state_dict_adapter, which knows Hugging Face's names")
-        self._adapter = config.model_spec.state_dict_adapter(trainer.model_config, None)
-        has_experts = any(getattr(layer, "moe", None) for layer in trainer.model_config.layers)  # always in bfloat16
+        model, tp, shards = trainer.model_config, trainer.parallel_dims.tp, trainer.parallel_dims.dp_shard
+        shards *= trainer.parallel_dims.cp
+        if model.enable_weight_tying and min(tp, shards) > 1 and model.vocab_size % (tp * shards):
+            raise GatewayError(  # FSDP pads the tensor once for each of its names, and steps reach only one copy
+                "torchtitan computes with stale tied embeddings if FSDP and tensor parallelism shard them unevenly: "
+                f"drop tensor parallelism, or choose degrees whose product divides {model.vocab_size}"
+            )
+        self._adapter = config.model_spec.state_dict_adapter(model, None)
+        if find := getattr(self._adapter, "_caculate_indices_from_placements", None):
+            self._adapter._caculate_indices_from_placements = partial(_own_experts, find)
+        has_experts = any(getattr(layer, "moe", None) for layer in model.layers)  # always in bfloat16
         super().__init__(
             trainer.model_parts,
             list(trainer.optimizers),
@@ -96,7 +106,7 @@ class TitanEngine(Engine):
             if "expert_bias" in key:
                 self._foreign_biases.append(first[key])
         trained = self._adapter.to_hf({key: each for key, each in first.items() if each.requires_grad})
-        return Layer(lambda: self._adapter.to_hf(state()), write, set(trained))
+        return Layer(lambda: self._adapter.to_hf(state()), set(trained), write)
 
     def _token_losses(self, tokens: Tensor) -> Tensor:
         """Pads the tokens to a training batch, because pipeline stages and compiled code expect that shape."""
@@ -181,6 +191,11 @@ def train_in_run(trainer: Any, train_alone: Callable[[], None], folder: Path) ->
         train_alone()  # loads the job's own checkpoint before it asks for the first step
     if not has_steps_left():
         logger.warning("The job has left before the run's end: raise --training.steps to stay longer.")
+
+
+def _own_experts(find: Callable[..., Any], *, dtensor_placements: Any, **rest: Any) -> Any:
+    """The adapters fail on HSDP's replicated placement. A shard of another dimension selects the same experts."""
+    return find(dtensor_placements=[Shard(1) if each.is_replicate() else each for each in dtensor_placements], **rest)
 
 
 @contextmanager

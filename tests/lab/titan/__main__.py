@@ -26,11 +26,11 @@ CASES = {
     "llama, FSDP": (LLAMA, 2, "--training.local_batch_size 1 --chunked-loss"),
     "llama, FSDP, bfloat16": (LLAMA, 2, "--training.mixed_precision_param bfloat16"),
     "llama, HSDP, uneven, tied": (LLAMA | UNEVEN_TIED, 4, "--parallelism.data_parallel_replicate_degree 2"),
-    "llama, FSDP x TP, uneven, tied": (LLAMA | UNEVEN_TIED, 4, "--tp 2 --chunked-loss"),
+    "llama, FSDP x TP, uneven, tied": (LLAMA | UNEVEN_TIED | {"vocab_size": 256}, 4, "--tp 2 --chunked-loss"),
     "llama, PP": (LLAMA, 2, "--pp 2"),
     "llama, FSDP x interleaved PP": (LLAMA | {"num_hidden_layers": 4}, 4, f"--pp 2 --chunked-loss {INTERLEAVED}"),
     "MoE, FSDP": (MOE, 2, ""),
-    "MoE, FSDP x TP": (MOE, 4, "--tp 2"),
+    "MoE, FSDP x TP, uneven": (MOE | {"vocab_size": 257}, 4, "--tp 2"),
     "MoE, PP": (MOE, 2, "--pp 2"),
     "MoE, EP": (MOE, 2, "--ep 2"),
     "MoE, FSDP x EP, uneven, tied": (MOE | UNEVEN_TIED, 4, "--ep 2"),
@@ -103,12 +103,21 @@ def _case(start: Start, folder: Path, config: dict[str, Any], ranks: int, option
     return about | {"untrained": new, "after_3_steps": trained}
 
 
+def _assert_refused(start: Start, folder: Path) -> None:
+    """In this mesh torchtitan's loss after three steps is 0.008 off that of its own weights."""
+    AutoConfig.for_model(**LLAMA | UNEVEN_TIED).save_pretrained(folder / "model")
+    (folder / "text.txt").write_bytes(bytes(TOKENS) * 2)
+    start(4, folder, folder, "--tp", 2).until((folder / "failed").exists)
+    assert "stale tied embeddings" in (folder / "log").read_text()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path)
     parser.add_argument("--case", action="append", choices=CASES)
     options, machine, found = parser.parse_args(), fingerprint(), dict[str, Any]()
     with tempfile.TemporaryDirectory() as scratch, launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
+        _assert_refused(start, Path(scratch, "refused"))
         for number, name in enumerate(options.case or CASES):
             found[name] = _case(start, Path(scratch, str(number)), *CASES[name])
             print(name, found[name], flush=True)

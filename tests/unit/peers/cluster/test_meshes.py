@@ -29,7 +29,7 @@ def start() -> Iterator[Start]:
         yield start
 
 
-@pytest.mark.parametrize("mesh", lab_after(5, ["fsdp", "hsdp", "fsdp tp", "fsdp pp", "ep", "tp", "replicas"]))
+@pytest.mark.parametrize("mesh", lab_after(3, ["fsdp tp", "fsdp pp", "ep", "fsdp", "hsdp", "tp", "replicas"]))
 def test_hand_overs_are_exact(start: Start, tmp_path: Path, mesh: str) -> None:
     gateway, model = start(4, tmp_path, mesh), Toy()
     gateway.assert_exact_hand_overs(model.checkpoint())
