@@ -49,7 +49,6 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
     )
     charter = replace(
         draft,
-        training=training,
         model=read_state_dict(file).named_in(draft.model),
         lr_decay=RateDecay(tokens=options.tokens or 0),
         outer=PRETRAINED,

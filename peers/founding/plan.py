@@ -17,6 +17,8 @@ from swarm.errors import UsageError
 _Number = TypeVar("_Number", int, float)
 _PEERS = 1, 10_000
 _TFLOPS = 0.001, 100_000_000
+_ADAPTER_TFLOPS = 2000
+"""With the small batches of an adapter, commit records count no more tokens of one peer than this makes."""
 _NAMED = {"cpu": CPU_TFLOPS, "gpu": GPU_TFLOPS}
 _SPEEDS = f"a gaming GPU has {GPU_TFLOPS:g}, a CPU {CPU_TFLOPS:g}, a cluster {CLUSTER_TFLOPS:g} or more"
 _PANEL = "The expected swarm (asked for in a terminal, if left out)"
@@ -33,6 +35,9 @@ def asked(options: RunOptions) -> RunOptions:
     peers, tflops = options.peers, options.tflops
     if tflops is not None and math.isnan(tflops):
         raise UsageError(f"--tflops takes a number: {_SPEEDS}")
+    most = _ADAPTER_TFLOPS if options.lora else _TFLOPS[1]
+    if tflops is not None and tflops > most:
+        raise UsageError(f"an adapter is not planned for clusters: give --tflops {most} or less, or leave --lora out")
     if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
         return options
     with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
@@ -44,7 +49,7 @@ def asked(options: RunOptions) -> RunOptions:
             if not has_gpu():
                 print("This machine has no GPU. If the peers have none either, answer cpu for steps that suit them.")
             question = f"How many TFLOP/s does one reach in training ({_SPEEDS})? [{GPU_TFLOPS:g}]"
-            tflops = _answer(question, lambda text: _NAMED.get(text.lower()) or float(text), *_TFLOPS)
+            tflops = _answer(question, lambda text: _NAMED.get(text.lower()) or float(text), _TFLOPS[0], most)
     return dataclasses.replace(options, peers=peers, tflops=tflops)
 
 

@@ -202,7 +202,7 @@ def peers_at_once(options: RunOptions) -> float:
 def link_seconds(charter: Charter, options: RunOptions) -> float:
     """A link's time for the updates and results of all fragments."""
     plain_bits = 8 * (part_bytes(charter.reduce) + result_bytes(charter.reduce))
-    bits = _MASKED_BITS if _is_secure(charter, options) else plain_bits
+    bits = _MASKED_BITS if is_secure(charter, options) else plain_bits
     return bits * charter.model.parameters / (options.link_mbit * 1e6)
 
 
@@ -216,10 +216,10 @@ def waiting_seconds(charter: Charter, options: RunOptions) -> float:
     if is_for_clusters(charter.model, options):
         waits = options.is_secure or charter.training.waits
         return waits * max(link_seconds(charter, options), node_seconds(charter))
-    return _is_secure(charter, options) * link_seconds(charter, options)
+    return is_secure(charter, options) * link_seconds(charter, options)
 
 
-def _is_secure(charter: Charter, options: RunOptions) -> bool:
+def is_secure(charter: Charter, options: RunOptions) -> bool:
     return options.is_secure or isinstance(charter.aggregation, SecureSum)
 
 

@@ -21,7 +21,7 @@ from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_time
 from swarm.chain.run import Run
 from swarm.chain.schedule import MOST_INNER_FACTOR
-from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, SecureSum
+from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov
 from swarm.charter.model import text_config
 
 _OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
@@ -212,10 +212,7 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
 
 def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, str]]:
     training, step_s = charter.training, peer_step_seconds(charter, options)
-    is_masked, steps = (
-        isinstance(charter.aggregation, SecureSum) or options.is_secure,
-        f"{training.inner_steps:,} inner steps",
-    )
+    steps = f"{training.inner_steps:,} inner steps"
     if training.due == "seconds":
         steps += " or more"
         most = f"up to {int(training.round_seconds / step_s):,} steps of {_peer(options)}"
@@ -235,7 +232,7 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         ("DiLoCo", f"{steps}, {rate}", "--inner-steps"),
         *momentum,
         due,
-        ("updates", masked, "--secure") if is_masked else ("updates", plain, "--codec"),
+        ("updates", masked, "--secure") if recipe.is_secure(charter, options) else ("updates", plain, "--codec"),
         ("link", f"{options.link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),
     ]
 

@@ -14,8 +14,9 @@ import pytest
 
 from swarm.errors import ModelError
 from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training import messages
 from swarm.node.training.control import BUDGET_BYTES, BUDGET_BYTES_PER_BASE, BUDGET_BYTES_PER_S, Budget, ControlSocket
-from swarm.node.training.link import NodeEnd
+from swarm.node.training.link import NodeEnd, TrainerEnd
 from swarm.node.training.messages import MAX_REPORT_BYTES, Begin, Confined, Progress, TrainerHello
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sandbox import levels
@@ -170,3 +171,13 @@ def test_a_process_that_no_peer_started_is_told_so(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("TAPESTRY_CONTROL_FD", "no number")
     with pytest.raises(UsageError, match="unset them"):
         GivenNode()
+
+
+def test_a_trainer_reads_a_long_table_in_pieces_and_the_message_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.node.training.link._READ_BYTES", 100)
+    sent = [messages.Base(1, table=bytes(4000)), messages.Release(), messages.Finish(1)]
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(b"".join(msgspec.json.encode(message) + b"\n" for message in sent))
+        end = TrainerEnd(ours)
+        assert [end.poll() for _ in range(4)] == [*sent, None]

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.charter.manifest import Training
 from swarm.diloco.algorithm import all_reduce
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -229,3 +230,13 @@ def test_a_fast_peer_among_many_slow_ones_may_have_a_longer_update(length: float
     expected = np.average([part(0, counts_as), *slow], axis=0, weights=weights)
     found = merged([part(0, length), *slow], weights)
     assert np.linalg.norm(found - expected) < 0.05 * np.linalg.norm(expected)
+
+
+def test_an_update_near_the_limit_is_reported_once_in_an_attempt() -> None:
+    said: list[str] = []
+    judge = Judge(said.append)
+    for attempt in (1, 2):
+        judge.begin(1, Training())
+        for times in [1.9, 2.1] * 100:
+            judge.measured(PeerId("loud"), times, 2.0)
+        assert len(said) == attempt

@@ -2,12 +2,14 @@
 
 import dataclasses
 import json
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from peers.founding import clusters, summary
+from peers.founding import clusters, own_model, summary
 from peers.founding.charter import draft
 from peers.founding.members import for_members, with_members
 from peers.founding.options import RunOptions
@@ -114,3 +116,12 @@ def test_two_trillion_parameters_fit_into_frames() -> None:
     ):
         with pytest.raises(CharterError, match=remedy):
             check_charter(replace(charter, **{table: replace(getattr(charter, table), **change)}))
+
+
+def test_a_large_model_of_ones_own_has_fragments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "peers.models.state_dict.read_state_dict", lambda _: SimpleNamespace(named_in=lambda model: model)
+    )
+    options = RunOptions(adopt=tmp_path / "net.safetensors")
+    charters = (own_model.PRESET.complete(founded(size, RunOptions()), options) for size in (1e8, 1e9))
+    assert [charter.training.fragments for charter in charters] == [1, 4]

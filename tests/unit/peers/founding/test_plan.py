@@ -54,6 +54,8 @@ def test_a_script_reads_what_was_assumed() -> None:
     assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said and "--tflops 0.05" in said
     with pytest.raises(UsageError, match="--tflops takes a number"):
         plan.asked(RunOptions(tflops=math.nan))
+    with pytest.raises(UsageError, match="give --tflops 2000 or less"):
+        plan.asked(RunOptions(tflops=25_600, lora=16))
 
 
 @pytest.mark.parametrize("peers", [8, 50, 200])
