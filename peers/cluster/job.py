@@ -69,6 +69,8 @@ def await_gateway(folder: Path) -> dict[str, Any]:
             f"the gateway follows version {version} of the folder's contract, and this job {VERSION}: "
             "copy peers/cluster/ from the gateway's release"
         )
+    if about.get("ended"):
+        raise GatewayError(f"the gateway of {folder} has made its last round: if the run goes on, start it first")
     return about
 
 
@@ -84,6 +86,7 @@ class Gateway:
         self._counts: dict[str, Any] = {"steps": 0, "tokens": 0, "loss": None}
         self._settings: dict[int, tuple[float, float, float | None]] = {}
         """The arguments of `Engine.tune`, by step."""
+        self._run = ""
         self._number = self._beat = 0
         self._is_stopped = self._is_failing = False
         self._unsent: dict[int, dict[str, Any]] = {}
@@ -93,7 +96,7 @@ class Gateway:
 
     def __enter__(self) -> "Gateway":
         """Waits for the gateway's first start. Raises GatewayError."""
-        await_gateway(self._folder)
+        self._run = await_gateway(self._folder).get("run", "")
         try:
             with self._together():
                 for path in (self.path.parent, self.path) if self._rank == 0 else ():
@@ -290,6 +293,7 @@ class Gateway:
         with self._writing:
             self._beat += 1
             status = {"version": VERSION, "beat": self._beat, "ended": self._ended.is_set(), **self._counts}
+            status |= {"run": self._run}  # so that the gateway of another run refuses this job
             status |= {"precision": self._engine.precision, "has_held_out": self._engine.held_out is not None}
             try:
                 _write(self.path / "status.json", json.dumps(status).encode())

@@ -17,7 +17,7 @@ _FOR_THE_GROUP = 0o007
 
 
 def serve(config: TrainerConfig) -> None:
-    """Serves jobs until the node stops, then writes the Shared Base."""
+    """Serves jobs until the node stops. Writes the Shared Base only after the last round, since it may be huge."""
     import torch  # only now, when stop signals are ignored
 
     from peers.gateway.contract import VERSION, write_json
@@ -70,10 +70,12 @@ def serve(config: TrainerConfig) -> None:
     end.send(messages.TrainerHello(schema_digest(names)))
     with closing(gateway.folder) as folder:
         base_N, reason = gateway.run()
-        # Otherwise the job waits for the next gateway, so that an upgrade does not cost its place in the queue.
-        if reason == messages.LAST_ROUND and folder.job is not None:
-            with suppress(OSError):
+        if reason != messages.LAST_ROUND:
+            return  # the job waits for the next gateway, so that an upgrade does not cost its place in the queue
+        with suppress(OSError):
+            if folder.job is not None:
                 folder.job.order("stop", error=None)
+            write_json(path / "gateway.json", about | {"ended": True})
     os.umask(usual_umask)
     if model.config_json:
         with disk_errors(Path(config.export)):

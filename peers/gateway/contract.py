@@ -53,6 +53,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
 class Status(Counts, frozen=True, kw_only=True):
     version: int
     beat: int
+    run: str = ""
     precision: Literal["float32", "bfloat16"] = "bfloat16"
     has_held_out: bool = False
     ended: bool = False

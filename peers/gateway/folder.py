@@ -2,7 +2,7 @@
 
 import fcntl
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -45,6 +45,8 @@ class Job:
     number: int = -1
     """Of the last order."""
     is_refused: bool = False
+    is_stuck: bool = False
+    """Whether an answer is overdue. The heartbeat goes on while a collective hangs."""
 
     @property
     def next_tensors(self) -> Path:
@@ -72,9 +74,9 @@ class Job:
 class Folder:
     """`rest` waits for at most so many seconds, and `warn` tells the peer's user."""
 
-    def __init__(self, path: Path, rest: Callable[[float], None], warn: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, run_id: str, rest: Callable[[float], None], warn: Callable[[str], None]) -> None:
         """Raises UsageError if the folder has a gateway already, and OSError."""
-        self.path, self._rest, self._warn = path, rest, warn
+        self.path, self._run_id, self._rest, self._warn = path, run_id, rest, warn
         (path / "jobs").mkdir(parents=True, exist_ok=True)
         self._lock = (path / "gateway.lock").open("ab")
         try:
@@ -98,19 +100,22 @@ class Folder:
         """Reads the heartbeats. Raises JobGoneError or RefusedError for the chosen job, and OSError."""
         if process_s() - self._looked_s >= _LOOK_EVERY_S:
             self._looked_s = process_s()
-            self._look_at_others()
+            with suppress(OSError):  # no reason to give the chosen job's weights up
+                self._look_at_others()
         others = [each for each in self._jobs.values() if each is not self.job and each.beats and not each.is_refused]
         if (job := self.job) is None:
             if others:
                 (newest := max(others, key=lambda each: each.beat_s)).resume()
                 self.job = newest
             return
-        if _has_beaten(job):
+        if _has_beaten(job, self._run_id) and not job.is_stuck:
             for other in others:
                 other.beats, other.rival_beats = 0, other.rival_beats + 1
                 if other.rival_beats >= RIVAL_BEATS:
                     self.refuse(other, f"job {job.path.name} uses this folder: end it, or give each job a gateway")
         is_replaced = any(other.beats >= RIVAL_BEATS for other in others)
+        if is_replaced and job.is_stuck:
+            raise RefusedError("it does not answer, and a newer job has come")
         self.silent_s = process_s() - job.beat_s
         if job.status.ended or is_replaced or self.silent_s > DEAD_AFTER_S:
             self.job, job.beats = None, 0
@@ -127,7 +132,7 @@ class Folder:
             if job is self.job:
                 continue
             try:
-                job.beats += _has_beaten(job)
+                job.beats += _has_beaten(job, self._run_id)
             except RefusedError as error:
                 self.refuse(job, str(error))
             if job.status.ended or process_s() - job.beat_s > _REMOVED_AFTER_S:
@@ -149,11 +154,13 @@ class Folder:
         """Gives an order, and waits for the answer for as long as the job lives. Raises like `look`."""
         job.order(verb, **fields)
         path = job.path / f"{job.number}.done.json"
-        answer = self._wait(lambda: read_json(path, Answer), SLOW_AFTER_S)
-        if answer is None:
-            self._warn(f"job {job.path.name} is alive, but has not answered `{verb}` yet. If it hangs, restart it")
-        while answer is None:
-            answer = self._wait(lambda: read_json(path, Answer), SLOW_AFTER_S)
+        while (
+            answer := self._wait(lambda: read_json(path, Answer) if _are_listed({path}) else None, SLOW_AFTER_S)
+        ) is None:
+            if not job.is_stuck:
+                self._warn(f"job {job.path.name} is alive, but has not answered `{verb}` yet. If it hangs, restart it")
+            job.is_stuck = True
+        job.is_stuck = False
         job.tidy(job.number)  # the last order stays, for `resume`
         return answer
 
@@ -161,7 +168,7 @@ class Folder:
         """Raises HandOverError if they do not appear, and like `look`."""
 
         def are_whole() -> bool:
-            return all(path.exists() and path.stat().st_size == size for path, size in sizes.items())
+            return _are_listed(sizes.keys()) and all(path.stat().st_size == size for path, size in sizes.items())
 
         if not self._wait(are_whole, LATE_FILES_S):
             raise HandOverError(f"the file system has not shown its files within {LATE_FILES_S:.0f} s")
@@ -174,12 +181,21 @@ class Folder:
         return found
 
 
-def _has_beaten(job: Job) -> bool:
+def _are_listed(paths: Set[Path]) -> bool:
+    """NFS remembers for a minute that a name was missing, but asks its server again when the folder is opened."""
+    with suppress(OSError):
+        return paths <= {each for folder in {path.parent for path in paths} for each in folder.iterdir()}
+    return False
+
+
+def _has_beaten(job: Job, run_id: str) -> bool:
     """Reads a job's status. The first one proves nothing: a dead job leaves its file behind. Raises RefusedError."""
     status, before = read_json(job.path / "status.json", Status), job.status.beat
     if status is None or status.beat <= before:
         return False
     if status.version != VERSION:
         raise RefusedError(f"it follows version {status.version} of the folder's contract, and the gateway {VERSION}")
+    if status.run != run_id:  # a job outlives its gateway, and its text may not be for this run
+        raise RefusedError("it was started for another run: start it again if its text is meant for this one")
     job.status, job.beat_s = status, process_s()
     return before >= 0

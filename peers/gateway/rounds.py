@@ -18,8 +18,9 @@ from peers.gateway.tensors import Tensors
 from peers.gateway.weights import JobWeights
 from peers.training.learning_rate import share_at, share_by_tokens
 from swarm.charter.manifest import Charter
+from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
-from swarm.clock import pause_s, process_s
+from swarm.clock import process_s
 from swarm.diloco.pace import TokenCount
 from swarm.errors import NetworkError
 from swarm.node.training import messages
@@ -42,6 +43,10 @@ _MOST_PIECES, _MOST_TEXT_BYTES, _MOST_TEXTS = 16, 600, 16
 _TEXT_EVERY_S = 4.0
 
 
+class _StoppedError(Exception):
+    """Ends any wait for a job, with the node's `Stop`."""
+
+
 class Gateway:
     """`probe` is None for a model that only its members can compute."""
 
@@ -59,7 +64,7 @@ class Gateway:
         self._end, self._shared, self._tensors, self._probe = end, shared, tensors, probe
         self._inbox = deque[messages.FromNode]()
         self._said_s = self._reported_s = self._began_s = self._retry_at_s = 0.0
-        self.folder = Folder(path, self._rest, self._warn)
+        self.folder = Folder(path, run_id(charter), self._rest, self._warn)
         self._weights: JobWeights | None = None
         """None until a job holds the base."""
         self._base = messages.Base(round=0)
@@ -75,16 +80,14 @@ class Gateway:
 
     def run(self) -> tuple[Readable, str]:
         """Returns the last Shared Base, and why the node has stopped. Raises NetworkError if it ends without a word."""
-        while True:
-            with self._setbacks():
-                if not self._inbox:
-                    self._rest(_POLL_S)
-                if not self._inbox:
-                    self._tend()
-                elif isinstance(message := self._inbox.popleft(), messages.Stop):
-                    return self._shared.base(message.table), message.reason
-                else:
-                    self._obey(message)
+        try:
+            while True:
+                with self._setbacks():
+                    self._rest(0.0 if self._inbox else _POLL_S)
+                    self._obey(self._inbox.popleft()) if self._inbox else self._tend()
+        except _StoppedError as stopped:
+            (stop,) = stopped.args
+            return self._shared.base(stop.table), stop.reason
 
     def _obey(self, message: messages.FromNode) -> None:
         match message:
@@ -99,8 +102,9 @@ class Gateway:
                 self._may_train = True
             case messages.Score(number, table):
                 scored = messages.Scored(number, None)
+                is_stale = any(isinstance(each, messages.Score | messages.Base) for each in self._inbox)
                 with self._setbacks():
-                    if self._weights is not None and self._weights.job.status.has_held_out:
+                    if self._weights is not None and self._weights.job.status.has_held_out and not is_stale:
                         with self._weights.holding(self._shared.base(table)):
                             scored = _scored(number, self._weights.losses())
                 self._send(scored)
@@ -152,7 +156,11 @@ class Gateway:
         self._must_reset |= base.is_fresh
         seconds = math.inf if base.seconds is None else max(base.seconds / 2, base.seconds - self._give_s)
         self._due_s = (base.since_s or process_s()) + seconds
-        if not base.keeps:
+        self._scored_round = min(self._scored_round, base.round)  # a rollback may have taken those rounds back
+        self._probed_round = min(self._probed_round, base.round)
+        # Without this exception, a job whose load outlasts a round would load for ever where late steps are dropped.
+        is_unstepped = self._weights is not None and not self._weights.had_rates and base.round > before.round
+        if not (base.keeps or (is_unstepped and not base.is_fresh)):
             self._weights = None
         if self.folder.job is None and not before.round:
             self._say(messages.Busy(_short(f"the gateway waits for a job in {self.folder.path}")))
@@ -230,14 +238,19 @@ class Gateway:
 
     def _rest(self, seconds: float) -> None:
         """Every wait passes here, so that the node is heard, and knows whether steps can come."""
-        is_idle = self._weights is None or self.folder.silent_s > IDLE_AFTER_S
+        is_idle = self._weights is None or self._weights.job.is_stuck or self.folder.silent_s > IDLE_AFTER_S
         if self._base.round and is_idle != self._is_idle:
             self._is_idle = is_idle
             self._send(messages.Idle(is_idle))
-        if self._inbox and isinstance(self._inbox[-1], messages.Stop):
-            pause_s(seconds)
-        elif (message := self._end.wait(seconds)) is not None:
-            self._inbox.append(message)
+        while (message := self._end.wait(seconds)) is not None:
+            seconds = 0.0
+            if isinstance(message, messages.Stop):
+                raise _StoppedError(message)
+            # A load may take an hour. It reads only the newest base, which the node keeps after a `Release`.
+            if isinstance(message, messages.Release) and self._weights is None and not self._inbox:
+                self._obey(message)
+            else:
+                self._inbox.append(message)
 
     def _may_report(self, every_s: float = _REPORT_EVERY_S) -> bool:
         if is_time := process_s() - self._reported_s >= every_s:

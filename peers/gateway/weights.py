@@ -26,6 +26,7 @@ from peers.gateway.contract import Answer, Counts, HandOverError, RefusedError, 
 from peers.gateway.folder import Folder, Job
 from peers.gateway.tensors import Piece, Rows, Tensors
 from swarm.diloco.layout import decoded, encoded, is_statistic
+from swarm.net.wire import MAX_ROUND
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
 
 
@@ -40,6 +41,7 @@ class JobWeights:
         """By fragment, where y is not the base."""
         self._rates_end = 0
         """The first step for which the job has no rate."""
+        self.had_rates = False
         self.pause()
         shapes = {each.name: each.whole_shape for each in tensors.shared + tensors.fixed_rows}
         answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed))
@@ -61,7 +63,7 @@ class JobWeights:
         """Lets the job make a step at each rate, counted from `made`."""
         first = self._given.steps + self.made.steps
         self.job.order("train", first_step=first, rates=rates, weight_decay_share=weight_decay_share, most_lag=most_lag)
-        self._rates_end = first + len(rates)
+        self._rates_end, self.had_rates = first + len(rates), True
 
     def pause(self) -> None:
         self.job.order("train", first_step=0, rates=[], weight_decay_share=1.0, most_lag=None)
@@ -149,6 +151,8 @@ class JobWeights:
 
     def _since(self, now: Counts) -> Counts:
         steps, tokens = max(0, now.steps - self._given.steps), max(0, now.tokens - self._given.tokens)
+        if tokens > MAX_ROUND:
+            raise RefusedError(f"it counts {tokens:,} tokens for one update, and the most is {MAX_ROUND:,}")
         return Counts(steps=steps, tokens=tokens, loss=now.loss)
 
 

@@ -354,6 +354,6 @@ def activity(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bo
         case events.LastSaveBegan():
             return "stopping: saving the checkpoint"
         case events.NodeStopped():
-            return f"stopping: the {who} writes the model" if has_trainer else "stopping"
+            return "stopping: the trainer writes the model" if has_trainer and not is_gateway else "stopping"
         case _:
             return None

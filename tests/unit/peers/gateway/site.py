@@ -2,6 +2,7 @@
 
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -11,14 +12,15 @@ import msgspec
 import numpy as np
 import torch
 from msgspec.structs import replace
-from peers.cluster import job
 from torch import nn
 
+from peers.cluster import job
 from peers.gateway.contract import VERSION, write_json
 from peers.gateway.probe import Probe
 from peers.gateway.rounds import Gateway
 from peers.gateway.tensors import Tensors
 from swarm.charter.manifest import Training
+from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
 from swarm.diloco.layout import Entry, Layout
 from swarm.errors import NetworkError
@@ -52,13 +54,14 @@ class Site(ExitStack):
         self._lines = self.enter_context(self._socket.makefile("rb"))
         self.heard: list[Any] = []
         gateway = Gateway(charter, TrainerEnd(other), SharedVectors(fd), path, tensors, probe)
-        write_json(path / "gateway.json", {"version": VERSION})
+        write_json(path / "gateway.json", {"version": VERSION, "run": run_id(charter)})
 
         def serve() -> None:
             with suppress(NetworkError):
                 gateway.run()
 
         (thread := threading.Thread(target=serve, daemon=True)).start()
+        self.thread = thread
         self.callback(gateway.folder.close)
         self.callback(thread.join, LIMIT_S)
         self.callback(self._socket.shutdown, socket.SHUT_RDWR)
@@ -75,7 +78,9 @@ class Site(ExitStack):
         self.tell(messages.Base(self.round, table=self.table(self.base_N), **{"keeps": True} | fields))
 
     def hear(self, kind: Any) -> Any:
+        until_s = time.monotonic() + LIMIT_S
         while True:
+            assert time.monotonic() < until_s, self.heard[-3:]
             self.heard.append(messages.read_report(self._lines.readline()))
             if isinstance(self.heard[-1], kind):
                 return self.heard[-1]

@@ -22,6 +22,7 @@ from peers.models.model import build
 from peers.models.outline import weightless
 from peers.models.weights import flat
 from swarm.charter.manifest import Recipe, Training
+from swarm.clock import process_s
 from swarm.errors import UsageError
 from swarm.node.training.messages import (
     Finish,
@@ -32,6 +33,7 @@ from swarm.node.training.messages import (
     Released,
     Score,
     Scored,
+    Stop,
     UpdateMade,
     Warned,
 )
@@ -47,9 +49,12 @@ class Counting(Job):
 
     def __init__(self, model: nn.Module | None = None, step_s: float = 0.0) -> None:
         self.model, self.step_s = model or nn.Linear(7, 30), step_s
+        self.may_step = threading.Event()
+        self.may_step.set()
         super().__init__(self.model, self._lower, held_out=lambda: self.model.bias[:1])
 
     def _lower(self) -> None:
+        self.may_step.wait(LIMIT_S)
         time.sleep(self.step_s)
         for each in self.model.parameters():
             each.sub_(1)
@@ -180,14 +185,26 @@ def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeyp
     assert a_round(site) == {2} and "has not shown its files" in warnings(site)
 
 
-def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(site: Site, job: Counting) -> None:
+def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
+    site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(folder, "DEAD_AFTER_S", 1.0)
-        job.step_s = 1.2
-        assert a_round(site) == {2} and not warnings(site)
+        beaten, skipped_s = folder._has_beaten, [0.0]
+
+        def after_ten_seconds(*arguments: Any) -> bool:
+            skipped_s[0] += 10 * (has_beaten := beaten(*arguments))
+            return has_beaten
+
+        patch.setattr(folder, "_has_beaten", after_ten_seconds)
+        monkeypatch.setattr(folder, "process_s", lambda: process_s() + skipped_s[0])
+        job.may_step.clear()
+        site.begin()
+        wait_for("a long step", lambda: skipped_s[0] > 3 * folder.DEAD_AFTER_S)
+        job.may_step.set()
+        assert set(site.update()) == {2} and "heartbeat" not in warnings(site)
+        patch.setattr(folder, "DEAD_AFTER_S", 10.1)
         patch.setattr(job_side.Gateway, "_publish", lambda self: None)
         assert "has no heartbeat" in site.hear(Warned).text
-    job.step_s = 0.0
     assert a_round(site) == {2}, "a suspended job comes back"
 
 
@@ -196,7 +213,7 @@ def test_one_folder_has_one_job_and_one_gateway(site: Site, job: Counting, tmp_p
         wait_for("a refusal", lambda: bool(second.error or job.error))
         assert "uses this folder" in second.error + job.error and a_round(site) == {2}
     with pytest.raises(UsageError, match="another gateway uses"):
-        folder.Folder(tmp_path, time.sleep, print)
+        folder.Folder(tmp_path, "", time.sleep, print)
 
 
 def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
@@ -205,6 +222,49 @@ def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
             with Site(tmp_path, TENSORS, TRAINING, 16) as site:
                 site.base_N[:] = value
                 assert a_round(site) == {2} and set(flat(job.model)) == {value - 2}
+
+
+def test_a_waiting_job_does_not_serve_another_run(site: Site, job: Counting, tmp_path: Path) -> None:
+    site.close()
+    with Site(tmp_path, TENSORS, Training(inner_steps=3), 16) as other:
+        other.begin()
+        assert "started for another run" in other.hear(Warned | UpdateMade).text
+    assert len(job.rates) == 2
+
+
+def test_a_job_that_hangs_is_replaced(site: Site, job: Counting, tmp_path: Path) -> None:
+    job.may_step.clear()
+    site.begin()
+    wait_for("a step", lambda: len(job.rates) == 3)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(folder, "SLOW_AFTER_S", 0.1)
+        site.begin()
+        assert "has not answered" in site.hear(Warned).text and site.hear(Idle).is_idle
+    with Counting().on(tmp_path):
+        assert set(site.update()) == {2}
+    job.may_step.set()
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_long_load_outlasts_a_round_but_not_a_stop(site: Site, tmp_path: Path, stops: bool) -> None:
+    job, asked, may_end = Counting(), threading.Event(), threading.Event()
+    job._engine.held_out = lambda: [asked.set() or may_end.wait(LIMIT_S)]
+    with job.on(tmp_path):
+        site.begin()
+        assert asked.wait(LIMIT_S)
+        site.tell(Release())
+        site.hear(Released)
+        site.base_N += 5
+        if stops:
+            site.tell(Stop(1, "", site.table(site.base_N)))
+            site.thread.join(LIMIT_S / 2)
+            assert not site.thread.is_alive()
+            may_end.set()
+            return
+        site.begin(keeps=False)
+        may_end.set()
+        assert set(site.update()) == {2} and set(flat(job.model)) == {3}
+    assert sum(isinstance(each, HeldOut) for each in site.heard) == 1, "it has loaded only once"
 
 
 def test_unfit_jobs_are_refused_and_the_next_one_counts(site: Site, tmp_path: Path) -> None:
