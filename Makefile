@@ -141,6 +141,10 @@ titan: setup .cache/titan/.ready #: torchtitan jobs of many meshes: exact hand-o
 	@mkdir -p benchmarks/results/cluster
 	$(BIN)/python -m tests.lab.titan --out benchmarks/results/cluster/titan.json
 
+cluster: setup #: a consortium of three clusters in network namespaces, a requeued job, and fifty kills (20 minutes)
+	for part in quality requeue; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
+	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
+
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
 	$(BIN)/python -m tests.lab.unequal
 
