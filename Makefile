@@ -141,7 +141,7 @@ titan: setup .cache/titan/.ready #: torchtitan jobs of many meshes: exact hand-o
 	@mkdir -p benchmarks/results/cluster
 	$(BIN)/python -m tests.lab.titan --out benchmarks/results/cluster/titan.json
 
-cluster: setup #: a consortium of three clusters in network namespaces, a requeued job, and fifty kills (20 minutes)
+cluster: setup .cache/titan/.ready #: a consortium of three clusters in network namespaces, a requeued job, and fifty kills (20 minutes)
 	for part in quality requeue; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
 	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
 

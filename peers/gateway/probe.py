@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_map_only
 from peers.gateway.contract import RefusedError
 from peers.models.weights import without_memory
 from swarm.vector.flatten import named_parameters, places
-from swarm.vector.grid import Readable
+from swarm.vector.grid import Readable, Vector
 
 TOLERANCES = {"float32": 1e-3, "bfloat16": 0.15}
 """Of the median difference, in standard deviations of the losses. Rounding may send single tokens to other experts."""
@@ -64,9 +64,12 @@ class _FromBase(TorchDispatchMode):
 
     def __init__(self, where: dict[int, slice], base_N: Readable) -> None:
         super().__init__()
-        self._where = where
+        self._where, self._base_N = where, base_N
         # Two, because a loop over experts takes turns between their matrices.
-        self._read = lru_cache(2)(lambda key: np.require(base_N[where[key]], requirements="W"))
+        self._read = lru_cache(2)(self._values)
+
+    def _values(self, key: int) -> Vector:
+        return np.require(self._base_N[self._where[key]], requirements="W")
 
     def __torch_dispatch__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         args, kwargs = tree_map_only(Tensor, self._filled, (args, kwargs or {}))

@@ -1,7 +1,8 @@
 """The consortium's reference run with real processes: three clusters and one machine, under secure sums. Needs root.
 
 `quality` compares it with four built-in trainers. In `requeue` one member's job comes late, dies and returns with
-another mesh, and the members steer the run. Each cluster has two hosts: network namespaces that reach only each other.
+another mesh in torchtitan, and the members steer the run. Each cluster has two hosts: network namespaces that reach
+only each other.
 """
 
 import argparse
@@ -30,6 +31,7 @@ from tests.processes.test_cluster import EXAMPLE
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES", "rome": "IT"}
 MESHES = {"berlin": (2, 1), "paris": (1, 2), "madrid": (2, 2)}
 """Ranks of FSDP and of tensor parallelism."""
+ROOT = EXAMPLE.parents[1]
 ROUNDS, LIMIT_S = 20, 3600.0
 _POLICY = """version = 2
 isolation = "site"
@@ -84,7 +86,7 @@ class Run(ExitStack):
 
 
 @contextmanager
-def job_of(member: str, fsdp: int, tp: int) -> Iterator[list[Running]]:
+def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator[list[Running]]:
     """`torchrun` on two hosts. All their processes are killed on exit."""
 
     def ip(words: str) -> str:
@@ -110,8 +112,12 @@ def job_of(member: str, fsdp: int, tp: int) -> Iterator[list[Running]]:
             command = "ip", "netns", "exec", host, sys.executable, "-m", "torch.distributed.run"
             ranks = f"--nnodes=2 --node-rank={number} --nproc-per-node={fsdp * tp // 2} --master-addr=10.0.0.1"
             own = f"{member}-folder --config={member}-folder/model/config.json --text=../{member} --tp={tp}"
+            script = EXAMPLE
+            if engine == "torchtitan":
+                command = *command[:4], str(ROOT / ".cache/titan/bin/python"), *command[5:]
+                script, own = ROOT / "tests/lab/titan/job.py", f"{member}-folder ../{member} --tp {tp}"
             environment = {"GLOO_SOCKET_IFNAME": "cable"}
-            launchers.append(Running(*ranks.split(), EXAMPLE, *own.split(), command=command, environment=environment))
+            launchers.append(Running(*ranks.split(), script, *own.split(), command=command, environment=environment))
             stack.callback(kill, launchers[-1])
         yield launchers
 
@@ -170,7 +176,7 @@ def requeue() -> dict[str, Any]:
 
         job = run.enter_context(ExitStack())
         gateway.wait_for(events.TrainerReady)
-        for mesh in ((1, 2), (2, 1)):
+        for mesh in ((1, 2), (2, 1, "torchtitan")):
             job.close()
             without = [next_round(is_counted=False) for _ in range(4)]
             seated += [(gateway.id in each.peers, each.voters) for each in without]
