@@ -29,7 +29,7 @@ from tests.lab.sizes.rows import FRAGMENTS, LENGTH, MODELS, ROWS
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
-PAGES = (ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/adapters.md")
+PAGES = (ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/adapters.md", ROOT / "docs/clusters.md")
 _LOSS_BAR_PERCENT = 1.5
 _COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
 _STEPS_BAR = 1.5
@@ -685,6 +685,26 @@ def billion() -> Rows:
     stages = "; ".join(f"{stage} {seconds:.0f}" for stage, seconds in document["seconds"].items())
     yield f"Seconds of the stages: {stages}."
     yield f"Source: {_origin(name)}."
+
+
+def clusters() -> Rows:
+    names = [f"cluster/{name}.json" for name in ("quality", "requeue", "kills", "titan")]
+    quality, requeue, kills, titan = map(_read, names)
+    ours, cases, seats = quality["clusters"], titan["cases"].values(), requeue["seat_and_voters_without_a_job"]
+    yield "", "wanted", "measured"
+    yield "rounds with one digest", 20, ours["rounds_with_one_digest"]
+    yield "loss against four built-in trainers, one run", "+1 % at most", f"{100 * (quality['loss_ratio'] - 1):+.1f} %"
+    yield "folder traffic a round, bytes a parameter", "10 at most", f"{ours['folder_bytes_per_parameter']:.1f}"
+    yield "rounds without a job in which the gateway has a seat", len(seats), sum(seated for seated, _ in seats)
+    yield "rounds until a new job counts", "2 at most", max(requeue["rounds_until_counted"])
+    wrong = kills["torn_updates"] + kills["steps_counted_twice"]
+    yield f"torn updates and repeated steps in {sum(kills['kills'].values())} kills", 0, wrong
+    yield "torchtitan jobs with bit-exact hand-overs", len(cases), sum(each["is_bit_exact"] for each in cases)
+    for model, bar in (("Llama in float32", 1e-5), ("Qwen3-MoE", 1e-3)):
+        scores = [each[when] for each in cases if each["bar"] == bar for when in ("untrained", "after_3_steps")]
+        apart = max(score["loss_difference"] for score in scores)
+        yield f"torchtitan's loss against transformers', {model}", f"{bar:.0e} at most", f"{apart:.1e}"
+    yield from (f"- {_origin(name)}" for name in names)
 
 
 def _markdown(given: Rows) -> str:
