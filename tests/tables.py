@@ -78,8 +78,11 @@ def headline() -> Rows:
     ratio = _times_hivemind(_HEADLINE)
     yield f"The whole round is {ratio:.2f} times as fast as hivemind's averaging."
     yield f"The bar is {_ROUND_BAR}: {_verdict(ratio >= _ROUND_BAR)}."
-    others = [_times_hivemind(f"allreduce/{path.name}") for path in sorted(RESULTS.glob("allreduce/4x128-*.json"))]
-    yield f"Other runs of this bench: {'; '.join(f'{each:.2f}, {_verdict(each >= _ROUND_BAR)}' for each in others)}."
+    others = [f"allreduce/{path.name}" for path in sorted(RESULTS.glob("allreduce/4x128-*.json"))]
+    same = [name for name in others if _read(name)["commit"] == _read(_HEADLINE)["commit"]]
+    for title, names in (("Repetitions", same), ("Other commits and hosts", sorted({*others} - {*same}))):
+        ratios = map(_times_hivemind, names)
+        yield f"{title}: {'; '.join(f'{each:.2f}, {_verdict(each >= _ROUND_BAR)}' for each in ratios)}."
     yield f"Source: {_origin(_HEADLINE)}."
 
 
