@@ -1,0 +1,88 @@
+"""Shortens the imports of torch and transformers, which the tests of one CI run repeat in more than 100 processes.
+
+`python -m tests.quick_imports` copies this file into the virtual environment, where sandboxed processes find it too.
+It acts only where TAPESTRY_QUICK_IMPORTS is set, as in `.ci/run`, and only once a process imports those libraries.
+They load the same modules and give the same answers as without it.
+"""
+
+import atexit
+import gc
+import marshal
+import os
+import sys
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+
+_INSTALLED = "_tapestry_quick_imports"
+_MODELS = f"{_INSTALLED}.models"
+
+
+def _collect_less(_: ModuleType) -> None:
+    """Collections take a fifth of the imports' time, and up to two seconds at the exit."""
+    gc.set_threshold(20_000)  # as in pytest's own process
+    atexit.register(gc.freeze)
+
+
+def _name_callers_directly(module: ModuleType) -> None:
+    """Torch notes the file and line of each custom operator, and searches all modules for source text on the way."""
+
+    def get_source(stacklevel: int) -> str:
+        frame = sys._getframe(stacklevel)
+        return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+    module.get_source = get_source
+
+
+def _list_models_once(module: ModuleType) -> None:
+    """Transformers reads the sources of all its models twice in every process, to list their names."""
+    scan, packages = module.create_import_structure_from_path, os.path.dirname(__file__)
+
+    def listed(path: str) -> object:
+        if str(path).removesuffix("/__init__.py") != f"{packages}/transformers/models":
+            return scan(path)
+        with open(f"{packages}/{_MODELS}", "rb") as file:
+            return marshal.loads(file.read())
+
+    module.create_import_structure_from_path = listed
+
+
+_AFTER: dict[str, Callable[[ModuleType], None]] = {
+    "torch.version": _collect_less,  # among the first of torch's modules
+    "torch._library.utils": _name_callers_directly,
+    "transformers.utils.import_utils": _list_models_once,
+}
+
+
+class _Importer(SourceFileLoader):
+    @classmethod
+    def find_spec(cls, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name in _AFTER else None
+        if spec is not None:
+            spec.loader = cls(name, spec.origin)
+        return spec
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _AFTER[self.name](module)
+
+
+def _install() -> None:
+    import py_compile
+    import shutil
+    from pathlib import Path
+
+    from transformers.utils import import_utils
+
+    packages = Path(import_utils.__file__).parents[2]
+    models = import_utils.create_import_structure_from_path(packages / "transformers/models")
+    (packages / _MODELS).write_bytes(marshal.dumps(models))
+    py_compile.compile(shutil.copy(__file__, f"{packages}/{_INSTALLED}.py"))
+    line = f"import os; 'TAPESTRY_QUICK_IMPORTS' in os.environ and __import__('{_INSTALLED}')\n"
+    (packages / f"{_INSTALLED}.pth").write_text(line)
+
+
+if __name__ == "__main__":
+    _install()
+elif __name__ == _INSTALLED:
+    sys.meta_path.insert(0, _Importer)
