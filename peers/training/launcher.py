@@ -32,6 +32,7 @@ from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
 _DYING_LIMIT_S, _DYING_LOOK_S = 10.0, 0.02
 _READ_BYTES = 65_536
+_LISTS_CHILDREN = os.access("/proc/thread-self/children", os.R_OK)
 MOST_WORDS_BYTES = 65_536
 NODE_GONE = 3
 """Exit code of a trainer whose node process ended first. The node reports the cause; the trainer has nothing to add."""
@@ -113,8 +114,21 @@ def kill_sandboxed(launcher: subprocess.Popen[bytes]) -> None:
                 pause_s(_DYING_LOOK_S)
 
 
+def _children(pid: int) -> set[int]:
+    children: set[int] = set()
+    with suppress(OSError):  # the process or a thread may end meanwhile
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):
+                children.update(map(int, (thread / "children").read_text().split()))
+    return children
+
+
 def _family(pid: int) -> list[int]:
     family = [pid]
+    if _LISTS_CHILDREN:  # a look at all of a large host's processes, for each rank and second, would take a core
+        for member in family:
+            family += _children(member).difference(family)
+        return family
     with suppress(OSError):
         # Not `Process.children`: it fails as a whole where /proc hides other users' processes (hidepid=1).
         parents = {each.pid: each.info["ppid"] for each in psutil.process_iter(["ppid"])}

@@ -17,6 +17,12 @@ from peers.training.launcher import MOST_WORDS_BYTES, LastWords, Movement
 from swarm.node.lifecycle.config import NodeConfig
 
 
+@pytest.fixture(params=sorted({False, launcher._LISTS_CHILDREN}))
+def any_kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Not every kernel lists a process's children."""
+    monkeypatch.setattr(launcher, "_LISTS_CHILDREN", request.param)
+
+
 def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
     talk = "import sys; sys.stderr.write('x' * 1_000_000 + '\\nno such optimizer\\n')"
     process = subprocess.Popen([sys.executable, "-c", talk], stderr=subprocess.PIPE)
@@ -99,6 +105,7 @@ def test_a_second_ctrl_c_ends_at_once_and_the_same_one_twice_does_not(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.usefixtures("any_kernel")
 def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     busy = subprocess.Popen(["sh", "-c", f"{sys.executable} -c 'while True: pass' & wait"])
@@ -119,6 +126,7 @@ def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkey
         busy.wait()
 
 
+@pytest.mark.usefixtures("any_kernel")
 def test_a_foreign_process_that_is_hidden_does_not_hide_our_own(monkeypatch: pytest.MonkeyPatch) -> None:
     plain = open
 
