@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast
 
 import torch
@@ -15,6 +15,7 @@ from .streams import FIRST, Stream, next_kernel
 aten: Any = torch.ops.aten
 _C: Any = torch._C
 _CPU, _ON_CPU = torch.device("cpu"), _C.DispatchKeySet(_C.DispatchKey.CPU)
+_PRODUCTS = (aten.mm, aten.addmm, aten.bmm, aten.baddbmm)
 _TAKE_CPU_INDICES = (aten.index, aten._index_put_impl_)
 _VIEWS = (aten.as_strided, aten.view, aten._reshape_alias, aten.unfold)
 _AUTOCAST = (aten.linear, aten.matmul, aten.mm, aten.addmm, aten.bmm, aten.scaled_dot_product_attention)
@@ -45,6 +46,8 @@ def register() -> list[torch.library.Library]:
     """Registers all operators, for as long as the result lives."""
     every, ops, collectives = (torch.library.Library(name, "IMPL") for name in ("_", "aten", "c10d"))
     every.fallback(_on_host, "PrivateUse1")
+    for op in (aten.empty.memory_format, aten.empty_strided.default):
+        ops.impl(op, partial(_empty, getattr(torch, op.overloadpacket.__name__)), "PrivateUse1")
     ops.impl("_copy_from", _copy, "PrivateUse1")
     ops.impl("_to_copy", _to_copy, "PrivateUse1")
     ops.impl("record_stream", lambda tensor, stream: None, "PrivateUse1")
@@ -96,6 +99,14 @@ def _point(tensor: Tensor, host: Tensor) -> Tensor:
     return tensor
 
 
+def _on_card(host: Tensor) -> Tensor:
+    return _point(_C._acc.create_empty_tensor((0,), host.dtype), host)
+
+
+def _empty(make: Callable[..., Tensor], *sizes: Any, **options: Any) -> Tensor:
+    return _on_card(make(*sizes, **options | {"device": _CPU}))
+
+
 def _host(tensor: Any) -> Tensor:
     """A CPU tensor over the bytes of a device tensor."""
     storage = tensor.untyped_storage()
@@ -111,6 +122,11 @@ def _mapped(change: Callable[[Any], Any], value: Any) -> Any:
     if type(value) in (list, tuple):
         return type(value)(_mapped(change, each) for each in value)
     return change(value)
+
+
+@cache
+def _tensor_places(op: Any) -> list[int]:
+    return [place for place, declared in enumerate(op._schema.arguments) if str(declared.type) == "Tensor"]
 
 
 def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
@@ -136,16 +152,15 @@ def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
             return value
         if id(value) in given:
             return given[id(value)][0]
-        return _point(_C._acc.create_empty_tensor((0,), value.dtype), value)
+        return _on_card(value)
 
-    # The dispatcher hands wrapped numbers to Python as numbers.
-    words = [
-        torch.tensor(value) if isinstance(value, int | float) and str(declared.type) == "Tensor" else value
-        for value, declared in zip(_mapped(down, args), op._schema.arguments, strict=False)
-    ]
+    words = [_mapped(down, value) for value in args]
+    for place in _tensor_places(op):  # the dispatcher hands wrapped numbers to Python as numbers
+        if place < len(words) and isinstance(words[place], int | float):
+            words[place] = torch.tensor(words[place])
     if op is aten._local_scalar_dense.default:
         Stream.current.synchronize()
-    if op.overloadpacket in (aten.mm, aten.addmm, aten.bmm, aten.baddbmm):
+    if op.overloadpacket in _PRODUCTS:
         PRODUCTS.add(words[1].dtype)
     result = op(*words, **{name: _mapped(down, value) for name, value in kwargs.items()})
     for tensor, host in given.values():
@@ -195,7 +210,7 @@ def _to_copy(source: Tensor, **options: Any) -> Tensor:
 
 
 def _require_unchanged(now: Tensor, before: Tensor) -> None:
-    if not torch.allclose(now, before, 0, 0, equal_nan=True):
+    if not now.equal(before) and not torch.allclose(now, before, 0, 0, equal_nan=True):
         raise RuntimeError("host memory changed during an upload")
 
 
