@@ -20,7 +20,7 @@ from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpa
 from tests.long import LONG, lab_after
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.on_files import IN_FILES, vector_files
-from tests.processes.processes import tapestry, wait_for
+from tests.processes.processes import in_process, wait_for
 
 pytestmark = LONG
 
@@ -62,7 +62,7 @@ def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tm
     """The peer and the witness alone are a quorum. It runs before `crew` starts, or it would join those peers."""
     back = tmp_path / "back"
     words = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
-    assert tapestry("exit", "restore", *words).returncode == 0
+    assert in_process("exit", "restore", *words).returncode == 0
     (back / "state").rename(back / "state1")
     last = max(stored.committed("state1"))
     with crew_of(copied(stored, tmp_path), back) as crew:
@@ -98,8 +98,10 @@ def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) 
         "a newer head at the witness",
         lambda: audit(state / "ledger.jsonl", [witness], None).witnessed_entries > entries,
     )
-    assert all(crew[name].end(signal.SIGINT) == 0 for name in PEERS)
-    done = tapestry("audit", "verify", state, "--witness", witness, "--json")
+    for name in PEERS:  # all at once, or the others would train on while one saves its model
+        crew[name].process.send_signal(signal.SIGINT)
+    assert all(crew[name].end() == 0 for name in PEERS)
+    done = in_process("audit", "verify", state, "--witness", witness, "--json")
     found, before = json.loads(done.stdout), stored.expected("audit")
     assert done.returncode == 0 and found["verdict"] == "witnessed", done.stderr
     assert found["peer"] == before["peer"] and found["witnessed_entries"] > before["entries"]
@@ -113,7 +115,7 @@ def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp
     then = str(Path(json.loads(record.read_text())["data_folder"]).parent)
     record.write_text(record.read_text().replace(then, str(crew.folder)))
     words = ("--base", crew.folder / "state1", "--out", tmp_path / "newer", "--json")
-    done = tapestry("build", "rebase", crew.folder / "build", *words)
+    done = in_process("build", "rebase", crew.folder / "build", *words)
     assert done.returncode == 0, done.stderr
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))

@@ -81,11 +81,14 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
     counted = peers[0].wait_for(events.RoundCommitted, lambda event: len(event.trained) == 4, round_s)
     assert rome.id in counted.trained and counted.crossed == "masked"
     assert run(leaves)["members"] == 3
-    assert rome.end(limit_s=round_s) == 0 and (rome.state / "final-model").is_dir()
+    rome.wait_for(events.NodeStopped, limit_s=round_s)
     for peer in peers:
         peer.wait_for(
             events.RoundCommitted, lambda event: event.round > rome.round and len(event.trained) == 3, round_s
         )
+    for peer in peers:
+        peer.kill()  # or they would fill the cores while Rome writes its model
+    assert rome.end(limit_s=round_s) == 0 and (rome.state / "final-model").is_dir()
     assert all(len(digests) == 1 for digests in digests_of(rome, *peers).values())
     assert not list(Path().glob("proposal-*")), "no file was needed"
     return {"counted_in_round": counted.round, "left_after_round": rome.round, "last_round": peers[0].round}
