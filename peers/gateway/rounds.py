@@ -220,7 +220,7 @@ class Gateway:
 
     @contextmanager
     def _setbacks(self) -> Generator[None]:
-        """Whatever goes wrong with a job costs its steps since the last update, and nothing else."""
+        """A failure costs the job its steps since the last update, and the peer nothing."""
         try:
             yield
             return
