@@ -125,5 +125,5 @@ def require_label(policy: str, charter: Charter) -> None:
     if policy == OPEN_ONLY.digest and charter.admission.kind != "open":
         raise UnlabelledDataError(
             f"{charter.run.name} is a members' run, and nothing labels this loop's data: give policy=FILE, or put a "
-            "policy.toml beside the charter. A gateway takes --data"
+            "policy.toml beside the charter"
         )
