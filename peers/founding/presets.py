@@ -34,7 +34,7 @@ from swarm.charter.sizes import part_bytes, result_bytes
 _TRANSFERS = 4.4
 """A round's length, in `transfer_seconds`. With four of five peers behind NAT, a chunk owner sends for 3.2 of them.
 Newcomers download in the rest."""
-FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.9, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
+FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.93, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The limits of the outer step (`swarm.chain.schedule`). The rate counts in runs that are too short for momentum.
 From rate 2 on, a direction in which peers have converged would swing ever further."""
 _FEWEST_INNER_STEPS = 16

@@ -1,7 +1,11 @@
 """The adaptive outer schedule: momentum that suits the peers on record and the run's length. Pure.
 
 A mean of many noisy updates has less noise than one, but goes no further. Momentum turns that into progress: it
-multiplies a lasting update by its gain, 1 / (1 - momentum). A lone peer and a very short run get none.
+multiplies a lasting update by its gain, 1 + weight / (1 - momentum). A lone peer and a very short run get none.
+
+Nesterov's weight equals the momentum. Where the run is long enough, the same gain comes from a higher momentum with a
+lower weight, as in quasi-hyperbolic momentum (arXiv 1810.06801). That averages out more noise, and swings less against
+the trainers' own momentum.
 
 Every record states its `OuterStep`, and voters compute it again from the record before. The formulas take only +, -, x,
 / and square roots, which give the same bits on every CPU. Peers with other constants would refuse each other's rounds,
@@ -18,14 +22,17 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov
 from swarm.vector.outer import NesterovRule, OuterStep
 
-_GAIN_BY_PEERS = 2.0
-_STEPS_A_GAIN = 10.0
-"""Momentum remembers as many outer steps as its gain, and a run must be many times as long as that."""
+_GAIN_BY_PEERS, _MOST_GAIN = 2.0, 10.0
+_MEMORY_BY_GAIN = 2.5
+"""Momentum remembers 1 / (1 - momentum) outer steps. Each unit of gain adds so many, where Nesterov's adds one."""
+_STEPS_A_GAIN, _STEPS_A_MEMORY = 10.0, 20.0
+"""A run must be many times as long as its momentum remembers, and even longer for more memory than Nesterov's."""
 _RISE = 1.0
 """The most by which the gain rises in an outer step. The momentum of a few peers is noisy, so it must be forgotten
 before a crowd's gain multiplies it."""
 _DECAYED_GAIN = 1.8
-"""The outer step multiplies weight decay too. The charter's weight decay is meant for this factor."""
+"""The outer step multiplies weight decay too. The charter's weight decay is meant for this factor. Long runs do better
+with even less, so it falls with the momentum's memory, and not only with its gain."""
 MOST_INNER_FACTOR = 1.8
 """The limits on means know only the charter's rate, and allow for `lengths.MOST_REACHES` times as much."""
 _LAG_SHARE = 1 / 3
@@ -48,10 +55,12 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         decay.tokens / sum(tokens) if decay.tokens else math.inf,
         decay.from_round + decay.rounds if decay.from_round else math.inf,
     )
+    outer_steps, most_memory = rounds / fragments, 1 / (1 - outer.momentum)
     wanted = min(
         1 + _GAIN_BY_PEERS * math.sqrt(max(0.0, min(peers, len(tokens)) - 1)),
-        max(1.0, rounds / fragments / _STEPS_A_GAIN),
-        1 / (1 - outer.momentum),
+        max(1.0, outer_steps / _STEPS_A_GAIN),
+        most_memory,
+        _MOST_GAIN,
     )
     last = before.level if before else wanted
     # A round of few peers spoils only its own fragment's momentum, so the level falls by that share at most.
@@ -59,16 +68,18 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
     gain = max(1.0, min(wanted, level))
     lr = max(1.0, rule.rate(peers) / gain)
     total = min((before.tokens if before else 0) + sum(tokens), 2**62)
-    momentum = 1 - 1 / gain
+    memory = max(gain, min(1 + _MEMORY_BY_GAIN * (gain - 1), outer_steps / _STEPS_A_MEMORY, most_memory))
+    weight = (gain - 1) / memory
     # A larger batch takes a higher rate. Only a little higher here, because peers also drift apart with it.
     inner_lr_factor = min(MOST_INNER_FACTOR, math.sqrt(math.sqrt(gain)))
     return OuterStep(
         lr=lr,
-        momentum=momentum,
+        momentum=1 - 1 / memory,
+        momentum_weight=weight,
         fade=decay.share(number + 1, total),
         inner_lr_factor=inner_lr_factor,
-        weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * gain)) / inner_lr_factor,
-        most_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / momentum if momentum else None,
+        weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * memory)) / inner_lr_factor,
+        most_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / weight if weight else None,
         level=level,
         tokens=total,
     )

@@ -151,7 +151,7 @@ class DiLoCo:
         rule, fragments = self.run.rule, self.run.fragments
         count = (number - 1) // fragments.count + 1
         for (there, here), peers in zip(fragments.places(fragments.of_round(number)), reduced.peers, strict=True):
-            # Nesterov (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * momentum * m)
+            # Nesterov (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * weight * m)
             momentum_Vn = tuple(m_N[there] for m_N in self._momentum_VN)
             rule.step(self.base_N[there], momentum_Vn, reduced.mean_F[here], count, peers=peers, scheduled=self.step)
         where_F = self._elements(number)

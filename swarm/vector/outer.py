@@ -40,6 +40,7 @@ class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     lr: float = 1.0
     momentum: float = 0.0
+    momentum_weight: float = 0.0
     fade: float = 1.0
     inner_lr_factor: float = 1.0
     weight_decay_share: float = 1.0
@@ -109,7 +110,7 @@ class NesterovRule(OuterRule):
     """SGD with Nesterov momentum, DiLoCo's outer optimiser (arXiv 2311.08105).
 
     m = momentum * m + g
-    base -= lr * (g + fade * momentum * m)      fade is 1 under a constant schedule
+    base -= lr * (g + fade * weight * m)        under a constant schedule, fade is 1 and weight is the momentum
 
     Without momentum there is no state. In bfloat16, m is rounded only when it is stored, after the base has used it.
 
@@ -147,7 +148,7 @@ class NesterovRule(OuterRule):
         elif step is None:
             constants = lr, self._momentum, self._momentum
         elif peers:  # a chunk may have fewer contributors than its round
-            constants = min(lr, step.lr), step.momentum, step.fade * step.momentum
+            constants = min(lr, step.lr), step.momentum, step.fade * step.momentum_weight
         else:  # without any, its base rests while its momentum ages
             constants = 1.0, step.momentum, 0.0
         (loops.nesterov if self.vectors else loops.descend)(mean_N, before, after, _rounded(*constants))

@@ -46,6 +46,13 @@ def test_more_peers_get_more_momentum_and_less_weight_decay() -> None:
     assert 1 < few.inner_lr_factor < many.inner_lr_factor <= crowd.inner_lr_factor < MOST_REACHES / 2
 
 
+@pytest.mark.parametrize(("outer_steps", "momentum"), [(120, 1 - 1 / 6.29), (200, 0.9), (480, 0.93)])
+def test_a_longer_run_gets_the_same_gain_from_a_longer_memory(outer_steps: int, momentum: float) -> None:
+    step = step_of(8, run=Run(replace(CHARTER, lr_decay=RateDecay(tokens=800 * outer_steps))))
+    assert step.momentum == pytest.approx(momentum, abs=1e-3)
+    assert 1 + step.momentum_weight / (1 - step.momentum) == pytest.approx(1 + 2 * 7**0.5)
+
+
 def test_a_lone_peer_gets_its_own_update_even_after_a_crowd() -> None:
     step = step_of(1, step_of(50))
     assert np.array_equal(moved(ENDLESS, step, 1), -MEAN_N) and step.weight_decay_share == step.inner_lr_factor == 1
@@ -64,7 +71,7 @@ def test_the_fade_is_the_inner_rates_decay_without_its_warm_up() -> None:
     late = step_of(8, OuterStep(tokens=899_200), run)
     assert step_of(8, run=run).fade == 1
     assert late.fade == share_by_tokens(training, decay, 1, late.tokens) == pytest.approx(0.5)
-    assert moved(run, late, 8, 0 * MEAN_N) == pytest.approx(-late.lr * 0.5 * late.momentum**2)
+    assert moved(run, late, 8, 0 * MEAN_N) == pytest.approx(-late.lr * 0.5 * late.momentum_weight * late.momentum)
 
 
 def test_the_base_does_not_coast_without_contributors_or_tokens() -> None:
@@ -121,7 +128,7 @@ def growth(step: OuterStep, steps: int, delay: int, momentum: float, *, is_neste
         weights = weights - rates * (momentum * inner + (1 - momentum) * weights if is_nesterov else inner)
         if made == delay:
             outer = step.momentum * outer + mean
-            base = base - step.lr * (mean + step.momentum * outer)
+            base = base - step.lr * (mean + step.momentum_weight * outer)
             weights, start = base + weights - start, base
     return abs(np.linalg.eigvals(np.stack([base, outer, start - weights, weights, inner], 1))).max()
 
@@ -137,7 +144,7 @@ def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int
         follow_outer_step([adamw, muon], step)
         assert growth(step, steps, round_steps, adamw["betas"][0], is_nesterov=False) < 1, round_steps
         assert growth(step, steps, round_steps, muon["momentum"], is_nesterov=True) < 1, round_steps
-        assert steps > 4 or growth(step, steps, round_steps, 0.9, is_nesterov=False) > 1
+        assert steps > 2 or growth(step, steps, round_steps, 0.9, is_nesterov=False) > 1
         follow_outer_step([adamw, muon], step_of(1, step))
         assert (adamw["betas"], muon["momentum"]) == ((0.9, 0.95), 0.8)
 
