@@ -5,6 +5,7 @@ need them. The first seed tunes each of them, and other seeds take its hyperpara
 
     setting     a baseline is tuned in          and has
     long        rate, weight decay and batch    the optimizer that is better with an eighth of the tokens
+    long-large  the same, up to a quarter of a swarm's tokens; larger baselines keep those values
     short       rate                            as many steps as a peer, and the better optimizer
 
     jobs.py, training.py        one training           pool.py     many at once, and their cache
@@ -48,6 +49,8 @@ _FROM_PEERS = 4
 """Short baselines begin at this fraction of the fewest peers, and end at this multiple of the most."""
 _LONG_BUDGETS = 1 / 64, 1 / 8, 1.0
 """The least, the first and the largest long baseline, as shares of a swarm's tokens."""
+_LARGE_TUNED_BUDGET = 1 / 4
+"""The largest baseline of `long-large` that is searched. Searching the next two would take a processor another hour."""
 _CURVE = 1 / 16, 1 / 8, 1 / 4, 1 / 2, 0.8, 0.9
 """Shares of its rounds after which a swarm is scored on the way."""
 
@@ -200,6 +203,8 @@ class Measurement:
         axes = [("replicas", "rate"), ("rate",), ("weight_decay",)]  # a larger batch wants a higher rate
         if not self._size.outer_steps:
             first, axes = replace(first, replicas=budget / self._steps), [("rate",)]
+        elif self._size == SIZES["long-large"] and budget > _LARGE_TUNED_BUDGET * self._steps:
+            axes = [()]
         search = await tune(partial(self._loss, optimizer, self._seeds[0], budget), first, axes)
         self._searches[optimizer, budget] = search
         return search.best

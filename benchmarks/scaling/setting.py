@@ -220,7 +220,7 @@ def _unequal(equal: Swarm) -> Swarm:
 def _in_every_step(charter: Charter, peers: int) -> Charter:
     """The exact mean of all weights after each step. Peers cannot drift apart, so the inner rate replaces momentum."""
     usual = charter.training
-    rate, decay = rounded(usual.inner_lr * peers / 2), usual.inner_weight_decay * 2 / peers
+    rate, decay = rounded(usual.inner_lr * peers), usual.inner_weight_decay / (2 * peers)
     return replace(
         charter,
         training=replace(usual, inner_steps=1, fragments=1, inner_lr=rate, inner_weight_decay=decay),

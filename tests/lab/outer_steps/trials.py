@@ -38,6 +38,7 @@ def scratch() -> Trials:
     setting = Setting.of(size, [LANGUAGE], say)
     jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16, 32)}
     yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH, state_dtype="float32"))
+    yield "adaptive, Nesterov's 0.84", _with(jobs[8], replace(FROM_SCRATCH, momentum=0.84))
     yield from (("adaptive", job) for job in jobs.values())
     members = _of_members(setting, size.steps // 3, 20)
     yield "adaptive, trainers wait", members
