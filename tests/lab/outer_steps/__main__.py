@@ -3,10 +3,13 @@
 import argparse
 from pathlib import Path
 
-from benchmarks.harness import fingerprint, say, to_json
+from msgspec.structs import asdict
+
+from benchmarks.harness import commit, fingerprint, say, to_json
 from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.setting import cache_folder
 from tests.lab.outer_steps import trials
+from tests.lab.outer_steps.guards import WatchedJob
 
 
 def main() -> None:
@@ -15,6 +18,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True, help="a folder for KIND.json")
     given, machine = parser.parse_args(), fingerprint()
     names, jobs = zip(*getattr(trials, given.kind)(), strict=True)
+    jobs = [WatchedJob(**asdict(job)) for job in jobs]
     with Pool(say, cache_folder()) as pool:
         results = [
             {
@@ -23,12 +27,15 @@ def main() -> None:
                 "inner_steps": job.charter.training.inner_steps,
                 "outer_steps": job.swarm.rounds // job.charter.training.fragments,
                 "rate": job.charter.training.inner_lr,
-                "losses": trained.scores,
+                "guarded_means": int(trained.scores[0]),
+                "updates_left_out": int(trained.scores[1]),
+                "losses": trained.scores[2:],
             }
             for name, job, trained in zip(names, jobs, pool.results(jobs), strict=True)
         ]
     task, command = jobs[0].task, f"python -m tests.lab.outer_steps {given.kind}"
-    document = {"machine": machine, "command": command, "before": task.score(task.model()), "results": results}
+    before = task.score(task.model())
+    document = {"commit": commit(), "machine": machine, "command": command, "before": before, "results": results}
     given.out.mkdir(parents=True, exist_ok=True)
     (given.out / f"{given.kind}.json").write_text(to_json(document) + "\n")
 

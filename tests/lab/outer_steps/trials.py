@@ -9,7 +9,7 @@ from benchmarks.harness import say
 from benchmarks.scaling.continued import WORKS, of_found
 from benchmarks.scaling.continued_task import AdoptedTask, adopted_task
 from benchmarks.scaling.jobs import SIZES, SwarmJob
-from benchmarks.scaling.setting import Setting
+from benchmarks.scaling.setting import MANY_PEERS, NIGHTS, Setting, long_rows
 from peers.founding.pacing import ADAPTER, LONG, PRETRAINED
 from peers.founding.presets import FROM_SCRATCH
 from peers.models.locate import resolve
@@ -36,10 +36,11 @@ class AdapterTask(AdoptedTask, frozen=True, kw_only=True):
 def scratch() -> Trials:
     size = SIZES["long"]
     setting = Setting.of(size, [LANGUAGE], say)
-    jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16, 32)}
-    yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH, state_dtype="float32"))
-    yield "adaptive, Nesterov's 0.84", _with(jobs[8], replace(FROM_SCRATCH, momentum=0.84))
+    jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
     yield from (("adaptive", job) for job in jobs.values())
+    yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH, state_dtype="float32"))
+    nights = next(row for row in long_rows(setting, size, True, MANY_PEERS) if row.name == NIGHTS)
+    yield f"adaptive, {NIGHTS}", setting.job(nights.charter, nights.swarm, SEED)
     members = _of_members(setting, size.steps // 3, 20)
     yield "adaptive, trainers wait", members
     yield "momentum 0.7, trainers wait", _with(members, LONG)

@@ -290,6 +290,11 @@ def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyP
     assert {(one.replicas, one.rate, one.weight_decay) for one in document.baselines} == {(16, 0.004, 0.05)}
     assert {row.adamw_bound for row in document.results} == {"at least"}
 
+    large = measure.run([8], (), (), size="long-large", is_rough=False, on=None, say=print)
+    quarter, *larger = large.baselines[-3:]
+    assert len(quarter.tried) > 1 and [len(one.tried) for one in larger] == [1, 1]
+    assert {(one.replicas, one.rate) for one in larger} == {(quarter.replicas, quarter.rate)}
+
 
 @LONG
 @pytest.mark.usefixtures("toy")
