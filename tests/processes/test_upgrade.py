@@ -111,7 +111,8 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
         kill_all_of(peers["ada"])
         names_the_old_peers(start("ada"), "bo")
         front = max(peer.round for peer in peers.values())
-        wait_for("two more rounds", lambda: min(peer.round for peer in peers.values()) >= front + 2)
+        # Upgraded peers take the records of either side. The old one cannot read theirs, so it may stay behind.
+        wait_for("two more rounds", lambda: min(peers["ada"].round, peers["cy"].round) >= front + 2)
 
         kill_all_of(peers["bo"])
         start("bo")
