@@ -237,11 +237,13 @@ leaving: setup #: a real peer leaves with a bundle, which is believed without a 
 builds: setup #: whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
 	$(BIN)/python -m tests.lab.builds
 
-scaling: setup #: the worth of 1 to 32 peers in long and short runs, with three seeds (many hours)
-	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --rough --out benchmarks/results
-	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --size short --out benchmarks/results/short
+scaling: setup #: the worth of swarms in long and short runs, and at ten times the parameters (five hours of one core)
+	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --peers 8 --peers 32 --out benchmarks/results
+	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --peers 8 --rough --out benchmarks/results/rough
+	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --peers 1 --peers 8 --size short --out benchmarks/results/short
+	$(BIN)/tapestry bench scaling --peers 8 --size long-large --out benchmarks/results/long-large
 
-outer_steps: setup #: compares outer steps for new models, adopted models and adapters
+outer_steps: setup #: compares outer steps for new models, adopted models and adapters (half an hour of one core)
 	for kind in scratch adopted adapter; do $(BIN)/python -m tests.lab.outer_steps $$kind --out benchmarks/results/outer || exit; done
 
 curves: setup #: loss over 200 rounds of a real training, with broken peers and a larger model too (about an hour and a half)

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from benchmarks.home.report import FIGURES, shown
-from benchmarks.report import with_quartiles
+from benchmarks.report import changes_percent, with_quartiles
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
 from benchmarks.scaling.setting import DEFAULTS, PUBLIC, with_0_9
@@ -29,7 +29,7 @@ from tests.lab.sizes.rows import FRAGMENTS, LENGTH, MODELS, ROWS
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
-PAGES = (ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/adapters.md", ROOT / "docs/clusters.md")
+PAGES = (ROOT / "README.md", *(ROOT / f"docs/{name}.md" for name in ("performance", "reasons", "adapters", "clusters")))
 _LOSS_BAR_PERCENT = 1.5
 _COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
 _STEPS_BAR = 1.5
@@ -162,11 +162,15 @@ def _scaling(name: str) -> scaling_report.Document:
     return msgspec.convert(_read(name), scaling_report.Document, str_keys=True)
 
 
-def _worths(name: str) -> Rows:
+def _worths(name: str, besides: str = "") -> Rows:
+    """Rows and bars that are also in the document `besides` are left out."""
     document = _scaling(name)
+    shown_already = (*_scaling(besides).results, *_scaling(besides).bars) if besides else ()
     yield scaling_report.HEADER
-    yield from map(scaling_report.cells, document.results)
-    yield from (f"- {bar.text}: {_verdict(bar.is_met)}, {bar.figure}" for bar in document.bars)
+    yield from (scaling_report.cells(row) for row in document.results if row not in shown_already)
+    yield from (
+        f"- {bar.text}: {_verdict(bar.is_met)}, {bar.figure}" for bar in document.bars if bar not in shown_already
+    )
     yield f"\n{scaling_report.setting_text(document)}"
     yield f"Source: `{document.command}`, {_origin(name)}."
 
@@ -175,10 +179,57 @@ def worths() -> Rows:
     return _worths("scaling.json")
 
 
-def worth_baselines() -> Rows:
+def worths_rough() -> Rows:
+    return _worths("rough/scaling.json", besides="scaling.json")
+
+
+def worths_short() -> Rows:
+    return _worths("short/scaling.json")
+
+
+def worths_large() -> Rows:
+    return _worths("long-large/scaling.json")
+
+
+def _baselines(name: str) -> Rows:
     yield scaling_report.BASELINE_HEADER
-    yield from map(scaling_report.baseline_cells, _scaling("scaling.json").baselines)
-    yield f"Source: {_origin('scaling.json')}."
+    yield from map(scaling_report.baseline_cells, _scaling(name).baselines)
+    yield f"Source: {_origin(name)}."
+
+
+def worth_baselines() -> Rows:
+    return _baselines("scaling.json")
+
+
+def worth_baselines_large() -> Rows:
+    return _baselines("long-large/scaling.json")
+
+
+def outer_steps_scratch() -> Rows:
+    name = "outer/scratch.json"
+    yield "outer step", "peers", "steps between syncs", "outer steps", "bits per byte", "updates that guards left out"
+    for one in _read(name)["results"]:
+        shape = one["peers"], one["inner_steps"], one["outer_steps"]
+        guards = f"{one['updates_left_out']:,} in {one['guarded_means']:,} means" if one["guarded_means"] else ""
+        yield one["name"], *shape, f"{one['losses'][0]:.3f}", guards
+    yield f"Source: {_origin(name)}."
+
+
+def _outer_steps_of_open_model(name: str) -> Rows:
+    document = _read(name)
+    yield "outer step", "charter's inner rate", "new text", "old text"
+    for one in document["results"]:
+        old, _, new = changes_percent(one["losses"], document["before"])
+        yield one["name"], f"{one['rate']:g}", f"{new:+.1f} %", f"{old:+.1f} %"
+    yield f"Source: {_origin(name)}."
+
+
+def outer_steps_adopted() -> Rows:
+    return _outer_steps_of_open_model("outer/adopted.json")
+
+
+def outer_steps_adapter() -> Rows:
+    return _outer_steps_of_open_model("outer/adapter.json")
 
 
 def worth_headline() -> Rows:
