@@ -39,8 +39,8 @@ def scratch() -> Trials:
     jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
     yield from (("adaptive", job) for job in jobs.values())
     yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH, state_dtype="float32"))
-    nights = next(row for row in long_rows(setting, size, True, MANY_PEERS) if row.name == NIGHTS)
-    yield f"adaptive, {NIGHTS}", setting.job(nights.charter, nights.swarm, SEED)
+    nights = (row for row in long_rows(setting, size, True, MANY_PEERS) if row.name.startswith(NIGHTS))
+    yield from ((row.name, setting.job(row.charter, row.swarm, SEED)) for row in nights)
     members = _of_members(setting, size.steps // 3, 20)
     yield "adaptive, trainers wait", members
     yield "momentum 0.7, trainers wait", _with(members, LONG)
