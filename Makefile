@@ -237,7 +237,7 @@ leaving: setup #: a real peer leaves with a bundle, which is believed without a 
 builds: setup #: whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
 	$(BIN)/python -m tests.lab.builds
 
-scaling: setup #: the worth of swarms in long and short runs, and at ten times the parameters (five hours of one core)
+scaling: setup #: the worth of swarms in long and short runs, and at ten times the parameters (many hours)
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --peers 8 --peers 32 --out benchmarks/results
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --peers 8 --rough --out benchmarks/results/rough
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --peers 1 --peers 8 --size short --out benchmarks/results/short

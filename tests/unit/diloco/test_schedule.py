@@ -145,6 +145,8 @@ def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int
         assert growth(step, steps, round_steps, adamw["betas"][0], is_nesterov=False) < 1, round_steps
         assert growth(step, steps, round_steps, muon["momentum"], is_nesterov=True) < 1, round_steps
         assert steps > 2 or growth(step, steps, round_steps, 0.9, is_nesterov=False) > 1
+        nesterov = replace(step, momentum=1 - 1 / step.level, momentum_weight=1 - 1 / step.level)
+        assert steps > 4 or growth(nesterov, steps, round_steps, 0.9, is_nesterov=False) > 1
         follow_outer_step([adamw, muon], step_of(1, step))
         assert (adamw["betas"], muon["momentum"]) == ((0.9, 0.95), 0.8)
 
