@@ -191,11 +191,13 @@ async def _give_reduced(
     ctx: Context, stream: AuditedStream, round_number: int, ballot: wire.Ballot, chunks: tuple[int, ...]
 ) -> None:
     reduction = ctx.aggregator.reduction
-    is_this = reduction is not None and (reduction.roster.round, reduction.roster.ballot) == (round_number, ballot)
-    others = Turns()
-    for chunk in chunks:
+    if reduction is None or (reduction.roster.round, reduction.roster.ballot) != (round_number, ballot):
+        return
+    # The end of the stream says that the rest is missing. A frame for each would put thousands of lines in the ledger.
+    others, count = Turns(), max((n for n, chunk in enumerate(chunks, 1) if chunk in reduction.results), default=0)
+    for chunk in chunks[:count]:
         await others.after(ctx.run.grid.chunk_elements)
-        if reduction is not None and is_this and chunk in reduction.results:
+        if chunk in reduction.results:
             await reduction.send_result(stream, reduction.results[chunk])
         else:
             await stream.send(wire.Missing())
