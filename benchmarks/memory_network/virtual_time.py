@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
-from swarm.vector.turns import DISK_THREADS
+from swarm.vector.turns import Job
 
 T = TypeVar("T")
 
@@ -74,13 +74,9 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def create_task(self, coro: Any, **kwargs: Any) -> "asyncio.Task[Any]":
         return _NumberedTask(next(self._task_numbers), self, coro, **kwargs)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
-        """Work on files of chunks takes no time here, so a simulation has the same events with them as without."""
-        if executor is not DISK_THREADS:
-            return super().run_in_executor(executor, func, *args)
-        done: asyncio.Future[T] = self.create_future()
-        done.set_result(func(*args))
-        return done
+    def do_job(self, job: Job[Any]) -> None:
+        """Work on chunks takes no time here, so a simulation has the same events with threads as without."""
+        job.run()()
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
         self._calls.append(call := _Call(0.0, callback, args, context))

@@ -240,7 +240,7 @@ def _guarded(
     """
     weight_of = dict(zip(judges, weights, strict=True))
     owner = list(judges)[parts.index(b"")]
-    updates = GuardedSum(codec, judges[owner], sum(weights), np.empty_like(own_n), np.empty_like(own_n))
+    updates = GuardedSum(codec, judges[owner], sum(weights), np.empty_like(own_n))
     updates.add_own(owner, own_n, weight_of[owner])
     for name, data in zip(judges, parts, strict=True):
         if name != owner:

@@ -15,6 +15,7 @@ from swarm.net import wire
 from swarm.net.transport import DHT, Some, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
+from swarm.vector.turns import compute
 
 _WAITS_FROM_BYTES = 16 * 1024
 _BURST_S = 0.5
@@ -26,6 +27,8 @@ DIRECTORY = "directory"
 SEND_LIMIT_S = 30.0
 """A peer that takes longer to read one frame is lost: frames for it must not pile up."""
 
+_CHUNKS = wire.Part, wire.Sum, wire.ChunkResult
+"""Frames whose bytes stay as they are while a thread encodes them."""
 _KIND_OF: dict[type[wire.Frame], Kind] = {
     wire.Hello: Kind.HELLO,
     wire.Part: Kind.UPDATE,
@@ -197,16 +200,20 @@ class AuditedStream:
             )
         if growing.is_newer(growing.release_of(type(frame)), self._reads):
             raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
-        payload = wire.encode(frame, self._reads)
+        payload, digest = await compute(len(frame.data) if isinstance(frame, _CHUNKS) else 0, self._encode, frame)
         if self._throttle is not None:
             await self._throttle.turn(len(payload))
-        self._ledger.record(self.remote, kind, payload, permit.id)
+        self._ledger.record_digest(self.remote, kind, len(payload), digest.hex(), permit.id)
         try:
             async with asyncio.timeout(self.patience_s):
                 await self._stream.send(payload)
         except TimeoutError:
             self._stream.close()
             raise StreamLostError(f"{self.remote} took nothing for {self.patience_s or 0:.0f} s") from None
+
+    def _encode(self, frame: wire.Frame) -> tuple[bytes, bytes]:
+        payload = wire.encode(frame, self._reads)
+        return payload, self._ledger.digest(payload)
 
     @overload
     async def receive(self, expected: type[F], max_bytes: int) -> F: ...
@@ -218,7 +225,8 @@ class AuditedStream:
         A field that is a memoryview is good until the next frame is received.
         """
         payload = await self._stream.receive(max_bytes)
-        self._ledger.received(self.remote, payload)
+        if (inbox := self._ledger.inbox) is not None:
+            inbox.note(self.remote, payload, await compute(len(payload), self._ledger.digest, payload))
         return wire.decode(payload, expected)
 
     def limit_rate(self, bytes_per_s: int | None) -> None:

@@ -16,11 +16,12 @@ from typing import Any
 from multiaddr import Multiaddr
 
 from swarm import growing
-from swarm.clock import monotonic_s, thread_busy_s
+from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import peer_of, port_of, tcp_address, without_peer
+from swarm.net.dht.node import libp2p_id
 from swarm.net.interfaces import all_own_hosts
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.nat.circuit import Circuit
@@ -31,6 +32,7 @@ from swarm.net.tcp.pipe import take_over
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
 from swarm.net.tunnels import Tunnels
+from swarm.vector.turns import busy_s
 
 _CALLS = ("identify", "connect", "list_peers", "disconnect", "stream_open", "stream_handler", "remove_stream_handler")
 _opened: ContextVar[list[asyncio.StreamWriter]] = ContextVar("opened")
@@ -38,7 +40,7 @@ _Call = Callable[..., Awaitable[Any]]
 
 
 with without_torch():
-    from hivemind.p2p import P2P, PeerID
+    from hivemind.p2p import P2P
     from hivemind.p2p.p2p_daemon_bindings.datastructures import StreamInfo
     from hivemind.p2p.p2p_daemon_bindings.utils import P2PDaemonError
     from hivemind.utils.multiaddr import Multiaddr as HivemindMultiaddr
@@ -184,7 +186,7 @@ class LibP2PTransport:
             plain = [HivemindMultiaddr(without_peer(str(address))) for address in addresses]
             async with asyncio.timeout(limit_s):
                 # hivemind offers no public way to dial; its client has one.
-                await self.p2p._client.connect(PeerID.from_base58(peer), plain)  # pyright: ignore
+                await self.p2p._client.connect(libp2p_id(peer), plain)  # pyright: ignore
         except (*_GONE, TimeoutError, ValueError) as error:  # ValueError: a protocol hivemind does not know
             raise StreamLostError(f"{addresses[0]} does not answer: {_line(error)}") from None
 
@@ -193,7 +195,7 @@ class LibP2PTransport:
         try:
             # hivemind's own call takes one protocol; its client lets libp2p choose among several.
             info, reader, writer = await self.p2p._client.stream_open(  # pyright: ignore
-                PeerID.from_base58(peer), tuple(_RELEASES)
+                libp2p_id(peer), tuple(_RELEASES)
             )
         except _GONE as error:
             raise StreamLostError(f"{peer} cannot be reached: {_line(error)}") from None
@@ -241,11 +243,11 @@ class LibP2PTransport:
         return self.lanes.meter.rates_bps
 
     async def measure(self) -> None:
-        await self.lanes.meter.measure(monotonic_s, thread_busy_s)
+        await self.lanes.meter.measure(monotonic_s, busy_s)
 
     async def _call(self, peer: PeerId, protocol: str) -> closing[LibP2PStream]:
         """A stream of one of the small protocols beside the run's, for a `with` block."""
-        _, reader, writer = await self.p2p.call_binary_stream_handler(PeerID.from_base58(peer), protocol)
+        _, reader, writer = await self.p2p.call_binary_stream_handler(libp2p_id(peer), protocol)
         return closing(LibP2PStream(peer, reader, writer))
 
     async def _ask_ticket(self, peer: PeerId) -> Ticket:

@@ -25,6 +25,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.turns import Jobs, on_loop
 
 WINDOW_CHUNKS = 24
 """How many chunks senders may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""
@@ -82,18 +83,20 @@ class ChunkResults:
 
     def put(self, result: ChunkResult, digest: bytes = b"") -> bytes:
         """Takes a checked result and returns its digest, which the caller may know already."""
-        chunk = result.chunk
-        assert chunk not in self._results, chunk
         digest = digest or result_digest(result.contributors, result.data)
         try:
             data = self._store.copy(result.data)
         except StateError:  # other peers need the result. This one learns of its full disk when it saves them
             data = memoryview(bytes(result.data))
-        self._results[chunk], self._digests[chunk] = ChunkResult(chunk, result.contributors, data, result.made), digest
-        for asker in self._askers.pop(chunk, ()):
-            asker.put_nowait(chunk)
-        self._on_result(chunk)
+        on_loop(self._insert, ChunkResult(result.chunk, result.contributors, data, result.made), digest)
         return digest
+
+    def _insert(self, result: ChunkResult, digest: bytes) -> None:
+        if (chunk := result.chunk) not in self._digests:  # another one may have come while a thread made this one
+            self._results[chunk], self._digests[chunk] = result, digest
+            for asker in self._askers.pop(chunk, ()):
+                asker.put_nowait(chunk)
+            self._on_result(chunk)
 
     def tell(self, chunk: int, asker: "asyncio.Queue[int]") -> None:
         """Puts the chunk into the queue once its result is there."""
@@ -133,6 +136,8 @@ class Attempt:
     """Deadline of the lowest owners."""
     sink: events.Sink
     changed: Signal
+    jobs: Jobs
+    """Does all arithmetic on the attempt's chunks."""
     inspector: Inspector | None = None
     """Signs and checks means, unless sums are masked."""
     is_closed: bool = False
@@ -185,11 +190,15 @@ class Attempt:
             self.sink(denial(self.roster.round, verdict))
         return verdict
 
-    def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
+    async def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
         """Takes a result from a peer. Raises and reports a ProtocolError if the result is not well-formed, or wrong."""
-        try:
+
+        def check_and_keep() -> None:
             digest, rms = (b"", math.nan) if self.inspector is None else self.inspector.check(result, peer)
             self.results.adopt(result, digest, rms)
+
+        try:
+            await self.jobs.run(check_and_keep)
         except WrongMeanError:
             raise  # its maker is named, which may be another peer
         except ProtocolError as error:
@@ -295,7 +304,7 @@ class Speakers:
         self._aside.setdefault(chunk, {}).setdefault(seat, word)
         if isinstance(word, wire.Sum):
             for owner in self._before(seat, chunk):
-                self.on_doubt(owner)
+                on_loop(self.on_doubt, owner)
 
     def look_again(self, chunk: int, scope: Set[int], *, is_last: bool = False) -> None:
         """Counts the kept frames whose senders now have their turn. `is_last` counts all that fit into the sum."""

@@ -36,6 +36,7 @@ from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.grid import Fragments, Readable, Vector
 from swarm.vector.stored import Int8Chunks, int8_slot_bytes
+from swarm.vector.turns import scratch
 
 
 class Rounding:
@@ -75,7 +76,7 @@ class Rounding:
 
     def encode(self, chunk: int, mean_n: Vector, codec: Codec, share: float = 1.0) -> Encoded:
         """Encodes a mean after `add_loss`, and notes the new loss."""
-        lost_n = np.empty_like(mean_n)
+        lost_n = scratch(mean_n.size)
         data = codec.encode(mean_n, lost_n)
         with suppress(StateError):  # other peers wait for the mean
             self._lost.put(chunk, np.multiply(lost_n, np.float32(share), out=lost_n))
@@ -124,14 +125,14 @@ class Delivery:
         if self.is_over:
             return self._run.codec.encode(np.zeros(self._run.grid.length(chunk), np.float32))
         self._means.pop(chunk, None)
-        data = self._run.codec.encode(x_n := self._own(chunk), lost_n := np.empty_like(x_n))
+        data = self._run.codec.encode(x_n := self._own(chunk), lost_n := scratch(x_n.size))
         with suppress(StateError):  # `settle_chunk` computes it again
             self._rounded.put(chunk, lost_n)
         return data
 
     def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
         """Encodes a mean that has this peer's own part in it unquantised. The loss goes into this peer's residual."""
-        lost_n = np.empty_like(mean_n)
+        lost_n = scratch(mean_n.size)
         data = codec.encode(mean_n, lost_n)
         share_in(lost_n, own_share)
         if chunk in self._means:  # this peer quantised a sum before, and a result now: add both losses

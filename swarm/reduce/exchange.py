@@ -44,7 +44,9 @@ async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[
             await lane.turn()
             if attempt.is_closed:
                 return
-            data = attempt.delivery.encode_part(chunk)
+            data = await attempt.jobs.run(attempt.delivery.encode_part, chunk)
+            if attempt.is_closed:
+                return
             await stream.send(wire.Part(chunk, memoryview(data)), contribution.permit)
             lane.sent()
             await others.after(attempt.run.grid.length(chunk))
@@ -76,7 +78,7 @@ async def _take_results(attempt: Attempt, stream: AuditedStream, wanted: set[int
         result = await stream.receive(wire.ChunkResult, attempt.part_limit_bytes)
         attempt.heard(stream.remote)
         check_asked(result, wanted)
-        attempt.adopt(result, stream.remote)
+        await attempt.adopt(result, stream.remote)
         wanted.discard(result.chunk)
         await others.after(attempt.run.grid.length(result.chunk))
 

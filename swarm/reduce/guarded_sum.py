@@ -20,6 +20,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import ALIKE, Agreements, Judge, Pattern, likenesses, pattern, structure
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, squares
+from swarm.vector.turns import scratch
 
 MOST_LENGTHS = 2.0
 """An update may be this many median lengths long. One with k times the usual weight has more steps, and may be
@@ -85,16 +86,15 @@ class Merged:
 class GuardedSum:
     """The updates of one chunk."""
 
-    def __init__(self, codec: Codec, judge: Judge, weight: int, sum_n: Vector, scratch_n: Vector) -> None:
+    def __init__(self, codec: Codec, judge: Judge, weight: int, sum_n: Vector) -> None:
         """`weight` is that of all updates of the round, also of those in other groups.
 
-        Both vectors may hold anything at first. `scratch_n` is used only during calls.
+        `sum_n` may hold anything at first.
         """
         self._codec = codec
         self._judge = judge
         self._weight = weight
         self.sum_n = sum_n
-        self._scratch_n = scratch_n
         self._length_per_rms = math.sqrt(sum_n.size)
         self._given: dict[_Key, _Given] = {}
         self._summed: dict[_Key, float] = {}
@@ -110,9 +110,9 @@ class GuardedSum:
         `may_be_noise` is for peers that add noise for differential privacy. An update above `most_rms` is left out,
         even if most are: the median would be a broken one's.
         """
-        norm = self._norm(data)
+        norm = math.sqrt(squares(x_n := self._decoded(data)))
         self._note_length(peer, norm, most_rms)
-        found = None if may_be_noise else pattern(self._scratch_n)
+        found = None if may_be_noise else pattern(x_n)
         self._take(peer, _Given(bytes(data), weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
 
     def add_own(
@@ -127,7 +127,8 @@ class GuardedSum:
 
     def add_mean(self, data: Buffer, weight: int, length: float, peers: Collection[PeerId] = ()) -> None:
         """Adds the encoded mean of a group of `peers`. Its bytes were checked."""
-        self._take(len(self._given), _Given(bytes(data), weight, self._norm(data), length, self._peak(peers, length)))
+        norm = math.sqrt(squares(self._decoded(data)))
+        self._take(len(self._given), _Given(bytes(data), weight, norm, length, self._peak(peers, length)))
 
     def merge(self, *, has_statistics: bool = False) -> Merged:
         """The mean of all updates that count, in the memory of `sum_n`.
@@ -150,7 +151,8 @@ class GuardedSum:
     def _note_length(self, peer: PeerId, norm: float, most_rms: float) -> None:
         if norm > most_rms * self._length_per_rms:
             self._too_long.add(peer)
-            self._judge.found_too_long(peer)
+            with self._judge.lock:
+                self._judge.found_too_long(peer)
 
     def _take(self, key: _Key, given: _Given) -> None:
         self._given[key] = given
@@ -158,7 +160,8 @@ class GuardedSum:
             self._add(key, given)
 
     def _peak(self, peers: Collection[PeerId], length: float) -> float:
-        return self._judge.peaks.see(peers, length / self._length_per_rms) * self._length_per_rms
+        with self._judge.lock:
+            return self._judge.peaks.see(peers, length / self._length_per_rms) * self._length_per_rms
 
     def _allowed(self) -> set[_Key]:
         """All updates that the judge does not leave out; all if none would remain."""
@@ -184,7 +187,8 @@ class GuardedSum:
                 factor = max(factor, min(1.0, most * peak / one.peak))
                 length, usual = one.peak, peak
             if isinstance(key, str) and usual > 0:
-                self._judge.measured(key, length / usual, most)
+                with self._judge.lock:
+                    self._judge.measured(key, length / usual, most)
             counted[key] = replace(one, factor=factor) if factor < 1 else one
         if self._summed != {key: one.factor for key, one in counted.items()}:
             self._summed.clear()
@@ -211,7 +215,9 @@ class GuardedSum:
         for peer in alike.keys() & cosines.keys():
             likeness, others = alike[peer]
             alike[peer] = max(likeness, cosines[peer][0] - _CHANCE / self._length_per_rms), others
-        self._judge.see(cosines, alike, self._excused(patterns, counted.values()))
+        excused = self._excused(patterns, counted.values())
+        with self._judge.lock:
+            self._judge.see(cosines, alike, excused)
 
     def _structured(self, patterns: dict[PeerId, Pattern], alike: Agreements) -> set[PeerId]:
         """Peers whose dense updates are large in other places than the rest's, and have structure that noise lacks."""
@@ -221,7 +227,7 @@ class GuardedSum:
             if others > ALIKE
             and likeness < _UNRELATED * others
             and not patterns[peer].is_sparse
-            and structure(self._decoded(self._given[peer])) > _CHANCE  # last, since it costs a Fourier transform
+            and structure(self._decoded(self._given[peer].values)) > _CHANCE  # last, since it costs a Fourier transform
         }
 
     def _excused(self, patterns: dict[PeerId, Pattern], counted: Collection[_Given]) -> set[PeerId]:
@@ -255,20 +261,16 @@ class GuardedSum:
             pairs = others * others - others_squared
             if pairs <= 1e-6 * pulls * pulls:
                 continue  # a single other update could only agree with itself
-            along = float(np.dot(self._decoded(one), self.sum_n)) / one.norm
+            along = float(np.dot(self._decoded(one.values), self.sum_n)) / one.norm
             rest = whole - 2 * own * along + own * own
             found[key] = (along - own) / others, (rest - others_squared) / pairs
         return found
 
-    def _norm(self, data: Buffer) -> float:
-        self._codec.decode_into(data, self._scratch_n, is_checked=True)
-        return math.sqrt(squares(self._scratch_n))
-
-    def _decoded(self, given: _Given) -> Vector:
-        if not isinstance(given.values, bytes):
-            return given.values
-        self._codec.decode_into(given.values, self._scratch_n, is_checked=True)
-        return self._scratch_n
+    def _decoded(self, values: Vector | Buffer) -> Vector:
+        if isinstance(values, np.ndarray):
+            return values
+        self._codec.decode_into(values, x_n := scratch(self.sum_n.size), is_checked=True)
+        return x_n
 
     def _add(self, key: _Key, given: _Given) -> None:
         times, is_first = given.weight * given.factor, not self._summed

@@ -30,6 +30,7 @@ from swarm.vector.blocks import BlockCodec
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, squares
 from swarm.vector.kernels import kernels
+from swarm.vector.turns import on_loop, scratch
 
 QUANTISED = 2.0
 """Quantising makes a vector at most this many times as long."""
@@ -48,15 +49,15 @@ def rms_of(values_n: Vector) -> float:
         return math.sqrt(squares(values_n) / values_n.size)
 
 
-def measure(codec: Codec, data: Buffer, scratch_n: Vector) -> float:
+def measure(codec: Codec, data: Buffer, elements: int) -> float:
     """The length of an encoded mean; NaN if the bytes are none."""
     try:
         if isinstance(codec, BlockCodec):
-            return math.sqrt(kernels.squares(*codec.checked(data, scratch_n.size)) / scratch_n.size)
-        codec.decode_into(data, scratch_n)
+            return math.sqrt(kernels.squares(*codec.checked(data, elements)) / elements)
+        codec.decode_into(data, mean_n := scratch(elements))
     except ProtocolError:
         return math.nan
-    return rms_of(scratch_n)
+    return rms_of(mean_n)
 
 
 def stated_length(codec: Codec, mean_n: Vector, data: Buffer, length: float) -> float:
@@ -68,7 +69,7 @@ def stated_length(codec: Codec, mean_n: Vector, data: Buffer, length: float) -> 
     most = quantised(codec, length / root)
     if not len(data) or codec.is_within(data, mean_n.size, most):
         return length
-    before, after = rms_of(mean_n), measure(codec, data, np.empty_like(mean_n))
+    before, after = rms_of(mean_n), measure(codec, data, mean_n.size)
     return after * root if before <= most and after <= QUANTISED * before else length
 
 
@@ -101,7 +102,6 @@ class Inspector:
     """Called with the statement and the fault of each wrong mean, also of this peer's own."""
 
     def __post_init__(self) -> None:
-        self._scratch = np.empty(self.run.grid.length(0), np.float32)
         self.measured: dict[bytes, float] = {}
         """The lengths of results by digest, so that the vote need not decode them again."""
         self.own_fault = ""
@@ -129,7 +129,7 @@ class Inspector:
         made = self._statement(mean)
         sealed = wire.seal(self.identity, made)
         if is_proof(made):
-            self.on_refused(sealed, stated_fault(made))
+            on_loop(self.on_refused, sealed, stated_fault(made))
             if not made.is_sum:
                 self.own_fault = self.own_fault or stated_fault(made)
         return msgspec.structs.replace(mean, made=sealed)
@@ -146,18 +146,18 @@ class Inspector:
         stated, maker, own = read_made(mean.made, self.run.id), mean.made.author, self._statement(mean)
         if _subject(stated) != _subject(own):
             if maker == sender:  # no proof for others, but this peer knows who is at the other end
-                self.on_refused(mean.made, f"for chunk {mean.chunk} is not the one that it has signed")
+                on_loop(self.on_refused, mean.made, f"for chunk {mean.chunk} is not the one that it has signed")
             raise ProtocolError("a mean that is not the one that its owner has signed")
         if not (maker == sender if own.is_sum else self._may_own(maker, mean.chunk)):
             raise ProtocolError("a mean that another peer than an owner of its chunk has signed")
         if fault := stated_fault(own):
-            self.on_refused(mean.made, fault)
+            on_loop(self.on_refused, mean.made, fault)
             raise WrongMeanError(f"the mean of {maker} {fault}")
         return own.digest, own.rms
 
     def _statement(self, mean: Mean) -> wire.MeanMade:
         run, chunk, bitmap, is_sum = self.run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)
-        rms = measure(run.codec if is_sum else run.result_codec, mean.data, self._scratch[: run.grid.length(chunk)])
+        rms = measure(run.codec if is_sum else run.result_codec, mean.data, run.grid.length(chunk))
         digest = result_digest(bitmap, mean.data)
         if not is_sum:
             self.measured[digest] = rms

@@ -11,6 +11,7 @@ Shape letters: n elements of the chunk, s of the sample, P updates, F frequencie
 """
 
 import math
+import threading
 from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass, field
 
@@ -227,11 +228,14 @@ class Judge:
         """In this attempt. An update near the limit crosses it in every other chunk."""
         self._too_long: set[PeerId] = set()
         self.peaks = Peaks()
+        self.lock = threading.Lock()
+        """Held for every change, since threads sum several chunks at once."""
 
     def begin(self, sweep: int, training: Training) -> None:
         """Starts an attempt, like `Peaks.begin`."""
-        self._said_long.clear()
-        self.peaks.begin(sweep, training)
+        with self.lock:
+            self._said_long.clear()
+            self.peaks.begin(sweep, training)
 
     def leaves_out(self, peer: PeerId) -> bool:
         """Whether a peer's updates count for nothing here."""

@@ -1,10 +1,11 @@
 """The sums that one owner has open in one attempt, plain or guarded: counted seats, awaited seats, and values so far.
 
-`owner.py` decides when a sum is closed. Memory is used again from chunk to chunk.
+`owner.py` decides when a sum is closed. Memory is used again from chunk to chunk. Threads may work on different chunks.
 """
 
 import math
 from collections.abc import Iterable, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -28,7 +29,7 @@ class ClosedSum:
     counted: frozenset[int]
     """Seats whose updates are in the sum."""
     values_n: Vector
-    """The mean of these updates, or zeros if there are none; valid until the next sum."""
+    """The mean of these updates, or zeros if there are none. `recycle` takes their memory back."""
     own_share: float = 0.0
     """The sum's weight / this peer's weight: scales the loss from quantising the mean for this peer's residual."""
     length: float = 0.0
@@ -130,14 +131,13 @@ class OpenSums:
         """Drops the sum of a chunk whose result is here."""
         open_sum = self._open_sums.pop(chunk, None)
         if open_sum is not None and open_sum.sum_N is not None:
-            self._keep(open_sum.sum_N)
+            self.recycle(open_sum.sum_N)
 
     def take(self, chunk: int, seat: int, *, goes_up: bool) -> ClosedSum:
         """Closes a sum. `seat` is this peer's own; without `goes_up` the mean is the result."""
         open_sum = self._open_sums.pop(chunk, None) or OpenSum()
         if open_sum.sum_N is None:
             return self._nothing(chunk)
-        self._keep(open_sum.sum_N)
         weight = sum(self._roster.weights[seat] for seat in open_sum.counted)
         own_share = weight / self._roster.weights[seat] if seat in open_sum.counted else 0.0
         mean_n = np.divide(open_sum.sum_N, np.float32(weight), out=open_sum.sum_N)
@@ -158,13 +158,14 @@ class OpenSums:
     def _open_sum(self, chunk: int) -> OpenSum:
         return self._open_sums.setdefault(chunk, OpenSum())
 
-    def _keep(self, sum_N: Vector) -> None:
+    def recycle(self, sum_N: Vector) -> None:
         if len(self._spare) < _SPARE and sum_N.size == self._run.grid.chunk_elements:
             self._spare.append(sum_N)
 
     def _space(self, length: int) -> Vector:
-        if self._spare and length == self._run.grid.chunk_elements:
-            return self._spare.pop()
+        if length == self._run.grid.chunk_elements:
+            with suppress(IndexError):
+                return self._spare.pop()
         return np.empty(length, np.float32)
 
 
@@ -181,7 +182,6 @@ class GuardedOpenSums(OpenSums):
         self._open: dict[int, GuardedSum] = {}
         self._own_factors: dict[int, float] = {}
         """Factor by which this peer's own update counts, by chunk, until there is a result."""
-        self._scratch = np.empty(run.grid.length(0), np.float32)
 
     def _check_length(self, passed: wire.Sum) -> None:
         """Refuses a mean that is longer than its updates are on average. NaN fails the comparison as well."""
@@ -220,7 +220,6 @@ class GuardedOpenSums(OpenSums):
         open_sum, guarded = self._open_sums.pop(chunk, None), self._open.pop(chunk, None)
         if open_sum is None or guarded is None:
             return self._nothing(chunk)
-        self._keep(guarded.sum_n)
         fragments, model = self._run.fragments, self._run.charter.model
         statistics = fragments.in_front(model.statistics, fragments.of_round(self._roster.round), chunk)
         merged = guarded.merge(has_statistics=statistics > 0)
@@ -245,7 +244,6 @@ class GuardedOpenSums(OpenSums):
 
     def _sum(self, chunk: int) -> GuardedSum:
         if chunk not in self._open:
-            length = self._run.grid.length(chunk)
-            scratch_n = self._scratch[:length]
-            self._open[chunk] = GuardedSum(self._run.codec, self._judge, self._weight, self._space(length), scratch_n)
+            sum_n = self._space(self._run.grid.length(chunk))
+            self._open[chunk] = GuardedSum(self._run.codec, self._judge, self._weight, sum_n)
         return self._open[chunk]

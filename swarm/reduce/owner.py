@@ -2,12 +2,13 @@
 
 A sum closes when nothing more is missing, or at its deadline. Sums close in any order, so a sum that waits for a far
 region does not hold up another. `reduction.py` decides which stream carries what.
+
+The event loop decides, and worker threads do the arithmetic (`Attempt.jobs`). A lock gives each sum to one at a time.
 """
 
 import asyncio
-import itertools
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence, Set
 
 import numpy as np
@@ -18,11 +19,12 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.attempt import Attempt, Speakers
 from swarm.reduce.delivery import Rounding
+from swarm.reduce.flow import ChunkQueue
 from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
 from swarm.vector.codec_base import Codec, Encoded
-from swarm.vector.turns import chunks_a_turn
+from swarm.vector.turns import Turns, on_loop
 
 _STALL_S = 20.0
 _STALL_FRAMES = 4
@@ -30,50 +32,6 @@ _STALL_FRAMES = 4
 each owner take on the slowest link. Then it is left out, because an owner that waits for it holds back all others."""
 Given = wire.Part | wire.Sum | wire.GetReduced
 """Frames from below for a chunk."""
-
-
-class ChunkQueue:
-    """An owner's unfinished chunks and their places in the order of work. Changes take constant time on average."""
-
-    def __init__(self) -> None:
-        self._places: dict[int, int] = {}
-        self._in_order: deque[tuple[int, int]] = deque()
-        """(place, chunk) in order of places. Finished chunks are removed when they reach the front."""
-        self._next = 0
-
-    def __len__(self) -> int:
-        return len(self._places)
-
-    def __contains__(self, chunk: int) -> bool:
-        return chunk in self._places
-
-    def append(self, chunk: int) -> None:
-        self._places[chunk] = self._next
-        self._in_order.append((self._next, chunk))
-        self._next += 1
-
-    def discard(self, chunk: int) -> None:
-        self._places.pop(chunk, None)
-
-    def of(self, chunk: int) -> int:
-        """A chunk's place; 0 if it has none."""
-        return self._places.get(chunk, 0)
-
-    def front(self, count: int) -> list[int]:
-        """Unfinished chunks within `count` places from the first one."""
-        until = self.first + count
-        near = itertools.takewhile(lambda placed: placed[0] < until, self._in_order)
-        return [chunk for place, chunk in near if self._places.get(chunk) == place]
-
-    @property
-    def first(self) -> int:
-        """The place of the first unfinished chunk; 0 if there is none."""
-        while self._in_order:
-            place, chunk = self._in_order[0]
-            if self._places.get(chunk) == place:
-                return place
-            self._in_order.popleft()
-        return 0
 
 
 class Owner:
@@ -87,6 +45,12 @@ class Owner:
         """Starts a task that ends with the attempt. The reduction sets it."""
         self._open: set[int] = set()
         """Chunks whose sum is yet to be closed."""
+        self._closing: dict[int, tuple[int, Group]] = {}
+        """Chunks whose mean a thread is making, with the scope that they had when it began."""
+        self._locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
+        self._due = deque[int]()
+        """Chunks whose sum may be whole. So many `_closers` look at them."""
+        self._closers = 0
         self._queue = ChunkQueue()
         """Places of this peer's own chunks that have no result yet."""
         self.sums: dict[int, wire.Sum] = {}
@@ -110,7 +74,7 @@ class Owner:
 
     def has(self, chunk: int) -> bool:
         """Whether this peer's sum of a chunk is open, or on its way up."""
-        return chunk in self._open or chunk in self.sums
+        return self.is_open(chunk) or chunk in self.sums
 
     @property
     def unfinished(self) -> int:
@@ -118,12 +82,12 @@ class Owner:
         return len(self._queue)
 
     def is_open(self, chunk: int) -> bool:
-        return chunk in self._open
+        return chunk in self._open or chunk in self._closing
 
     async def see_to(self, chunks: Sequence[int]) -> None:
         """Closes complete sums at once, others at their deadlines."""
         attempt, began_s = self._attempt, monotonic_s()
-        await self._close_whole(chunks)
+        self._look_at(chunks)
         for level in range(attempt.plan.depth):
             closes_s = began_s + attempt.closes_after_s(level)
             await asyncio.sleep(max(0.0, closes_s - monotonic_s()))
@@ -132,20 +96,17 @@ class Owner:
             await self._stop_waiting(in_time, level)
             if len(in_time) < len(chunks):
                 # Parts beyond the window could not be sent while this owner waited for a late peer.
-                await self._close_whole(chunks)
+                self._look_at(chunks)
                 await asyncio.sleep(max(0.0, closes_s + attempt.respite_s - monotonic_s()))
                 await self._stop_waiting(chunks, level)
-
-    async def _close_whole(self, chunks: Sequence[int]) -> None:
-        for chunk in chunks:
-            self._close_if_whole(chunk)
-            await asyncio.sleep(0)  # lets lanes go on between two chunks
 
     async def _stop_waiting(self, chunks: Sequence[int], level: int) -> None:
         """Gives up the late peers in this peer's own group of that level."""
         for chunk in chunks:
-            if chunk in self._open:
-                self._give_up_waiting(chunk, level)
+            if self.is_open(chunk):
+                async with self._locks[chunk]:
+                    if chunk in self._open:
+                        self._give_up_waiting(chunk, level)
                 await asyncio.sleep(0)
 
     # --- from below ---------------------------------------------------------------------------------------------------
@@ -163,25 +124,34 @@ class Owner:
                     return
             await self._attempt.changed.wait()
 
-    def count(self, seat: int, chunk: int, given: Given) -> None:
+    async def count(self, seat: int, chunk: int, given: Given) -> None:
         """Counts a frame from a seat below for a chunk, unless the frame comes too late.
 
         Raises:
             ProtocolError: the seat may not send this frame.
         """
-        attempt = self._attempt
-        if chunk in attempt.results:
+        if chunk in self._attempt.results:
             return
-        is_open = chunk in self._open
+        async with self._locks[chunk]:
+            try:
+                if chunk not in self._attempt.results:
+                    scope = self._scope(chunk)[1].seats if chunk in self._open else frozenset[int]()
+                    await self._attempt.jobs.run(self._count, seat, chunk, given, scope)
+            finally:
+                self._discard_if_settled(chunk)
+                if self._is_whole(chunk):
+                    self._look_at([chunk])
+
+    def _count(self, seat: int, chunk: int, given: Given, scope: Set[int]) -> None:
+        """`scope` has the seats whose updates may be in the sum; none if it is closed."""
         if isinstance(given, wire.Sum):
             given = self._checked(seat, given)
         if not isinstance(given, wire.Part):
-            self.speakers.hear(seat, chunk, given, self._scope(chunk)[1].seats if is_open else frozenset())
-        elif seat not in attempt.plan.neighbours(attempt.seat):
+            self.speakers.hear(seat, chunk, given, scope)
+        elif seat not in self._attempt.plan.neighbours(self._attempt.seat):
             raise ProtocolError("a single update from another group")
-        elif is_open:
+        elif scope:
             self._open_sums.add_part(chunk, seat, given.data)
-        self._close_if_whole(chunk)
 
     def _checked(self, seat: int, passed: wire.Sum) -> wire.Sum | wire.GetReduced:
         """A wrong sum counts as none, and its lane stays open: else its sender would take this owner for failed."""
@@ -222,12 +192,8 @@ class Owner:
         self.look_again()
 
     def look_again(self) -> None:
-        """Closes all sums that wait for nothing more. They may be thousands, so a task takes most of them."""
-        chunks, at_once = sorted(self._open), chunks_a_turn(self._attempt.run.grid)
-        for chunk in chunks[:at_once]:
-            self._close_if_whole(chunk)
-        if len(chunks) > at_once and not self._attempt.is_closed:
-            self.spawn(self._close_whole(chunks[at_once:]))
+        """Closes all sums that wait for nothing more."""
+        self._look_at(sorted(self._open))
 
     def settled(self, chunk: int) -> None:
         """Forgets the sum of a chunk whose result is here."""
@@ -237,11 +203,16 @@ class Owner:
             counted = attempt.roster.contributors(passed.contributors)
             if counted and set(counted) <= set(attempt.roster.contributors(attempt.results[chunk].contributors)):
                 rounding.digests[chunk] = attempt.results.digest(chunk) or b""
-        self.speakers.settled(chunk)
-        self._open_sums.discard(chunk)
+        if (lock := self._locks.pop(chunk, None)) is None or not lock.locked():  # else a thread may have the sum
+            self._discard_if_settled(chunk)
         self._queue.discard(chunk)
         if (outbox := self._outboxes.pop(chunk, None)) is not None:
             outbox.put_nowait(chunk)  # the lane need not wait for this sum
+
+    def _discard_if_settled(self, chunk: int) -> None:
+        if chunk in self._attempt.results:
+            self.speakers.settled(chunk)
+            self._open_sums.discard(chunk)
 
     def send_up_by(self, chunk: int, outbox: "asyncio.Queue[int]") -> None:
         """Puts the chunk into the queue once, when its sum is made or its result is here."""
@@ -256,12 +227,29 @@ class Owner:
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
-    def _close_if_whole(self, chunk: int) -> None:
-        if chunk not in self._open or self._attempt.delivery.is_over:
-            return  # a committed round needs no more sums
+    def _look_at(self, chunks: Iterable[int]) -> None:
+        """Closes those of these sums that are whole. They may be thousands, so a few tasks take them in turns."""
+        self._due += chunks
+        for _ in range(min(len(self._due), self._attempt.jobs.at_once - self._closers)):
+            self._closers += 1
+            self.spawn(self._close_due())
+
+    async def _close_due(self) -> None:
+        others = Turns()
+        while self._due:
+            if (chunk := self._due.popleft()) in self._open:
+                async with self._locks[chunk]:
+                    while self._is_whole(chunk):
+                        await self._close(chunk)
+                await others.after(self._attempt.run.grid.length(chunk))
+        self._closers -= 1
+
+    def _is_whole(self, chunk: int) -> bool:
+        """Whether an open sum waits for nothing more. The caller has its lock."""
+        if chunk not in self._open or self._attempt.delivery.is_over or self._attempt.is_closed:
+            return False  # a committed round needs no more sums
         self.speakers.look_again(chunk, self._scope(chunk)[1].seats)
-        if not self._missing(chunk):
-            self._close(chunk)
+        return not self._missing(chunk)
 
     def _missing(self, chunk: int) -> Set[int]:
         """Seats that an open sum waits for."""
@@ -275,12 +263,24 @@ class Owner:
         for seat in sorted(self._missing(chunk) & near):
             self._attempt.report_lost(seat, "sender", f"its part did not come within {after_s:.1f} s")
             self._open_sums.lose(seat)
-        self._close_if_whole(chunk)
+        self._look_at([chunk])
 
-    def _close(self, chunk: int) -> None:
-        """Adds this peer's own part, and finishes the sum."""
-        self._open.discard(chunk)
+    async def _close(self, chunk: int) -> None:
         attempt = self._attempt
+        self._open.discard(chunk)
+        self._closing[chunk] = self._scope(chunk)
+        await attempt.jobs.run(self._complete, chunk)
+        _, scope = self._closing.pop(chunk)
+        self._discard_if_settled(chunk)
+        if chunk in self.sums and scope is not attempt.plan.root and self._scope(chunk)[1] is attempt.plan.root:
+            self.take_on([chunk])  # the owner above has failed meanwhile
+        attempt.changed.fire()
+
+    def _complete(self, chunk: int) -> None:
+        """Adds this peer's own part, and finishes the sum."""
+        attempt = self._attempt
+        if attempt.delivery.is_over:
+            return
         contribution = attempt.delivery.contribution
         if contribution is not None and chunk not in self.sums:
             self._open_sums.add_own(chunk, attempt.seat, contribution.x_N[attempt.run.grid.bounds(chunk)])
@@ -292,11 +292,10 @@ class Owner:
             self._conclude(chunk)
         else:
             self._pass_up(chunk)
-        self._attempt.changed.fire()
 
     def _scope(self, chunk: int) -> tuple[int, Group]:
         """The largest group in which this peer owns the chunk, and its level. It only grows, as other owners fail."""
-        found = self._attempt.plan.scope(self._attempt.seat, chunk, self._attempt.failed)
+        found = self._closing.get(chunk) or self._attempt.plan.scope(self._attempt.seat, chunk, self._attempt.failed)
         assert found is not None
         return found
 
@@ -308,6 +307,7 @@ class Owner:
             taken = ClosedSum(frozenset(), np.zeros_like(taken.values_n))
         rounding = attempt.delivery.rounding
         taken, data = self._make(chunk, taken, attempt.run.result_codec, rounding)
+        self._open_sums.recycle(taken.values_n)
         result = wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data))
         result = self._signed(result)
         stated = b"" if result.made is None else wire.decode(result.made.payload, wire.MeanMade).digest
@@ -330,13 +330,19 @@ class Owner:
             length = stated_length(attempt.run.codec, taken.values_n, data, length)
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
+        self._open_sums.recycle(taken.values_n)
         self._send_up(chunk, taken.counted, data, length)
 
     def _send_up(self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0) -> None:
         """Keeps the sum for the chunk's owner above, and tells the lane to that owner."""
-        self.sums[chunk] = self._signed(wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length))
-        if (outbox := self._outboxes.pop(chunk, None)) is not None:
-            outbox.put_nowait(chunk)
+        passed = wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length)
+        on_loop(self._keep, self._signed(passed))
+
+    def _keep(self, passed: wire.Sum) -> None:
+        if passed.chunk not in self._attempt.results:
+            self.sums[passed.chunk] = passed
+        if (outbox := self._outboxes.pop(passed.chunk, None)) is not None:
+            outbox.put_nowait(passed.chunk)
 
     def _make(self, chunk: int, taken: ClosedSum, codec: Codec, rounding: Rounding | None) -> tuple[ClosedSum, Encoded]:
         """Brings a mean within the round's limits, and encodes it."""

@@ -41,7 +41,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Jobs, Turns
 
 _CONNECT_LIMIT_S = 5.0
 _PROBE_LIMIT_S = 2.0
@@ -116,6 +116,7 @@ class Reduction:
             limit_s=limit_s,
             sink=sink,
             changed=self._changed,
+            jobs=Jobs(run.grid.length(0)),
             inspector=inspector,
         )
         self._silence = Silence(caller, roster.undialable, self._give_up)
@@ -154,10 +155,16 @@ class Reduction:
         if is_leader and self.inspector is not None and self.inspector.own_fault:
             raise ProtocolError(f"this leader's own result {self.inspector.own_fault}")
 
+    def commit(self) -> None:
+        """Notes that the round is committed. No thread reads this peer's update afterwards, or changes its losses."""
+        self.delivery.is_over = True
+        self._attempt.jobs.join()
+
     def close(self) -> None:
         """Ends all tasks and streams of this attempt, including lanes that other peers opened."""
         self._attempt.is_closed = True  # a cancelled task may take one more step
         self._stop()
+        self._attempt.jobs.close()
         self.sums.close()
         self.results.release()
 
@@ -205,7 +212,7 @@ class Reduction:
                     given_before.add(chunk)
                     with self.arrivals.taking(seat, chunk, given):
                         await self._owner.room_for(chunk, given)
-                    self._owner.count(seat, chunk, given)
+                    await self._owner.count(seat, chunk, given)
                     self.results.tell(chunk, ready)
                     await others.after(self._attempt.run.grid.length(chunk))
         except StreamLostError:
@@ -341,8 +348,7 @@ class Reduction:
                 if not self.sums.go_on_without(f"{self.roster.peers[above]}: {reason}"):
                     return
                 self._owner.lose(above)
-            # As the heir of a chunk, this peer may have made its result just now from the sums that it has.
-            self._assign([chunk for chunk in left if chunk not in self.results], is_takeover=True)
+            self._assign(left, is_takeover=True)
 
     async def _take_over(self, chunks: list[int]) -> None:
         """Takes over chunks of failed owners. Asks the group for existing results before it makes new ones."""
@@ -363,7 +369,7 @@ class Reduction:
                         answer = await stream.receive(wire.ChunkResult | wire.Missing, self._attempt.part_limit_bytes)
                         if isinstance(answer, wire.ChunkResult):
                             check_asked(answer, {chunk})
-                            self._attempt.adopt(answer, peer)
+                            await self._attempt.adopt(answer, peer)
                         await others.after(self._attempt.run.grid.length(chunk))
 
     def _settled(self, chunk: int) -> None:

@@ -5,6 +5,7 @@ what a join and a value must say of them.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Literal
 
 from swarm import events
@@ -37,7 +38,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import Int8Chunks
-from swarm.vector.turns import Turns, rms_by_turns
+from swarm.vector.turns import map_chunks, on_loop, rms_by_turns
 
 
 class Masking:
@@ -115,7 +116,7 @@ class Aggregator:
         """Forgets what this peer has kept of others' updates as an owner: founders have taken their rounds back."""
         self.rounding = Rounding(self._replica.run.fragments, self._replica.residuals)
         """An auxiliary peer's error feedback."""
-        self.judge = Judge(self._peer.note, self._peer.me)
+        self.judge = Judge(partial(on_loop, self._peer.note), self._peer.me)
         """Remembers which peers' updates contradict all others, as this peer has seen it."""
 
     def end_reduction(self) -> None:
@@ -134,7 +135,7 @@ class Aggregator:
         roster = self.reduction.roster
         decided = self._replica.archive.committed(roster.round)
         if decided is not None and decided.roster.digest == roster.digest:
-            self.reduction.delivery.is_over = True
+            self.reduction.commit()
         else:
             self.end_reduction()
 
@@ -286,17 +287,18 @@ async def settle(
         return False
     if offer.is_spent and not was_offered:
         return True  # others may have opened that sum: nothing of it is used again
-    others = Turns()
-    for chunk, bitmap in enumerate(decided.value.contributors):
-        await others.after(run.grid.length(chunk))
-        counted = decided.roster.contributors(bitmap)
+
+    def settle_chunk(chunk: int) -> None:
+        counted = decided.roster.contributors(decided.value.contributors[chunk])
         if not (was_offered and seat in counted):
             left.put(chunk, x_N[run.grid.bounds(chunk)])
         elif decided.value.is_rejected or (offer.is_spent and not was_given):
-            continue  # the quantising error went with a secure sum of an earlier attempt
+            return  # the quantising error went with a secure sum of an earlier attempt
         elif reduction is None or not was_given:
             left.put(chunk, loss_of(run, x_N[run.grid.bounds(chunk)]))
         else:
             near = decided.roster.bitmap(reduction.plan.neighbours(reduction.seat).intersection(counted))
             reduction.delivery.settle_chunk(chunk, left, digest=decided.value.chunk_digests[chunk], group_bitmap=near)
+
+    await map_chunks(run.grid, settle_chunk, range(len(decided.value.contributors)), x_N)
     return True

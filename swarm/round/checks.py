@@ -20,11 +20,8 @@ under a leader that has refused the mean. That gives leaders no new power: they 
 A leader also votes only after another peer got the same digest (`lead.py`).
 """
 
-import asyncio
 from collections.abc import Sequence, Set
 from dataclasses import replace
-
-import numpy as np
 
 from swarm import events
 from swarm.chain.committee import Service, barred, helpers
@@ -45,7 +42,7 @@ from swarm.round.replica import Replica
 from swarm.storage.head import Successor, has_checksums, is_intact
 from swarm.storage.resume import resume
 from swarm.telemetry import warnings
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Turns, compute, map_chunks
 
 _MOST_KEPT = 256
 _ROUNDING = 1.01
@@ -143,14 +140,13 @@ class MeanChecks:
         inspector = self._last if self._last is not None and self._last.roster.digest == roster.digest else None
         measured = {} if inspector is None else inspector.measured
         limits = Limits(run, roster, self.on_record()) if inspector is None else inspector.limits
-        scratch_c, others = np.empty(run.grid.length(0), np.float32), Turns()
-        lengths_rms, at_limit = list[float](), 0
+        lengths_rms, at_limit, others = list[float](), 0, Turns()
         for chunk, (bitmap, digest, data) in enumerate(
             zip(value.contributors, value.chunk_digests, results, strict=True)
         ):
             rms = measured.get(digest)
             if rms is None:
-                rms = measure(run.result_codec, data, scratch_c[: run.grid.length(chunk)])
+                rms = await compute(length := run.grid.length(chunk), measure, run.result_codec, data, length)
             await others.after(0 if digest in measured else run.grid.length(chunk))
             least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
             if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING):
@@ -221,12 +217,12 @@ class HardwareCheck:
         Raises:
             ProtocolError: an input is damaged, and the attempt must end.
         """
-        for bitmap, data, digest in zip(value.contributors, results, value.chunk_digests, strict=True):
-            if result_digest(bitmap, data) != digest:
-                self._aggregator.end_reduction()  # the next try fetches the results, or reduces anew
-                self.name(self._peer.me, "a bit of a result has flipped in its memory", is_repaired=True)
-                raise ProtocolError(f"a result of round {value.round} is damaged here")
-            await asyncio.sleep(0)
+        grid, chunks = self._replica.run.grid, range(len(results))
+        digests = await map_chunks(grid, lambda chunk: result_digest(value.contributors[chunk], results[chunk]), chunks)
+        if tuple(digests) != value.chunk_digests:
+            self._aggregator.end_reduction()  # the next try fetches the results, or reduces anew
+            self.name(self._peer.me, "a bit of a result has flipped in its memory", is_repaired=True)
+            raise ProtocolError(f"a result of round {value.round} is damaged here")
         was_intact = await self.ensure_intact()
         second = await self._replica.compute(results, first.peers, first.step)
         if was_intact and second.state_digest != first.state_digest:

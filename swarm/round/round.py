@@ -179,6 +179,7 @@ async def _from_news(ctx: Context) -> Committed | None:
 async def adopt(ctx: Context, outcome: Committed) -> None:
     """Makes a committed round's successor the head, and opens the next round. Raises StateError."""
     await ctx.replica.advance(outcome.decided, outcome.successor)
+    ctx.aggregator.end_round()  # no thread may note a loss while the losses are settled
     if ctx.peer.is_auxiliary and outcome.successor.results is not None:
         ctx.aggregator.rounding.settle(outcome.decided.value.chunk_digests)
     ctx.begin_round()

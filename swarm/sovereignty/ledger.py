@@ -23,7 +23,6 @@ import blake3
 
 from swarm.clock import WallClock
 from swarm.errors import StateError, disk_errors
-from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, to_the_millisecond
 from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
@@ -152,11 +151,14 @@ class Ledger(AbstractContextManager["Ledger", None]):
 
     def record(self, peer: str, kind: Kind, payload: bytes, permit_id: str) -> None:
         """Writes one line. Raises StateError when the disk refuses: then the frame must not go."""
-        digest = "" if self._file is None else blake3.blake3(payload).hexdigest()
-        self.record_digest(peer, kind, len(payload), digest, permit_id)
+        self.record_digest(peer, kind, len(payload), self.digest(payload).hex(), permit_id)
+
+    def digest(self, payload: Buffer) -> bytes:
+        """Of a frame, for its line or receipt; empty in a ledger that keeps totals only. Any thread may call it."""
+        return b"" if self._file is None else blake3.blake3(payload).digest()
 
     def record_digest(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
-        """As `record`, for a payload that another process of this peer holds."""
+        """As `record`, for a payload that another thread or process has hashed."""
         self._append(peer, kind, size, digest, permit_id)
         self.totals[kind] += size
         self.sent_to[peer] += size
@@ -167,11 +169,6 @@ class Ledger(AbstractContextManager["Ledger", None]):
         Raises StateError when the disk refuses: then the decision must not be acted on.
         """
         self._append(DECIDED_BY, Kind.DECISION, 0, blake3.blake3(content).hexdigest(), line)
-
-    def received(self, peer: PeerId, payload: Buffer) -> None:
-        """Notes a frame that arrived, for the receipt its sender gets."""
-        if self.inbox is not None:
-            self.inbox.note(peer, payload)
 
     async def grow(self) -> int:
         """Takes every new line into the Merkle log; returns the log's size. No crash can lose these entries any more.

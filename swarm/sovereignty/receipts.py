@@ -60,8 +60,8 @@ class Inbox:
         """The sender that was heard last comes last."""
         self._waiting = 0
 
-    def note(self, sender: PeerId, payload: Buffer) -> None:
-        """Notes a frame that arrived from `sender`."""
+    def note(self, sender: PeerId, payload: Buffer, digest: bytes = b"") -> None:
+        """Notes a frame that arrived from `sender`. The caller may know its digest already."""
         waiting = self._senders.get(sender)
         if waiting is None:
             if len(self._senders) >= MAX_SENDERS:
@@ -70,7 +70,7 @@ class Inbox:
         self._senders.move_to_end(sender)
         if len(waiting.sizes) >= MAX_WAITING_FRAMES:
             return
-        waiting.digests += blake3(payload).digest()
+        waiting.digests += digest or blake3(payload).digest()
         waiting.sizes.append(len(payload))
         self._waiting += 1
         if self._waiting > MAX_WAITING_IN_ALL:

@@ -9,7 +9,7 @@ from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import Backing, ChunkStore
 from swarm.vector.grid import DType, Fragments, Grid, Readable, dtype_of
 from swarm.vector.stored import StoredVector, pin_all, slot_bytes
-from swarm.vector.turns import Turns, in_memory, on_disk
+from swarm.vector.turns import in_thread
 
 Kind = Literal["base", "outer", "results", "residual"]
 _TRIMMED_AT_ONCE = 4
@@ -52,13 +52,11 @@ class ChunkStores:
 
         A catch-up, a repair, a download or a slow checkpoint leaves more than that.
         """
-        whole, others = fragments.whole, Turns()
         taken = {"base": 1, "outer": outer_vectors, "results": 1}
         for store, vectors in [(store, taken[kind]) for (kind, _), store in self._stores.items() if kind in taken]:
             kept = vectors * len(fragments.chunks(0))
-            do = on_disk if store.slots.is_on_disk else in_memory
-            while store.spare_slots > kept and await do(store.trim, kept, _TRIMMED_AT_ONCE):
-                await others.after(_TRIMMED_AT_ONCE * whole.chunk_elements)
+            while store.spare_slots > kept:
+                await in_thread(store.trim, kept, _TRIMMED_AT_ONCE)
 
     def backing(self, kind: Kind) -> Backing:
         """The place of a kind's slots. Results lie where the state does."""

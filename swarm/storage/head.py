@@ -6,7 +6,6 @@ so only the round's fragment takes new room. The commit adopts them (`head_after
 Every head and every successor holds pins of its own. The caller of a function that returns one releases it.
 """
 
-import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -28,7 +27,7 @@ from swarm.vector.kernels import kernels
 from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
-from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
+from swarm.vector.turns import map_chunks, scratch
 
 
 @dataclass(frozen=True)
@@ -117,7 +116,7 @@ async def foresee(
     """The successor that the results of round `head.round + 1` lead to. The head stays as it is.
 
     A pure function of the bits of the head, of the results, of their `Roster.effective_peers`, and of the round's
-    `Value.step`. Yields between chunks.
+    `Value.step`. Other tasks run meanwhile.
 
     Raises:
         StateError: the disk refuses the next state.
@@ -155,7 +154,7 @@ async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence
 
 
 async def is_intact(run: Run, head: Head, chunks: range) -> bool:
-    """Whether these chunks of the state still have the hashes of `head.leaves`. Yields between chunks."""
+    """Whether these chunks of the state still have the hashes of `head.leaves`."""
     return not head.leaves or await _all_have(run, head, chunks, leaf_in, head.leaves)
 
 
@@ -175,15 +174,14 @@ def _checksum(values_n: StateVector) -> int:
 
 
 async def _all_have(run: Run, head: Head, chunks: range, find: Callable[..., object], wanted: Sequence[object]) -> bool:
-    whole, do = run.fragments.whole, on_disk if lie_on_disk(*head.vectors) else in_memory
-    others = Turns()
+    whole = run.fragments.whole
+
+    def has(chunk: int) -> bool:
+        found = [find(whole, number, vector_N, chunk) for number, vector_N in enumerate(held.vectors)]
+        return found == [*wanted[chunk :: whole.chunks]]
+
     with head.pin() as held:
-        for chunk in chunks:
-            for number, vector_N in enumerate(held.vectors):
-                if await do(find, whole, number, vector_N, chunk) != wanted[number * whole.chunks + chunk]:
-                    return False
-                await others.after(whole.chunk_elements)
-    return True
+        return all(await map_chunks(whole, has, chunks, *held.vectors))
 
 
 async def _write_over(
@@ -196,24 +194,20 @@ async def _write_over(
     checksums: list[int | None] = list(head.checksums or [None] * len(leaves))
     if fragments.count > 1:
         leaves = list(head.leaves or await leaves_by_turns(whole, vectors))
-    mean_c, ranges, do = np.empty(whole.length(0), np.float32), list[Vector](), in_memory
-    if lie_on_disk(*vectors):
-        run, do = replace(run), on_disk  # a thread needs its own codec and rule
+    chunks, ranges = fragments.chunks(fragment), dict[int, Vector]()
+    given = dict(zip(chunks, zip(results, peers, strict=True), strict=True))
 
-    def take(chunk: int, result: Buffer, in_mean: float) -> float:
-        began_cpu_s, mean_n = thread_cpu_s(), mean_c[: whole.length(chunk)]
+    def take(chunk: int) -> float:
+        began_cpu_s, mean_n, (result, in_mean) = thread_cpu_s(), scratch(whole.length(chunk)), given[chunk]
         stepped = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean, step)
         leaves[chunk :: whole.chunks], checksums[chunk :: whole.chunks] = stepped
         if (rule := run.secure) is not None:
             statistics = max(0, run.charter.model.statistics - whole.bounds(chunk).start)
-            ranges.append(run.secure_codes.next_ranges(mean_n, statistics, kappa=rule.kappa, floor_rms=rule.floor_rms))
+            ranges[chunk] = run.secure_codes.next_ranges(mean_n, statistics, kappa=rule.kappa, floor_rms=rule.floor_rms)
         return thread_cpu_s() - began_cpu_s
 
-    cpu_s = 0.0
-    for chunk, result, in_mean in zip(fragments.chunks(fragment), results, peers, strict=True):
-        cpu_s += await do(take, chunk, result, in_mean)
-        await asyncio.sleep(0)
-    packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
+    cpu_s = sum(await map_chunks(whole, take, chunks, *vectors))
+    packed = pack_ranges(np.concatenate([ranges[chunk] for chunk in chunks])) if ranges else b""
     root = await root_by_turns(leaves)
     return Successor(root, results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums), step)
 

@@ -20,7 +20,7 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer, Fragments, Readable, Vector, Writable
 from swarm.vector.stored import INT8_CODEC, Int8Chunks, int8_slot_bytes
-from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
+from swarm.vector.turns import Turns, map_chunks
 
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")
@@ -62,11 +62,9 @@ class Residual:
 
     async def keep(self, fragment: int, x_F: Readable) -> None:
         """residual = x, whose values are finite. Raises StateError as `anew` does."""
-        others = Turns()
         with self.anew(fragment) as kept:
-            for chunk in range(kept.grid.chunks):
-                kept.put(chunk, x_F[kept.grid.bounds(chunk)])
-                await others.after(kept.grid.length(chunk))
+            grid = kept.grid
+            await map_chunks(grid, lambda chunk: kept.put(chunk, x_F[grid.bounds(chunk)]), range(grid.chunks), x_F)
 
     @contextmanager
     def anew(self, fragment: int) -> Generator[Int8Chunks]:
@@ -97,8 +95,7 @@ class Residual:
 
     async def _apply(self, fragment: int, x_F: Writable, scale: float, factor: float) -> None:
         """One pass, which writes only the chunks that change: x may lie in a file."""
-        kept, others = self._pin(fragment), Turns()
-        do = on_disk if lie_on_disk(x_F) else in_memory
+        kept = self._pin(fragment)
 
         def apply(chunk: int) -> None:
             bounds = kept.grid.bounds(chunk)
@@ -111,10 +108,8 @@ class Residual:
             x_F[bounds] = x_n  # costs nothing for an array, whose slice is a view
 
         try:
-            for chunk in range(kept.grid.chunks):
-                if scale != 1 or chunk in kept:
-                    await do(apply, chunk)
-                    await others.after(kept.grid.length(chunk))
+            changed = [chunk for chunk in range(kept.grid.chunks) if scale != 1 or chunk in kept]
+            await map_chunks(kept.grid, apply, changed, x_F)
         finally:
             kept.release()
 

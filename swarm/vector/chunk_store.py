@@ -176,7 +176,7 @@ def _rounded_up(size: int, unit: int) -> int:
 
 
 class ChunkStore:
-    """Slots for chunks of at most `slot_bytes`. Threads may share a store, but no version that one of them writes."""
+    """Slots for chunks of at most `slot_bytes`. Threads may share a store, and write different chunks of a version."""
 
     def __init__(self, slot_bytes: int, backing: Backing = PRIVATE) -> None:
         """Raises StateError if the folder takes no file."""

@@ -14,7 +14,7 @@ Encoded = bytes | memoryview
 
 
 class Codec(ABC):
-    """An instance belongs to one thread, since it may own scratch memory."""
+    """An instance has no state, so threads may share it."""
 
     name: str
     """The codec's name in the charter."""

@@ -8,12 +8,13 @@ peer can check every chunk by itself, from any sender.
 import asyncio
 import struct
 from collections.abc import Sequence
+from functools import partial
 
 import numpy as np
 from blake3 import blake3
 
 from swarm.vector.grid import Grid, Readable, StateVector
-from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
+from swarm.vector.turns import map_chunks
 
 DIGEST_BYTES = 32
 LEAF_BYTES = 56
@@ -83,13 +84,10 @@ def state_leaves(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> 
 
 
 async def leaves_by_turns(grid: Grid, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
-    """As `state_leaves` for (base, *state), but lets other tasks run between chunks."""
+    """As `state_leaves` for (base, *state), while other tasks run."""
     leaves: list[bytes] = []
-    others, do = Turns(), on_disk if lie_on_disk(*vectors) else in_memory
     for vector, vector_N in enumerate(vectors):
-        for chunk in range(grid.chunks):
-            leaves.append(await do(leaf_in, grid, vector, vector_N, chunk))
-            await others.after(grid.length(chunk))
+        leaves += await map_chunks(grid, partial(leaf_in, grid, vector, vector_N), range(grid.chunks), vector_N)
     return tuple(leaves)
 
 

@@ -30,9 +30,6 @@ class TiledCodec(Codec):
     _dtype: np.dtype[Any]
     """Of an encoded value."""
 
-    def __init__(self) -> None:
-        self._scratch = np.empty(_TILE_ELEMENTS, np.float32)
-
     def encoded_bytes(self, elements: int) -> int:
         return elements * self._dtype.itemsize
 
@@ -40,7 +37,7 @@ class TiledCodec(Codec):
         encoded_N = np.frombuffer(data, self._dtype)
         squares = 0.0
         for tile in self._tiles(elements):
-            values_n = self._scratch[: tile.stop - tile.start]
+            values_n = np.empty(tile.stop - tile.start, np.float32)
             self._widen(encoded_N[tile], values_n)
             squares += float(np.dot(values_n, values_n))
         return squares <= max_rms * max_rms * elements
@@ -49,7 +46,7 @@ class TiledCodec(Codec):
         encoded_N = np.frombuffer(data, self._dtype)
         for tile in self._tiles(sum_N.size):
             sum_n = sum_N[tile]
-            values_n = sum_n if is_first else self._scratch[: sum_n.size]
+            values_n = sum_n if is_first else np.empty_like(sum_n)
             self._widen(encoded_N[tile], values_n)
             if weight != 1:  # a copy keeps every bit; a product would lose subnormal values where a thread flushes them
                 np.multiply(values_n, np.float32(weight), out=values_n)
@@ -101,7 +98,7 @@ class Bfloat16Codec(TiledCodec):
         encoded_N = np.empty(values_N.size, _BF16)
         for tile in self._tiles(values_N.size):
             bits_n = values_N[tile].view(np.uint32)
-            rounded_n = self._scratch[: bits_n.size].view(np.uint32)
+            rounded_n = np.empty_like(bits_n)
             # add 0x7FFF, and one more where the last kept bit is 1: halves go to the even neighbour
             np.right_shift(bits_n, 16, out=rounded_n)
             np.bitwise_and(rounded_n, 1, out=rounded_n)

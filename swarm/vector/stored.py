@@ -9,7 +9,7 @@ import numpy as np
 from swarm.vector.blocks import Int8Block
 from swarm.vector.chunk_store import ChunkStore, Pinned, Version
 from swarm.vector.grid import FLOAT32, Buffer, DType, Grid, Readable, StateVector, Vector, dtype_of
-from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
+from swarm.vector.turns import map_chunks
 
 INT8_CODEC = Int8Block(128)
 
@@ -49,10 +49,7 @@ class StoredVector(Pinned):
         if isinstance(values_N, StoredVector) and values_N.version.store is store and values_N.grid == grid:
             return cls(grid, values_N.version.pin(), values_N.dtype)
         with cls.zeros(grid, store, dtype_of(values_N)) as stored:
-            others, do = Turns(), on_disk if lie_on_disk(stored, values_N) else in_memory
-            for chunk in range(grid.chunks):
-                await do(stored._copy, chunk, values_N)
-                await others.after(grid.length(chunk))
+            await map_chunks(grid, lambda chunk: stored._copy(chunk, values_N), range(grid.chunks), stored, values_N)
             return stored.pin()
 
     @property

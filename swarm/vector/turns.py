@@ -1,32 +1,103 @@
-"""Passes over whole vectors that let the event loop run in between: a gigabyte at once would block a peer for a while.
+"""Keeps work on vectors from blocking the event loop: large pieces go to worker threads, small ones take turns.
 
-A pass yields between two slices, so other tasks may change things meanwhile. Small vectors take one slice and no pause.
-So their passes do not change the order of events in virtual time (`benchmarks.memory_network`).
-A piece that lies in a file is worked on in a thread, since a disk may take seconds for any read or write.
+    compute       one piece of work, such as the encryption of a frame
+    map_chunks    a pass over the chunks of a vector, on all cores
+    Jobs          pieces that use memory which their owner may have to free at any moment
+
+Kernels, hashes and ciphers release the interpreter's lock, so threads run side by side. Small work is done at once,
+because waking a thread would cost more. A pass over a file always takes a thread, since a disk may need seconds for any
+read or write. Work in a thread must not touch tasks, queues or events: it leaves that to `on_loop`.
 """
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
+import os
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from functools import reduce
-from typing import TypeVar, TypeVarTuple
+from functools import cache, partial
+from queue import SimpleQueue
+from typing import Any, TypeVar, TypeVarTuple
 
 import numpy as np
 
-from swarm.vector.grid import Grid, Readable, Writable
+from swarm.clock import process_s, thread_busy_s
+from swarm.vector.grid import Grid, Readable, Vector, Writable
 from swarm.vector.kernels import kernels
 
 _ELEMENTS = 2**20
 """Elements between two pauses: a few milliseconds of work."""
 _LEAST_PIECE = 2**12
 """A shorter piece counts as so many elements, because its cost is the Python code around it."""
-DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="chunks")
-"""The loop of virtual time does their work itself, at once."""
+THREADED_FROM = 2**19
+"""Elements of a chunk, or bytes of a frame."""
+_BATCH_ELEMENTS = 2**23
+"""A thread's share of a pass at a time. Other work gets its turn in between."""
+_CORES = min(16, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
+
+
+class _Thread(threading.local):
+    for_loop: list[Callable[[], object]] | None = None
+    """The calls that the present piece of work leaves to the event loop; None outside such work."""
+    scratch: Vector = np.empty(0, np.float32)
+
+
+_thread = _Thread()
+_worked_s = [0.0] * (_CORES + 1)
+"""By worker thread. One of them is left while a pass waits for a disk."""
+
+
+class Job(asyncio.Future[T]):
+    """Work that is given to a thread. `run_in_executor` would cost the event loop several times as much."""
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        super().__init__()
+        self._work = work
+        self.for_loop = list[Callable[[], object]]()
+        # The loop of virtual time does the work itself.
+        (getattr(self.get_loop(), "do_job", None) or _queue_of(os.getpid()).put)(self)
+
+    def cancel(self, msg: object = None) -> bool:
+        """Refuses, so the waiting task gets its CancelledError only when the work has ended."""
+        return False
+
+    def run(self) -> Callable[[], None]:
+        """Does the work. Returns the call with which the event loop ends the job."""
+        _thread.for_loop = self.for_loop
+        try:
+            return partial(self.set_result, self._work())
+        except BaseException as error:  # noqa: BLE001 (the waiting task raises it)
+            return partial(self.set_exception, error)
+        finally:
+            _thread.for_loop = None
+            del self._work  # its arguments may hold slots of a chunk store
+
+
+@cache
+def _queue_of(_process: int) -> SimpleQueue[Job[Any]]:
+    """Starts the threads, of which a forked process inherits none."""
+    jobs = SimpleQueue[Job[Any]]()
+
+    def serve(number: int) -> None:
+        while True:
+            job, began_s = jobs.get(), process_s()
+            with suppress(RuntimeError):  # the loop is closed
+                job.get_loop().call_soon_threadsafe(job.run())
+            del job
+            _worked_s[number] += process_s() - began_s
+
+    for number in range(len(_worked_s)):
+        threading.Thread(target=serve, args=[number], name="chunks", daemon=True).start()
+    return jobs
+
+
+def busy_s() -> float:
+    """Grows as fast as the clock while the event loop's thread is busy, or the workers keep all cores so."""
+    return thread_busy_s() + sum(_worked_s) / _CORES
 
 
 class Turns:
@@ -43,30 +114,97 @@ class Turns:
             await asyncio.sleep(0)
 
 
-def chunks_a_turn(grid: Grid) -> int:
-    """How many chunks a pass takes between two pauses."""
-    return -(-_ELEMENTS // max(grid.chunk_elements, _LEAST_PIECE))
+async def compute(size: int, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    """Does work on so many elements or bytes: in a thread if they are many, and else at once."""
+    return work(*arguments) if size < THREADED_FROM else await in_thread(work, *arguments)
 
 
-async def on_disk(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+async def in_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Does a piece of work in a thread. A cancelled caller ends only after it, so its pins outlast the thread."""
-    done = asyncio.get_running_loop().run_in_executor(DISK_THREADS, work, *arguments)
+    job = Job(partial(work, *arguments))
     try:
-        return await asyncio.shield(done)
+        return await job
     except asyncio.CancelledError:
-        while not done.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([done])
-        done.exception()  # nobody else looks at it
+        job.for_loop.clear()
         raise
+    finally:
+        for call in job.for_loop:
+            call()
 
 
-async def in_memory(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """Does a piece of work at once."""
-    return work(*arguments)
+def on_loop(call: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
+    """Makes a call on the event loop: at once, or when the work of `in_thread` ends, unless that is cancelled."""
+    if _thread.for_loop is None:
+        call(*arguments)
+    else:
+        _thread.for_loop.append(partial(call, *arguments))
 
 
-def lie_on_disk(*vectors: Readable) -> bool:
+def scratch(elements: int) -> Vector:
+    """This thread's spare vector, good until its next call. A new one would cost more page faults than arithmetic."""
+    if _thread.scratch.size < elements:
+        _thread.scratch = np.empty(elements, np.float32)
+    return _thread.scratch[:elements]
+
+
+async def map_chunks(grid: Grid, work: Callable[[int], T], chunks: Sequence[int], *vectors: object) -> list[T]:
+    """`work(chunk)` of each chunk, in their order. Several run at once, but none after this has returned or raised.
+
+    `vectors` are those that the work reads or writes, as far as they may lie in files.
+    """
+    length = max(grid.length(0), _LEAST_PIECE)
+    if len(chunks) * length < 2 * THREADED_FROM and not lie_on_disk(*vectors):
+        return [*map(work, chunks)]
+    found, running, each = list[T](), deque[Job[list[T]]](), -(-_BATCH_ELEMENTS // length)
+    try:
+        for start in range(0, len(chunks), each):
+            running.append(Job(partial(list[T], map(work, chunks[start : start + each]))))
+            while len(running) >= (_CORES if start + each < len(chunks) else 1):
+                found += await running.popleft()
+    finally:
+        if running:
+            await asyncio.gather(*running, return_exceptions=True)
+    return found
+
+
+class Jobs:
+    """Pieces of work on chunks of one size, which code without an `await` can wait for."""
+
+    def __init__(self, elements: int) -> None:
+        self._are_small = elements < THREADED_FROM
+        self.at_once = 1 if self._are_small else _CORES
+        """So many pieces keep all cores busy."""
+        self._running = 0
+        self._changed = threading.Condition()
+        self._is_closed = False
+
+    async def run(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """As `compute`. A piece that still waits for a thread at `close` is cancelled."""
+        return work(*arguments) if self._are_small else await in_thread(self._run, partial(work, *arguments))
+
+    def join(self) -> None:
+        """Blocks until no piece is in the middle of its work."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._running)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.join()
+
+    def _run(self, work: Callable[[], T]) -> T:
+        with self._changed:
+            if self._is_closed:
+                raise asyncio.CancelledError
+            self._running += 1
+        try:
+            return work()
+        finally:
+            with self._changed:
+                self._running -= 1
+                self._changed.notify()
+
+
+def lie_on_disk(*vectors: object) -> bool:
     """Whether one of them lies in a file. Such vectors say so in `is_on_disk`."""
     return any(getattr(vector_N, "is_on_disk", False) for vector_N in vectors)
 
@@ -96,21 +234,17 @@ async def clear(vector_N: Writable) -> None:
 
 def largest_rms(update_N: Readable, grid: Grid) -> float:
     """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
-    return math.sqrt(reduce(_larger, (update_N[grid.bounds(chunk)] for chunk in range(grid.chunks)), 0.0))
+    return _largest_root([_mean_square(update_N, grid, chunk) for chunk in range(grid.chunks)])
 
 
 async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
-    """As `largest_rms`, with turns for others between chunks."""
-    largest, others = 0.0, Turns()
-    for chunk in range(grid.chunks):
-        largest = _larger(largest, update_N[grid.bounds(chunk)])
-        await others.after(grid.length(chunk))
-    return math.sqrt(largest)
+    """As `largest_rms`, while other tasks run."""
+    return _largest_root(await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N))
 
 
-def _larger(mean_square: float, x_n: np.ndarray) -> float:
-    """The larger of `mean_square` and that of `x_n`. A value that is not finite stays."""
-    if not math.isfinite(mean_square):
-        return mean_square
-    found = kernels.squared_norm(np.ascontiguousarray(x_n, np.float32)) / x_n.size
-    return mean_square if found <= mean_square else found
+def _mean_square(x_N: Readable, grid: Grid, chunk: int) -> float:
+    return kernels.squared_norm(np.ascontiguousarray(x_N[grid.bounds(chunk)], np.float32)) / grid.length(chunk)
+
+
+def _largest_root(squares: list[float]) -> float:
+    return math.sqrt(np.max(squares))  # Python's `max` would overlook a NaN

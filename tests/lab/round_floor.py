@@ -116,7 +116,7 @@ class NativeLoops(Worker):
             self._send(codec.encode(update_N, self._lost_N))
             assert verify(self._key.peer_id, self._signature, "mean", b"")
         codec.encode_into(self._residuals[chunk], self._lost_N)
-        measure(codec, self._frame, self._sum_N)
+        measure(codec, self._frame, CHUNK)
         chunk_digest(self._frame)
         self._results[chunk] = np.frombuffer(self._frame, np.uint8)
 

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Annotated, Any
 
 import msgpack
@@ -41,6 +41,8 @@ with without_torch():
 
 Daemon = P2P
 """hivemind's handle on a running p2pd."""
+libp2p_id = lru_cache(MAX_PEERS)(PeerID.from_base58)
+"""hivemind converts to and from base58 in Python, which costs more than a small frame."""
 Accept = Callable[[PeerId, bytes], float | None]
 """Says until when a peer's sealed announcement may be kept, in unix seconds of its author's clock; None: not at all."""
 
@@ -183,7 +185,7 @@ class Keeper:
 
     async def ping(self, peer: PeerId) -> int | None:
         """Makes two nodes know each other. Returns the other's place, or None without an answer."""
-        node = await self._protocol.call_ping(PeerID.from_base58(peer))
+        node = await self._protocol.call_ping(libp2p_id(peer))
         return None if node is None else int(node)
 
     async def ask(self, peer: PeerId, *, for_nodes: bool = False) -> Found | None:
@@ -192,7 +194,7 @@ class Keeper:
         `for_nodes` asks for nodes only, with a key beside the run's that has no entries.
         """
         key = self._protocol.beside_key if for_nodes else self._key
-        answer = await self._protocol.call_find(PeerID.from_base58(peer), [key])
+        answer = await self._protocol.call_find(libp2p_id(peer), [key])
         if not answer:
             return None
         found, neighbours = answer[key]
@@ -200,13 +202,13 @@ class Keeper:
 
     async def ask_some(self, peer: PeerId, named: Collection[PeerId]) -> Found | None:
         """Like `ask`, for the entries that `Listing.some` chooses."""
-        return await self._protocol.call_some(PeerID.from_base58(peer), self._key, named)
+        return await self._protocol.call_some(libp2p_id(peer), self._key, named)
 
     async def store(self, peer: PeerId, author: PeerId, sealed: bytes, expires_s: float) -> bool:
         """Stores an entry at a node; False if the node does not answer."""
         value = MSGPackSerializer.dumps(sealed)
         if peer != self.me:
-            target = PeerID.from_base58(peer)
+            target = libp2p_id(peer)
             answer = await self._protocol.call_store(target, [self._key], [value], [expires_s], subkeys=[author])
             return answer is not None
         self._protocol.keep(self._key, author, value, expires_s)

@@ -18,6 +18,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tcp.pipe import Pipe, take_over
 from swarm.net.transport import StreamLostError
+from swarm.vector.turns import compute
 
 _TAG_BYTES = 16
 _LENGTH = struct.Struct("<I")
@@ -29,7 +30,7 @@ GONE = (OSError, asyncio.IncompleteReadError, RuntimeError)
 
 
 class Connection:
-    """Keys, counters and memory of one connection. One stream at a time."""
+    """Keys and counters of one connection. One stream at a time."""
 
     def __init__(
         self,
@@ -47,14 +48,16 @@ class Connection:
         self._sealing, self._opening = AESGCM(send_key), AESGCM(receive_key)
         self._sent = self._received = 0
         self.carried_bytes = 0
-        self._sealed = self._frame = bytearray()
-        """The last received frame, sealed and opened. The next frame uses the same memory."""
+        self._sending = asyncio.Lock()
+        """Held from a frame's nonce until it is written, since a thread may encrypt it in between."""
+        self._unwritten = 0
+        """Frames that the end of a stream would overtake."""
         self._is_torn = False
         """Whether a read was cancelled in the middle of a frame."""
 
     @property
     def is_usable(self) -> bool:
-        return not self._is_torn and not self._pipe.has_failed
+        return not (self._is_torn or self._unwritten or self._pipe.has_failed)
 
     async def begins(self, limit_s: float) -> bool:
         """Whether the other end begins a stream within the limit."""
@@ -67,14 +70,23 @@ class Connection:
 
     async def send(self, frame: bytes) -> None:
         """Raises OSError or RuntimeError when the connection is gone."""
-        await self._pipe.write(self._seal(frame))
+        self._unwritten += 1
+        try:
+            async with self._sending:
+                await self._pipe.write_alone(await compute(len(frame), self._seal, frame))
+        except (asyncio.CancelledError, OSError):
+            self.close()  # the frame's nonce may be used up
+            raise
+        finally:
+            self._unwritten -= 1
+        await self._pipe.writable()
 
     def send_end(self) -> None:
         """Ends this side of the current stream, without waiting."""
         self._pipe.write_soon(self._seal(b""))
 
     async def receive(self, max_bytes: int) -> memoryview:
-        """The next frame, valid until the following one is received; empty at the end of the stream.
+        """The next frame; empty at the end of the stream.
 
         Raises:
             ProtocolError: the frame is too long, or not sealed by the other end.
@@ -85,12 +97,10 @@ class Connection:
         (length,) = _LENGTH.unpack(head)
         if length > max_bytes:
             raise ProtocolError(f"a frame of {length} bytes where at most {max_bytes} are allowed")
-        if length > len(self._frame) or not self._sealed:
-            self._sealed, self._frame = bytearray(length + _TAG_BYTES), bytearray(length)
-        sealed, frame = memoryview(self._sealed)[: length + _TAG_BYTES], memoryview(self._frame)[:length]
+        sealed, frame = _buffer(length + _TAG_BYTES), _buffer(length)
         await self._pipe.read_into(sealed)
         try:
-            self._opening.decrypt_into(_NONCE.pack(self._received), sealed, head, frame)
+            await compute(length, self._opening.decrypt_into, _NONCE.pack(self._received), sealed, head, frame)
         except InvalidTag:
             raise ProtocolError("a frame on a lane that its peer did not seal") from None
         self._received += 1
@@ -122,12 +132,16 @@ class Connection:
 
     def _seal(self, frame: bytes) -> memoryview:
         length = _LENGTH.pack(len(frame))
-        sealed = np.empty(_LENGTH.size + len(frame) + _TAG_BYTES, np.uint8).data  # a bytearray would be cleared first
+        sealed = _buffer(_LENGTH.size + len(frame) + _TAG_BYTES)
         sealed[: _LENGTH.size] = length
         self._sealing.encrypt_into(_NONCE.pack(self._sent), frame, length, sealed[_LENGTH.size :])
         self._sent += 1
         self.carried_bytes += len(sealed)
         return sealed
+
+
+def _buffer(size_bytes: int) -> memoryview:
+    return np.empty(size_bytes, np.uint8).data  # a bytearray would be cleared first
 
 
 class Lane:
@@ -150,7 +164,6 @@ class Lane:
             raise StreamLostError(f"lane to {self.remote}: {error}") from None
 
     async def receive(self, max_bytes: int) -> memoryview:
-        """One frame, valid until the next one is received."""
         if self._is_closed or self._has_ended:
             raise StreamLostError(f"lane from {self.remote} has ended")
         try:

@@ -3,11 +3,18 @@
 asyncio's `StreamReader` collects data in pieces, pauses at 128 KiB, and moves the rest of its buffer at every read. A
 frame of a quarter of a megabyte costs four copies and several wake-ups. Here a long read receives its bytes directly in
 their final place, and the reader wakes once. A cancelled read may have used up bytes, so its stream must be closed.
+
+The kernel copies bytes in the thread that sends or receives them. So frames of megabytes bypass the transport, and a
+thread moves them while the event loop goes on.
 """
 
 import asyncio
+import os
+import select
 import socket
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from typing import cast
@@ -34,6 +41,10 @@ _LEAST_REST_S, _LONGEST_REST_S = 0.008, 0.035
 Without pauses, acknowledgements take 2 % of a link that is busy both ways, and waking this process for every packet
 costs more. After 40 ms the kernel acknowledges by its own clock. `_REST_BYTES` fits into any receive window. A pause
 that filled the window would make a fast link slow, and the slow link would then seem to need pauses."""
+_THREADED_FROM_BYTES = 3 * 2**19
+_MOVERS = ThreadPoolExecutor(2**16, "frames")
+"""Grows to two threads a connection at most. With fewer, frames that wait for their peers would hold up the others."""
+_LOOK_EVERY_MS = 100
 
 
 class Restarts:
@@ -146,17 +157,34 @@ class Pipe(asyncio.BufferedProtocol):
         self._start += have
         if have < len(target):
             self._start = self._stop = 0
+            if self._is_long(target) and _REST_BYTES * self._s_per_byte < _LEAST_REST_S:
+                await self._read_in_thread(target[have:])
+                return
             self._target = target[have:]
             self._came_bytes = 0
             await self._received()
 
     async def write(self, *parts: bytes | bytearray | memoryview) -> None:
         """Hands the parts to the transport and waits while it is full. Raises OSError when the other end is gone."""
+        self._prepare_write()
+        self._transport.writelines(parts)
+        await self.writable()
+
+    async def write_alone(self, data: memoryview) -> None:
+        """As `write` without `writable`. Nothing else may be written meanwhile, or after it is cancelled."""
+        self._prepare_write()
+        if self._is_long(data) and not self._transport.get_write_buffer_size():
+            await self._move(data, select.POLLOUT)
+        else:
+            self._transport.write(data)
+
+    def _prepare_write(self) -> None:
         if self.has_failed:
             raise self._error or ConnectionResetError("the stream is closed")
         if self._restarts is not None and self._paced_at != _MAX_PACED_BYTES_PER_S:
             self._restarts.restart_if_due()
-        self._transport.writelines(parts)
+
+    async def writable(self) -> None:
         if not self._may_write:
             writing = asyncio.get_running_loop().create_future()
             self._writing.append(writing)
@@ -198,6 +226,40 @@ class Pipe(asyncio.BufferedProtocol):
             if self._rest is not None:  # the read was cancelled
                 self._rest.cancel()
                 self._rest = None
+
+    def _is_long(self, data: memoryview) -> bool:
+        return len(data) >= _THREADED_FROM_BYTES and self._tcp is not None and not self.has_failed
+
+    async def _read_in_thread(self, target: memoryview) -> None:
+        began_s = monotonic_s()
+        self._transport.pause_reading()
+        await self._move(target, select.POLLIN)
+        self._s_per_byte = (monotonic_s() - began_s) / len(target)
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    async def _move(self, data: memoryview, direction: int) -> None:
+        """Receives (POLLIN) or sends all of `data` in a thread. Raises OSError."""
+        assert self._tcp is not None
+        # A descriptor of its own, since another connection may get the transport's number once that is closed.
+        fd, is_over = os.dup(self._tcp.fileno()), threading.Event()
+
+        def move(left: memoryview) -> None:
+            (ready := select.poll()).register(fd, direction)
+            while left and not is_over.is_set():
+                if self._transport.is_closing():
+                    raise ConnectionResetError("the connection is closed")
+                if ready.poll(_LOOK_EVERY_MS):
+                    with suppress(BlockingIOError):
+                        if not (count := (os.readv if direction == select.POLLIN else os.writev)(fd, [left])):
+                            raise ConnectionResetError("the other end has left")
+                        left = left[count:]
+
+        (moving := _MOVERS.submit(move, data)).add_done_callback(lambda _: os.close(fd))
+        try:
+            await asyncio.wrap_future(moving)
+        finally:
+            is_over.set()
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
         """Limits the kernel's sending rate, if the system can do that; None: no limit."""

@@ -21,7 +21,7 @@ _WINDOW_BYTES = 4_000_000
 window shows a little more than the link carried, on every link by the same part."""
 _KEPT_ROUNDS = 3
 _BUSY = 0.7
-"""If a thread used or awaited a processor for more than this part of a window, the link was not the limit."""
+"""If a peer used or awaited a processor for more than this part of a window, the link was not the limit."""
 _SLOW_BYTES_PER_S = 100_000_000 / 8
 """Up to this rate a busy processor means a slow peer. Its rate counts, so that it owns less, whatever its link."""
 _TCP_INFO_BYTES = 208
@@ -76,7 +76,7 @@ class Meter:
     async def measure(self, now_s: Callable[[], float], busy_s: Callable[[], float]) -> None:
         """Measures one round until cancelled, and then keeps the best rates as that round's.
 
-        `busy_s` gives the seconds for which this thread has used or awaited a processor so far.
+        `busy_s` gives the seconds for which this peer has used or awaited its processors so far.
         """
         window = deque([Sample(now_s(), busy_s(), 0, 0)])
         best_up = best_down = 0.0

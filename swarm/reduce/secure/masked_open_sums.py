@@ -20,6 +20,7 @@ from swarm.reduce.secure.stage import Stage
 from swarm.vector import masks
 from swarm.vector.grid import Buffer, Vector, check_size
 from swarm.vector.secure_codes import WORD, Words
+from swarm.vector.turns import on_loop
 
 
 class MaskedOpenSums(OpenSums):
@@ -68,14 +69,15 @@ class MaskedOpenSums(OpenSums):
         counted = frozenset(self._in_sum.pop(chunk, ()))
         if counted != self._stage.circle:
             absent = [self._roster.peers[seat] for seat in sorted(self._stage.circle - counted)]
-            self._stage.fail(Code.INCOMPLETE, f"chunk {chunk} was closed without the parts of {', '.join(absent)}")
+            reason = f"chunk {chunk} was closed without the parts of {', '.join(absent)}"
+            on_loop(self._stage.fail, Code.INCOMPLETE, reason)
             return False
         sum_n = self._sums.pop(chunk)
         weight = sum(self._roster.weights[seat] for seat in counted)
         codes = self._run.secure_codes
         masks.unmask(sum_n, self._stage.self_keys(chunk))
         if not codes.is_sum(sum_n, weight):
-            self._stage.fail(Code.OUT_OF_RANGE, f"chunk {chunk} is no sum of updates when its masks are off")
+            on_loop(self._stage.fail, Code.OUT_OF_RANGE, f"chunk {chunk} is no sum of updates when its masks are off")
             return False
         open_sum = self._open_sum(chunk)
         sum_N = self._space(sum_n.size)
@@ -84,7 +86,7 @@ class MaskedOpenSums(OpenSums):
             open_sum.sum_N = sum_N
         else:
             open_sum.sum_N += sum_N
-            self._keep(sum_N)
+            self.recycle(sum_N)
         open_sum.counted |= counted
         return True
 

@@ -6,8 +6,6 @@ codes. Stochastic rounding is drawn from a secret of this attempt.
 
 from contextlib import suppress
 
-import numpy as np
-
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.reduce.delivery import Contribution, Delivery, share_in
@@ -18,6 +16,7 @@ from swarm.vector.grid import Vector
 from swarm.vector.masks import chunk_key, mask, stream
 from swarm.vector.secure_codes import WORD, Words
 from swarm.vector.stored import Int8Chunks
+from swarm.vector.turns import scratch
 
 
 class MaskedParts(Delivery):
@@ -33,7 +32,7 @@ class MaskedParts(Delivery):
     def encode_part(self, chunk: int) -> Encoded:
         if self.is_over:
             return bytes(WORD.itemsize * self._run.grid.length(chunk))
-        return self.masked(chunk).data.tobytes()
+        return self.masked(chunk).data.cast("B")
 
     def masked(self, chunk: int) -> Words:
         """This peer's masked part of a chunk, as words of shape (n,)."""
@@ -46,10 +45,11 @@ class MaskedParts(Delivery):
 
     def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
         """Encodes a mean with this peer's part in it. The loss is added to that from quantising the part."""
-        lost_n = np.empty_like(mean_n)
+        lost_n = scratch(mean_n.size)
         data = codec.encode(mean_n, lost_n)
         share_in(lost_n, own_share)
-        self._note_loss(chunk, lost_n + self._taken.get(chunk))
+        self._taken.add_to(chunk, lost_n)
+        self._note_loss(chunk, lost_n)
         return data
 
     def settle_chunk(self, chunk: int, left: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
@@ -67,5 +67,5 @@ class MaskedParts(Delivery):
         x_n = self._own(chunk)
         codes = self._run.secure_codes
         key = chunk_key(self.stage.rounding, self.stage.circles.group, "rounding", chunk)
-        lost_n = np.empty_like(x_n)
+        lost_n = scratch(x_n.size)
         return codes.encode(x_n, self.stage.ranges(chunk), stream(key, x_n.size), lost_n), lost_n

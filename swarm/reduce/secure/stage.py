@@ -24,6 +24,7 @@ from swarm.reduce.secure.circles import Circles
 from swarm.reduce.secure.phases import Code
 from swarm.vector.grid import Vector
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret
+from swarm.vector.turns import on_loop
 
 Statement = wire.KeptIs | wire.AllKeptIs | wire.SelfMaskIs
 """Statements that a lane carries both ways, beside parts and results."""
@@ -126,9 +127,9 @@ class Stage:
 
     def own_key(self, chunk: int) -> bytes:
         """The key of this peer's self-mask for a chunk. Raises ProtocolError after the secure sum has ended."""
-        if self.secrets is None:
+        if (secrets := self.secrets) is None:
             raise ProtocolError("the secure sum is over")
-        return chunk_key(self.secrets.seed, self.circles.group, "self", chunk)
+        return chunk_key(secrets.seed, self.circles.group, "self", chunk)
 
     def self_keys(self, chunk: int) -> Mapping[int, bytes]:
         """The keys of a chunk's known self-masks in the circle, by seat."""
@@ -160,7 +161,7 @@ class Stage:
         if left == 1 and not self.is_over:
             sender = self.roster.peers[seat]
             receipt = wire.PartsKept(self.run.id, self.circles.group, sender, digest.digest())
-            outbox.put_nowait(wire.KeptIs(self.seal(receipt)))
+            on_loop(outbox.put_nowait, wire.KeptIs(self.seal(receipt)))
 
     def _is_masked_between(self, seat: int) -> bool:
         """Whether parts and sums between this peer and a seat are masked; otherwise they are plain means."""
@@ -239,8 +240,8 @@ class Stage:
 
     def close(self) -> None:
         """Forgets the secrets. A self-mask that was not revealed before never will be."""
-        self.secrets = None
-        self._pairs.clear()
+        self.secrets = None  # first: a thread that finds no pairs must find no self-mask either, and so make no part
+        self._pairs = {}
         if self._revealing is not None:
             self._revealing.cancel()
 

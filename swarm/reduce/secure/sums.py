@@ -22,6 +22,7 @@ from swarm.reduce.secure.phases import Code
 from swarm.reduce.secure.stage import Stage, Statement
 from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.turns import compute
 
 _MASKED = wire.Part | wire.Sum
 
@@ -52,12 +53,12 @@ class MaskedLane(AuditedStream):
 
     async def send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
         if isinstance(frame, _MASKED):
-            self._stage.note_sent(self._seat, frame.chunk, frame.data)
+            await compute(len(frame.data), self._stage.note_sent, self._seat, frame.chunk, frame.data)
         await super().send(frame, permit)
 
     async def receive(self, expected: Any, max_bytes: int) -> Any:
-        if self._unsigned is not None:
-            self._stage.note_held(self._seat, self._unsigned.chunk, self._unsigned.data, self._outbox)
+        if (held := self._unsigned) is not None:
+            await compute(len(held.data), self._stage.note_held, self._seat, held.chunk, held.data, self._outbox)
             self._unsigned = None
         while True:
             frame = await super().receive(expected | Statement, max_bytes)
@@ -109,19 +110,15 @@ class MaskedOwner(Owner):
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
         """Fails the secure sum at the chunk's last deadline only, because self-masks come after all parts."""
-        if self._scope(chunk)[0] <= level:
+        if self._scope(chunk)[0] <= level and not self._is_whole(chunk):
             after_s = self._attempt.closes_after_s(level)
             peers = ", ".join(self._attempt.roster.peers[seat] for seat in sorted(self._missing(chunk)))
             self._stage.fail(Code.TOO_LATE, f"after {after_s:.1f} s parts or self-masks are missing: {peers}")
 
-    def _close_if_whole(self, chunk: int) -> None:
-        if not self._stage.is_over:
-            super()._close_if_whole(chunk)
-
-    def _close(self, chunk: int) -> None:
-        """Closes a sum only when all self-masks are known, this peer's own included."""
-        if self._masked.may_close(self._scope(chunk)[1].seats):
-            super()._close(chunk)
+    def _is_whole(self, chunk: int) -> bool:
+        """A sum closes only when all self-masks are known, this peer's own included."""
+        is_whole = not self._stage.is_over and super()._is_whole(chunk)
+        return is_whole and self._masked.may_close(self._scope(chunk)[1].seats)
 
     def _finish(self, chunk: int) -> None:
         if self._masked.unmask(chunk, self._scope(chunk)[1].seats):

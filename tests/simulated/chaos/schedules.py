@@ -6,6 +6,7 @@ seeds from     schedule
 20,000,000     any due rule and quorum, secure sums and rollbacks (`any_rules.py`)
 30,000,000     the same, from the stored states of releases 0.8 and 0.9 (`upgraded.py`)
 40,000,000     any rules again, with the adaptive outer schedule
+50,000,000     the first three kinds in turns, with all work on chunks in threads that are late (`late_threads.py`)
 """
 
 import argparse
@@ -20,11 +21,13 @@ from benchmarks.shared_work import memoised
 from tests.hash_seed import hold_hash_seed, replay
 from tests.simulated.chaos.any_rules import AdaptiveSchedule, AnyRulesSchedule
 from tests.simulated.chaos.faults import ClockedSchedule, Schedule
+from tests.simulated.chaos.late_threads import late_threads
 from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
 from tests.simulated.chaos.upgraded import UpgradedSchedule
 from tests.summary import write_summary
 
 CLOCKED, ANY_RULES, UPGRADED, ADAPTIVE = 10_000_000, 20_000_000, 30_000_000, 40_000_000
+THREADED = 50_000_000
 _KINDS = (Schedule, ClockedSchedule, AnyRulesSchedule, UpgradedSchedule, AdaptiveSchedule)
 TIME_LIMIT_S = 120.0
 """Processor seconds. A schedule takes about two."""
@@ -34,6 +37,9 @@ def play(seed: int, say: Callable[[str], None] = lambda text: None) -> Outcome:
     """Runs one schedule. If a check fails, the AssertionError says how to replay it."""
     try:
         with memoised(), at_most(TIME_LIMIT_S):
+            if seed >= THREADED:
+                with late_threads(seed):
+                    return run_virtual(_KINDS[seed % 3](seed, say).run())
             return run_virtual(_KINDS[min(seed, ADAPTIVE) // CLOCKED](seed, say).run())
     except (Exception, OverdueError) as error:
         raise AssertionError(f"seed {seed}: {error}\nreplay: {command(seed)} -v") from error

@@ -59,6 +59,11 @@ def test_schedules_with_adaptive_momentum_end_on_one_chain(offset: int) -> None:
     assert play(schedules.ADAPTIVE + offset).rounds >= faults.MORE_ROUNDS
 
 
+@pytest.mark.parametrize("offset", long_after(0, range(3)))
+def test_schedules_with_late_threads_end_on_one_chain(offset: int) -> None:
+    assert play(schedules.THREADED + offset).rounds >= faults.MORE_ROUNDS
+
+
 @LONG
 @pytest.mark.skipif(not has_history(), reason="the sources of earlier releases come from git")
 @pytest.mark.parametrize("offset", range(4))

@@ -166,7 +166,7 @@ def test_statistics_get_no_error_feedback(fragment: int, statistics: int) -> Non
 @pytest.mark.parametrize("has_statistics", [False, True])
 def test_guards_keep_a_peer_whose_statistics_pull_the_other_way(run: Founded, has_statistics: bool) -> None:
     codec, pull_n = Run(run.charter).codec, np.random.default_rng(0).standard_normal(256, np.float32)
-    guarded = GuardedSum(codec, Judge(), 3, np.empty_like(pull_n), np.empty_like(pull_n))
+    guarded = GuardedSum(codec, Judge(), 3, np.empty_like(pull_n))
     for name, times in (("ada", 1), ("bo", 1), ("dark", -2)):
         guarded.add_part(PeerId(name), codec.encode(times * pull_n), 1)
     assert guarded.merge(has_statistics=has_statistics).left_out == (set() if has_statistics else {"dark"})

@@ -48,11 +48,11 @@ class WatchedLedger(Ledger):
         self.history = history
         self.is_full = is_full
 
-    def record(self, peer: str, kind: Kind, payload: bytes, permit_id: str) -> None:
+    def record_digest(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
         if self.is_full:
             raise StateError("cannot write the ledger, so nothing may leave")
-        super().record(peer, kind, payload, permit_id)
-        self.history.append(f"recorded {kind} {len(payload)} {permit_id}")
+        super().record_digest(peer, kind, size, digest, permit_id)
+        self.history.append(f"recorded {kind} {size} {permit_id}")
 
 
 def update_permit(recipient: PeerId) -> Permit:

@@ -35,8 +35,7 @@ def part(seed: int, length: float = 1.0, common: float = 0.0) -> Vector:
 
 
 def merging(judge: Judge | None = None, weight: int = 8) -> GuardedSum:
-    sum_n, scratch_n = np.full(LENGTH, np.nan, np.float32), np.empty(LENGTH, np.float32)
-    return GuardedSum(CODEC, judge or Judge(), weight, sum_n, scratch_n)
+    return GuardedSum(CODEC, judge or Judge(), weight, np.full(LENGTH, np.nan, np.float32))
 
 
 def merged(parts: Sequence[Vector], weights: Sequence[int] | None = None) -> Vector:

@@ -109,7 +109,7 @@ def test_guards_count_members_of_other_languages_and_a_private_one(
     judge, codec = Judge(said.append), Run(founded[1]).codec
     for updates_PN in updates_RPN:
         for chunks_Pn in np.split(updates_PN, 4, axis=1):
-            guarded = GuardedSum(codec, judge, len(chunks_Pn), *np.empty((2, chunks_Pn.shape[1]), np.float32))
+            guarded = GuardedSum(codec, judge, len(chunks_Pn), np.empty(chunks_Pn.shape[1], np.float32))
             for member, chunk_n in enumerate(chunks_Pn):
                 guarded.add_part(PeerId(str(member)), codec.encode(chunk_n), 1, may_be_noise=member == PRIVATE)
             assert not guarded.merge().left_out

@@ -1,0 +1,25 @@
+"""Imitates worker threads in virtual time: each job begins after a random delay, and is reported after another."""
+
+import random
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from benchmarks.memory_network.virtual_time import VirtualTimeLoop
+from swarm.vector import turns
+
+
+@contextmanager
+def late_threads(seed: int, most_s: float = 0.01) -> Generator[None]:
+    """Chunks of any size go to threads meanwhile, so faults also strike while a sum is in a thread's hands."""
+    chance = random.Random(seed)
+
+    def delay_s() -> float:
+        return most_s * chance.random() ** 4
+
+    def do_job(loop: VirtualTimeLoop, job: turns.Job[Any]) -> None:
+        loop.call_later(delay_s(), lambda: loop.call_later(delay_s(), job.run()))
+
+    with patch.object(VirtualTimeLoop, "do_job", do_job), patch.multiple(turns, THREADED_FROM=1, _CORES=3):
+        yield

@@ -1,0 +1,89 @@
+"""Work on chunks in real threads."""
+
+import asyncio
+import threading
+
+import numpy as np
+import pytest
+
+from swarm.vector import turns
+from swarm.vector.codec import make_codec
+from swarm.vector.grid import Grid
+
+LARGE = turns.THREADED_FROM
+BATCHES = Grid(2**30, 2**23)
+
+
+class Held:
+    """Work that ends only when the test lets it."""
+
+    def __init__(self) -> None:
+        self.began, self.may_end, self.said = threading.Event(), threading.Event(), list[str]()
+
+    def __call__(self, *_: object) -> None:
+        self.began.set()
+        assert self.may_end.wait(30)
+        self.said.append("ended")
+        turns.on_loop(self.said.append, "on the loop")
+
+
+def test_only_large_work_takes_a_thread_and_its_calls_return_to_the_loop() -> None:
+    called_in, loop = list[int](), threading.get_ident()
+
+    def work() -> int:
+        turns.on_loop(lambda: called_in.append(threading.get_ident()))
+        return threading.get_ident()
+
+    assert asyncio.run(turns.compute(LARGE - 1, work)) == loop != asyncio.run(turns.compute(LARGE, work))
+    assert called_in == [loop, loop]
+
+
+@pytest.mark.parametrize("is_pass", [False, True])
+def test_a_cancelled_caller_outlasts_its_threads(is_pass: bool) -> None:
+    async def main() -> None:
+        task = asyncio.create_task(turns.map_chunks(BATCHES, held, range(128)) if is_pass else turns.in_thread(held))
+        await asyncio.to_thread(held.began.wait)
+        for _ in range(3):
+            task.cancel()
+            assert not (await asyncio.wait([task], timeout=0.01))[0]
+        held.may_end.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert held.said == ["ended"] * (turns._CORES if is_pass else 1)
+
+    held = Held()
+    asyncio.run(main())
+
+
+def test_a_pass_keeps_the_order_and_raises_an_error() -> None:
+    assert asyncio.run(turns.map_chunks(BATCHES, str, range(128))) == [*map(str, range(128))]
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(turns.map_chunks(BATCHES, lambda chunk: 1 / (chunk - 5), range(128)))
+
+
+def test_closed_jobs_have_ended_or_never_begin() -> None:
+    async def main() -> None:
+        jobs, held, late = turns.Jobs(LARGE), Held(), Held()
+        task = asyncio.create_task(jobs.run(held))
+        await asyncio.to_thread(held.began.wait)
+        threading.Timer(0.02, held.may_end.set).start()
+        jobs.close()
+        assert held.said == ["ended"]
+        with pytest.raises(asyncio.CancelledError):
+            await jobs.run(late)
+        await task
+        assert not late.began.is_set()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("name", ["int8", "int4", "int3", "int2", "bfloat16", "float32"])
+def test_threads_that_share_a_codec_get_the_same_bits(name: str) -> None:
+    codec, chunks_Cn = make_codec(name, 128), np.random.default_rng(0).standard_normal((12, 2**17), np.float32)
+
+    def work(chunk: int) -> bytes:
+        data = codec.encode(chunks_Cn[chunk], lost_n := turns.scratch(2**17))
+        codec.accumulate(data, lost_n.size, 3.0, lost_n)
+        return bytes(data) + lost_n.tobytes()
+
+    assert asyncio.run(turns.map_chunks(BATCHES, work, range(12))) == [*map(work, range(12))]
