@@ -45,7 +45,7 @@ def allreduce(
     ] = 1,
     variant: Annotated[
         list[Variant] | None,
-        typer.Option(help="Measure ours also with momentum and a disk, or with its state in files too; repeatable."),
+        typer.Option(help="Measure ours also as a whole node with a disk, or with its state in files too; repeatable."),
     ] = None,
     json: Json = False,
 ) -> None:

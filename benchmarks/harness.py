@@ -139,7 +139,11 @@ def spread(samples: Sequence[Sample], *names: str) -> Spread:
 
 def summary(kind: type[_Result], samples: Sequence[Sample], **given: Any) -> _Result:
     """A result with the `given` fields. Each other field is the median of the samples' figure of that name."""
-    others = (field for field in msgspec.structs.fields(kind) if field.name not in given)
+    others = (
+        field
+        for field in msgspec.structs.fields(kind)
+        if field.name not in given and (field.required or field.name in samples[0])
+    )
     medians = {one.name: (round if one.type is int else float)(median_of(samples, one.name)) for one in others}
     return kind(**medians, **given)
 

@@ -32,20 +32,30 @@ keeps no peak of these two. The second peak is that of an idle peer: interpreter
 The input vector counts, and so does a base that node and trainer share. A model and its inner optimizer do not: they
 are the trainer's.
 
+So is a whole node's time for a parameter, with guards, ledger and disk, and with the chunks of a 235 B model:
+
+    (CPU time of a round with the vector asked for - that with 1,000 elements) / parameters
+
+It is the median over rounds of the mean over peers, for all threads of the node and for its event loop's alone. The
+second term is the protocol's fixed cost, which is nothing beside the two billion parameters of such a model's round.
+
 Linux only (/proc, netlink).
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from statistics import mean, median
 
 from benchmarks.harness import Sample, Say, repeat
 from benchmarks.workers import process_group
 from benchmarks.workers.control import PROGRESS, Workers, started
 from benchmarks.workers.interface import Plan, RoundFigures
+from peers.founding.pacing import usual_chunk_elements
 
 WARM_UP_ROUNDS = 2
 _IDLE_ELEMENTS = 1_000
+_FRONTIER_PARAMETERS = 235 * 10**9
 _MEMORY_ROUNDS = 8
 """For each fragment. In one of them the state is written to the disk."""
 
@@ -81,10 +91,23 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
         **phases,
         "cpu_s_per_peer": cpu_s / len(figures) - commit_cpu_s,
         "commit_cpu_s_per_peer": commit_cpu_s,
+        "node_cpu_s": mean(one.node_cpu_s for one in figures),
+        "loop_cpu_s": mean(one.loop_cpu_s for one in figures),
         "wire_bytes_per_peer": wire_bytes,
         "rss_extra_bytes": extra_bytes,
         "rss_beyond_bytes": extra_bytes - max(one.named_bytes for one in figures),
     }
+
+
+def ns_per_parameter(plan: Plan, rounds: int, say: Say) -> tuple[float, float]:
+    """Measures a node's CPU time twice, idle and with the plan's vector: (all threads, event loop's thread)."""
+    idle, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
+    full, _ = measure(replace(plan, chunk_elements=usual_chunk_elements(_FRONTIER_PARAMETERS)), rounds, say)
+
+    def of(field: str) -> float:
+        return 1e9 * max(0.0, median(one[field] for one in full) - median(one[field] for one in idle)) / plan.elements
+
+    return of("node_cpu_s"), of("loop_cpu_s")
 
 
 def bytes_per_parameter(plan: Plan, say: Say) -> float:

@@ -12,7 +12,7 @@ import msgspec
 from rich.table import Table
 
 from benchmarks import report
-from benchmarks.allreduce.rounds import bytes_per_parameter, measure
+from benchmarks.allreduce.rounds import bytes_per_parameter, measure, ns_per_parameter
 from benchmarks.harness import (
     ELEMENTS_PER_MB,
     Machine,
@@ -82,6 +82,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """
     peak_bytes_per_parameter: float
     """Memory of one peer above that of an idle one; `rounds.py` defines it."""
+    node_ns_per_parameter: float = 0.0
+    loop_ns_per_parameter: float = 0.0
+    """CPU time of a node with guards and ledger, and of its event loop's thread; only in the row of `tapestry`."""
     rms_error: float
     """Relative error of the result, on a sample of its elements; largest of the peers."""
     wire_bps_per_peer: float
@@ -129,6 +132,11 @@ def run(
         # Seconds and bytes are always those of whole vectors.
         peak = bytes_per_parameter(replace(plan, worker=engine.memory_worker or plan.worker, fragments=fragments), say)
         results.append(result(name, plan, samples, incomplete, peak))
+        if name == OURS:
+            node_ns, loop_ns = ns_per_parameter(replace(plan, worker=engine.memory_worker), rounds, say)
+            results[0] = msgspec.structs.replace(
+                results[0], node_ns_per_parameter=node_ns, loop_ns_per_parameter=loop_ns
+            )
     return Document(machine=machine, results=tuple(results))
 
 
@@ -193,6 +201,8 @@ def table(results: Sequence[Result]) -> Table:
         row("beyond MB", "rss_beyond_bytes", 0, 1e6, is_compared=False),
         row("error %", "rms_error", 2, 0.01, is_compared=False),
         row("peak B / param", "peak_bytes_per_parameter", 1, is_compared=False),
+        ["node ns / param", f"{ours.node_ns_per_parameter:.1f}"],
+        ["loop ns / param", f"{ours.loop_ns_per_parameter:.1f}"],
     )
     return report.table(
         ["", *(f"{one.engine}, {one.codec}" for one in results)],

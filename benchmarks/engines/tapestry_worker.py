@@ -6,7 +6,9 @@ residual.
 """
 
 import asyncio
+import dataclasses
 import os
+from itertools import pairwise
 from pathlib import Path
 
 import torch
@@ -17,20 +19,23 @@ from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers.interface import RoundFigures, Seat, Worker
 from swarm import events
 from swarm.chain.run import Run
-from swarm.charter.manifest import Charter, Nesterov
+from swarm.charter.manifest import Charter, Mean, Nesterov
 from swarm.charter.needs import stated
-from swarm.clock import monotonic_s
+from swarm.clock import monotonic_s, process_cpu_s, process_s, thread_cpu_s, unix_s
 from swarm.net.transport import Transport
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.interface import Update
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.round.context import Context
+from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.head import Head
 from swarm.storage.placement import Placement
 from swarm.storage.store import DiskStore, Store
 from swarm.vector.grid import Readable
+
+_TICK_S = 0.1
 
 
 class VectorTrainer:
@@ -151,20 +156,31 @@ class TapestryWorker(Worker):
 
 
 class StoredWorker(TapestryWorker):
-    """With all the memory that a peer needs: a store on a disk, outer momentum, vectors shared with a trainer.
+    """A whole node: guards, a ledger, a store on a disk, outer momentum, and vectors shared with a trainer.
 
-    Memory is measured on it, and `--variant disk` times it. Its round ends when the new state is on the disk, which in
-    a real run is long before the next update.
+    Memory and the time for a parameter are measured on it, and `--variant disk` times it. Its round ends when the new
+    state is on the disk, which in a real run is long before the next update.
     """
 
     async def prepare(self, seat: Seat) -> None:
-        footing, folder = await meet(seat, _with_momentum), seat.rendezvous.folder / f"state-{seat.rank}"
-        await self._begin(seat, footing, DiskStore(folder, chunks=self._chunk_stores(seat, footing.run, folder)))
+        footing, folder = await meet(seat, _as_founded), seat.rendezvous.folder / f"state-{seat.rank}"
+        store = DiskStore(folder, chunks=self._chunk_stores(seat, footing.run, folder))
+        ledger = footing.stack.enter_context(Ledger(folder / LEDGER_NAME, unix_s))
+        await self._begin(seat, dataclasses.replace(footing, ledger=ledger), store)
 
     async def round(self) -> RoundFigures:
+        node_s, loop_s, ticks_s = process_cpu_s(), thread_cpu_s(), [process_s()]
+        ticking = asyncio.create_task(_tick(ticks_s))
         figures = await super().round()
+        await self._footing.ledger.grow()
         await self._engine.checkpoints.finish()
-        return figures
+        ticking.cancel()
+        return dataclasses.replace(
+            figures,
+            node_cpu_s=process_cpu_s() - node_s,
+            loop_cpu_s=thread_cpu_s() - loop_s,
+            stall_s=max(after - before for before, after in pairwise([*ticks_s, process_s()])),
+        )
 
     def _chunk_stores(self, seat: Seat, run: Run, folder: Path) -> ChunkStores:
         descriptor = make_shared_fd()
@@ -188,8 +204,15 @@ def counted_peers(engine: Engine, round_number: int) -> list[int]:
     return [int.from_bytes(bitmap, "little").bit_count() for bitmap in committed.value.contributors]
 
 
-def _with_momentum(seat: Seat, cards: list[Card]) -> Charter:
-    """The benches' charter with the outer step that `tapestry charter new` writes."""
+async def _tick(times_s: list[float]) -> None:
+    while True:
+        await asyncio.sleep(_TICK_S)
+        times_s.append(process_s())
+
+
+def _as_founded(seat: Seat, cards: list[Card]) -> Charter:
+    """The benches' charter with the outer step and the guards that `tapestry charter new` writes."""
     charter = bench_charter(seat, cards)
     training = replace(charter.training, fragments=seat.plan.fragments)
-    return stated(replace(charter, outer=Nesterov(), training=training))
+    aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation
+    return stated(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))

@@ -114,6 +114,11 @@ class RoundFigures:
     """Bytes of frames to peers of other jurisdictions, as a ledger counts them; 0 if the engine does not say."""
     commit_cpu_s: float = 0.0
     """CPU seconds for acting on the average, such as an outer step; 0 for engines that only average."""
+    node_cpu_s: float = 0.0
+    loop_cpu_s: float = 0.0
+    """CPU seconds of the engine's process, and of its event loop's thread; 0 if the engine does not say."""
+    stall_s: float = 0.0
+    """The longest time for which that loop ran no timer."""
     named_bytes: int = 0
     """Bytes of the vectors that any engine needs besides its input: residual, result, encoded result, base and outer
     state; 0 if the engine does not say.

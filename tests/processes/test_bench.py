@@ -30,6 +30,7 @@ def test_two_peers_average_with_the_whole_protocol() -> None:
     for figure in _FIGURES:
         least, greatest = result["spread"][figure]
         assert 0 < least <= result[figure] <= greatest, figure
+    assert result["node_ns_per_parameter"] >= 0 and result["loop_ns_per_parameter"] >= 0
     # Two quantisations and error feedback cost about 1.4 %. A vector without averaging is off by 100 %.
     assert 0.001 < result["rms_error"] < 0.03
     # A peer of two sends half its codes and half the result: one byte per element, a scale per block, little else.
