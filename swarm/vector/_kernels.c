@@ -182,6 +182,44 @@ VECTORISED static float squared_norm(const float *restrict values, size elements
     return sum;
 }
 
+INLINED void round_block(const float *restrict values, size count, float step, float limit,
+                         const uint16_t *restrict noise, uint16_t *restrict codes, float *restrict lost)
+{
+    const float inverse = 1.0f / step;
+    for (size i = 0; i < count; i++) {
+        /* Clipping and flooring are done in integers, because gcc vectorises no float operation that may trap. */
+        const int32_t bits = as_bits(values[i] * inverse), magnitude = -most(-(bits & INT32_MAX), -as_bits(limit));
+        const float moved = as_float(magnitude | (bits & INT32_MIN)) + (float)noise[i] * 0x1p-16f + 0x1p-17f;
+        const int32_t code = (int32_t)moved - ((float)(int32_t)moved > moved);
+        lost[i] = values[i] - (float)code * step;
+        codes[i] = (uint16_t)(code + (int32_t)limit);
+    }
+}
+
+VECTORISED static void round_randomly(const float *values, size elements, size block, const float *steps_K, float limit,
+                                      const uint16_t *noise, uint16_t *codes, float *lost)
+{
+    FOR_BLOCKS(round_block(values + start, count, steps_K[k], limit, noise + start, codes + start, lost + start));
+}
+
+INLINED double folded_squares(const float *restrict values, size count, double *restrict sums)
+{
+    for (size i = 0; i < count; i++)
+        sums[i] = (double)values[i] * values[i];
+    for (size width = count, half; (half = width / 2) > 0; width = half) {
+        for (size i = 0; i < half; i++)
+            sums[i] += sums[half + i];
+        if (width % 2)
+            sums[0] += sums[width - 1];
+    }
+    return sums[0];
+}
+
+VECTORISED static void mean_squares(const float *values, size elements, size block, double *sums, double *means_K)
+{
+    FOR_BLOCKS(means_K[k] = folded_squares(values + start, count, sums) / (double)count);
+}
+
 /* --- arguments --------------------------------------------------------------------------------------------------- */
 
 static PyObject *call_encode(PyObject *Py_UNUSED(module), PyObject *args)
@@ -288,6 +326,45 @@ static PyObject *call_dequantise(PyObject *Py_UNUSED(module), PyObject *args) { 
 
 static PyObject *call_accumulate(PyObject *Py_UNUSED(module), PyObject *args) { return call_decode(args, accumulate); }
 
+static PyObject *call_round_randomly(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 5};
+    Py_buffer *v = a.views;
+    unsigned short limit;
+    if (!PyArg_ParseTuple(args, "y*ny*Hy*w*w*", &v[0], &a.block, &v[1], &limit, &v[2], &v[3], &v[4]))
+        return NULL;
+    const size elements = v[0].len / (size)sizeof(float);
+    const int fits = holds(&a, 0, elements, sizeof(float)) && holds_blocks(&a, 1, elements, sizeof(float))
+                     && holds(&a, 2, elements, sizeof(uint16_t)) && holds(&a, 3, elements, sizeof(uint16_t))
+                     && holds(&a, 4, elements, sizeof(float));
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        round_randomly(v[0].buf, elements, a.block, v[1].buf, limit, v[2].buf, v[3].buf, v[4].buf);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return fits ? Py_NewRef(Py_None) : NULL;
+}
+
+static PyObject *call_mean_squares(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 2};
+    if (!PyArg_ParseTuple(args, "y*nw*", &a.views[0], &a.block, &a.views[1]))
+        return NULL;
+    const size elements = a.views[0].len / (size)sizeof(float);
+    const int fits = holds(&a, 0, elements, sizeof(float)) && holds_blocks(&a, 1, elements, sizeof(double));
+    double *sums = fits ? PyMem_Calloc((size_t)least(a.block, elements), sizeof(double)) : NULL;
+    PyObject *outcome = sums ? Py_NewRef(Py_None) : fits ? PyErr_NoMemory() : NULL;
+    if (sums) {
+        Py_BEGIN_ALLOW_THREADS
+        mean_squares(a.views[0].buf, elements, a.block, sums, a.views[1].buf);
+        Py_END_ALLOW_THREADS
+    }
+    PyMem_Free(sums);
+    release(&a);
+    return outcome;
+}
+
 static PyMethodDef METHODS[] = {
     {"encode", call_encode, METH_VARARGS, "encode(values_N, block, limit, bits_K, codes_N, lost_N | None) -> largest"},
     {"check", call_check, METH_VARARGS, "check(codes_N, block, bits_K, max_bits, limit) -> what is wrong"},
@@ -296,6 +373,9 @@ static PyMethodDef METHODS[] = {
     {"squares", call_squares, METH_VARARGS, "squares(codes_N, block, bits_K) -> the sum of the squared values"},
     {"checksum", call_checksum, METH_VARARGS, "checksum(values_N) -> the sum of their bits, modulo 2**32"},
     {"squared_norm", call_squared_norm, METH_VARARGS, "squared_norm(values_N) -> the sum of their squares"},
+    {"round_randomly", call_round_randomly, METH_VARARGS,
+     "round_randomly(values_N, block, steps_K, limit, noise_N, codes_N, lost_N)"},
+    {"mean_squares", call_mean_squares, METH_VARARGS, "mean_squares(values_N, block, means_K)"},
     {NULL, NULL, 0, NULL},
 };
 

@@ -122,13 +122,18 @@ static inline int holds(const Arguments *arguments, int index, size items, size 
     return 0;
 }
 
-/* Whether buffer `index` holds the scales of so many elements, else sets a ValueError. */
-static inline int holds_scales(const Arguments *arguments, int index, size elements)
+/* Whether buffer `index` holds an item for each block of so many elements, else sets a ValueError. */
+static inline int holds_blocks(const Arguments *arguments, int index, size elements, size width)
 {
     if (arguments->block >= 1)
-        return holds(arguments, index, blocks_of(elements, arguments->block), sizeof(uint16_t));
+        return holds(arguments, index, blocks_of(elements, arguments->block), width);
     PyErr_Format(PyExc_ValueError, "a block needs at least one element, got %zd", arguments->block);
     return 0;
+}
+
+static inline int holds_scales(const Arguments *arguments, int index, size elements)
+{
+    return holds_blocks(arguments, index, elements, sizeof(uint16_t));
 }
 
 #endif

@@ -12,7 +12,6 @@ every CPU. The sender keeps the loss from clipping and rounding in its residual.
 Shape letters: N elements of a slice, K blocks, B elements of a block.
 """
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
@@ -21,13 +20,13 @@ import numpy.typing as npt
 from swarm.errors import ProtocolError
 from swarm.vector.floats import Bfloat16Codec
 from swarm.vector.grid import Vector
+from swarm.vector.kernels import kernels
 
 Words = npt.NDArray[np.uint16]
 """Codes, noise, masks and sums: integers modulo 2**16."""
 
 WORD = np.dtype("<u2")
 """An element on the wire."""
-_TILE_ELEMENTS = 65_536
 _RANGES = Bfloat16Codec()
 
 
@@ -64,22 +63,7 @@ class SecureCodes:
         assert x_N.shape == noise_N.shape == lost_N.shape, (x_N.shape, noise_N.shape, lost_N.shape)
         codes_N = np.empty(x_N.size, np.uint16)
         steps_K = ranges_K / np.float32(self.zero)
-        inverse_K = np.float32(1) / steps_K
-        limit = np.float32(self.zero)
-        scratch = np.empty(min(self._tile, x_N.size), np.float32)
-        for tile, blocks in self._tiles(x_N.size):
-            rows = (blocks.stop - blocks.start, -1)
-            code_n, lost_n = scratch[: tile.stop - tile.start], lost_N[tile]
-            np.multiply(x_N[tile].reshape(rows), inverse_K[blocks, None], out=code_n.reshape(rows))
-            np.clip(code_n, -limit, limit, out=code_n)
-            np.multiply(noise_N[tile], np.float32(2.0**-16), out=lost_n)
-            code_n += lost_n
-            code_n += np.float32(2.0**-17)
-            np.floor(code_n, out=code_n)
-            np.multiply(code_n.reshape(rows), steps_K[blocks, None], out=lost_n.reshape(rows))
-            np.subtract(x_N[tile], lost_n, out=lost_n)
-            code_n += limit
-            np.copyto(codes_N[tile], code_n, casting="unsafe")
+        kernels.round_randomly(x_N, self.block_elements, steps_K, self.zero, noise_N, codes_N, lost_N)
         return codes_N
 
     def is_sum(self, sum_N: Words, total_weight: int) -> bool:
@@ -89,10 +73,11 @@ class SecureCodes:
     def decode_sum(self, sum_N: Words, ranges_K: Vector, total_weight: int, out_N: Vector) -> Vector:
         """The weighted sum of the decoded values, float32 [N], written to `out_N`."""
         steps_K = ranges_K / np.float32(self.zero)
-        for tile, blocks in self._tiles(sum_N.size):
-            np.subtract(sum_N[tile], np.float32(total_weight * self.zero), out=out_N[tile])
-            rows_RB = out_N[tile].reshape(blocks.stop - blocks.start, -1)
-            rows_RB *= steps_K[blocks, None]
+        np.copyto(out_N, sum_N)
+        out_N -= np.float32(total_weight * self.zero)
+        whole = sum_N.size // self.block_elements
+        out_N[: whole * self.block_elements].reshape(whole, self.block_elements)[:] *= steps_K[:whole, None]
+        out_N[whole * self.block_elements :] *= steps_K[whole:]
         return out_N
 
     def next_ranges(self, mean_N: Vector, statistics: int = 0, *, kappa: float, floor_rms: float) -> Vector:
@@ -102,27 +87,12 @@ class SecureCodes:
         hardly raise their block's root mean square.
         """
         squares_K = np.empty(self.blocks(mean_N.size), np.float64)
-        for tile, blocks in self._tiles(mean_N.size):
-            rows_RB = mean_N[tile].reshape(blocks.stop - blocks.start, -1).astype(np.float64)
-            squares_K[blocks] = _halved(np.multiply(rows_RB, rows_RB, out=rows_RB)) / rows_RB.shape[1]
+        kernels.mean_squares(mean_N, self.block_elements, squares_K)
         # Only operations that IEEE 754 rounds correctly are used, in a fixed order: + * / and square roots.
         ranges_K = kappa * np.maximum(np.sqrt(squares_K), floor_rms)
         moves = np.abs(mean_N[:statistics])
         np.maximum.at(ranges_K, np.arange(moves.size) // self.block_elements, 2 * moves)
         return _RANGES.decode(_RANGES.encode(ranges_K.astype(np.float32)), ranges_K.size)
-
-    @property
-    def _tile(self) -> int:
-        return max(1, _TILE_ELEMENTS // self.block_elements) * self.block_elements
-
-    def _tiles(self, elements: int) -> Iterator[tuple[slice, slice]]:
-        """Tiles of whole blocks, then a short last block alone; each with its blocks."""
-        whole = elements - elements % self.block_elements
-        for start in range(0, whole, self._tile):
-            stop = min(start + self._tile, whole)
-            yield slice(start, stop), slice(start // self.block_elements, stop // self.block_elements)
-        if whole < elements:
-            yield slice(whole, elements), slice(whole // self.block_elements, self.blocks(elements))
 
 
 def pack_ranges(ranges_K: Vector) -> bytes:
@@ -136,14 +106,3 @@ def unpack_ranges(data: bytes, blocks: int) -> Vector:
     if not (ranges_K > 0).all():
         raise ProtocolError("a range of a secure sum that is not above zero")
     return ranges_K
-
-
-def _halved(rows_RB: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-    """The sum of every row, shape (R,). Adding halves until one column is left fixes the order of additions."""
-    while (width := rows_RB.shape[1]) > 1:
-        half = width // 2
-        folded = rows_RB[:, :half] + rows_RB[:, half : 2 * half]
-        if width % 2:
-            folded[:, 0] += rows_RB[:, -1]
-        rows_RB = folded
-    return rows_RB[:, 0]

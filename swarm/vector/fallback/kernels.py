@@ -15,6 +15,7 @@ import torch
 from swarm.vector.fallback.few_bits import from_bfloat16
 from swarm.vector.grid import MIN_SCALE_BITS, Codes, ScaleBits, Vector
 
+_Words = npt.NDArray[np.uint16]
 _TILE_ELEMENTS = 262_144
 """As long as a default chunk. Smaller tiles fit a nearer cache, but their additional calls cost more than they gain."""
 _ROUNDER = np.float32(1.5 * 2.0**23)
@@ -121,6 +122,30 @@ def squared_norm(values_N: Vector) -> float:
 def checksum(values_N: Vector) -> int:
     """The sum of the values' bits as unsigned integers, modulo 2**32."""
     return int(np.add.reduce(values_N.view(np.uint32), dtype=np.uint32))
+
+
+def round_randomly(
+    values_N: Vector, block: int, steps_K: Vector, limit: int, noise_N: _Words, codes_N: _Words, lost_N: Vector
+) -> None:
+    """The codes of secure sums and their losses, as `swarm.vector.secure_codes` defines them. Values are finite."""
+    for tile, blocks in _tiles(values_N.size, block):
+        steps_R1, rows = steps_K[blocks, None], (blocks.stop - blocks.start, -1)
+        scaled_n = np.clip(values_N[tile].reshape(rows) * (1 / steps_R1), -limit, limit).ravel()
+        code_n = np.floor(scaled_n + noise_N[tile] * np.float32(2.0**-16) + np.float32(2.0**-17))
+        lost_N[tile] = values_N[tile] - (code_n.reshape(rows) * steps_R1).ravel()
+        codes_N[tile] = code_n + limit
+
+
+def mean_squares(values_N: Vector, block: int, means_K: npt.NDArray[np.float64]) -> None:
+    """The mean square of each block. Adding halves until one value is left gives the same bits on every CPU."""
+    for tile, blocks in _tiles(values_N.size, block):
+        rows_RB = sums_RB = np.square(values_N[tile].reshape(blocks.stop - blocks.start, -1), dtype=np.float64)
+        while half := (width := sums_RB.shape[1]) // 2:
+            sums_RB[:, :half] += sums_RB[:, half : 2 * half]
+            if width % 2:
+                sums_RB[:, 0] += sums_RB[:, -1]
+            sums_RB = sums_RB[:, :half]
+        means_K[blocks] = sums_RB[:, 0] / rows_RB.shape[1]
 
 
 def _have_codes(is_chosen_K: npt.NDArray[np.bool_], codes_N: Codes, block: int) -> bool:

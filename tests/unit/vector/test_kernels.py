@@ -180,3 +180,17 @@ def test_sums_count_each_value_once(by: ModuleType, elements: int) -> None:
 def test_a_norm_shows_an_unfit_value_at_any_place(by: ModuleType, bad: float) -> None:
     for values in np.where(np.eye(150), bad, 1).astype(np.float32):
         assert not np.isfinite(by.squared_norm(values))
+
+
+@pytest.mark.parametrize(("elements", "block"), [*SIZES, (10_001, 4096)])
+def test_the_loops_of_secure_sums_give_the_same_bits(elements: int, block: int) -> None:
+    rng, values, blocks = np.random.default_rng(0), values_of(elements), -(-elements // block)
+    steps, noise = rng.uniform(1e-3, 1, blocks).astype(np.float32), rng.integers(0, 2**16, elements, np.uint16)
+
+    def outputs(by: ModuleType) -> list[bytes]:
+        codes, lost, means = np.empty_like(noise), np.empty_like(values), np.empty(blocks)
+        by.round_randomly(values, block, steps, 127, noise, codes, lost)
+        by.mean_squares(values, block, means)
+        return [each.tobytes() for each in (codes, lost, means)]
+
+    assert outputs(kernels) == outputs(plain_kernels)
