@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.founding.pacing import LONG, needed_fragments, usual_outer, with_codec
+from peers.founding.pacing import LONG, usual_fragments, usual_outer, with_codec
 from peers.founding.presets import Preset, with_ranges
 from peers.founding.recipe import usual_decay
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS
@@ -88,7 +88,7 @@ def _in_step(charter: Charter, options: RunOptions) -> Charter:
 
     `--rounds` counts the rounds of each fragment.
     """
-    training, rounds = replace(charter.training, fragments=needed_fragments(charter)), options.rounds
+    training, rounds = replace(charter.training, fragments=usual_fragments(charter)), options.rounds
     made_steps = training.round_steps * training.fragments  # a privacy budget must count all of them
     training = replace(training, waits=True, inner_steps=made_steps, round_seconds=options.round_seconds or 0.0)
     if not training.round_seconds:  # the warm-up then counts one peer's steps

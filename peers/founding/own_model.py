@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from peers.data.tokenizer import TOKENIZER_NAME
 from peers.founding.options import RunOptions
-from peers.founding.pacing import PRETRAINED, needed_fragments, usual_chunk_elements, with_codec
+from peers.founding.pacing import PRETRAINED, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.presets import Preset, link_round_seconds
 from peers.models.hub import CONFIG_NAME
 from swarm.charter.manifest import Charter, Mean, Quorum, RateDecay, Weights
@@ -57,7 +57,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         weights=Weights(policy="tokens"),
         quorum=Quorum(kind="committee"),
     )
-    training = replace(training, fragments=needed_fragments(charter))
+    training = replace(training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
     usual_s = min(MAX_ROUND_S, max(_LEAST_ROUND_S, link_round_seconds(charter, options.link_mbit)))
     return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))

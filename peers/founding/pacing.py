@@ -18,8 +18,6 @@ _WORTH = 0.03
 _FRAGMENTS = 4
 _MOST_FRAGMENT_ELEMENTS = 2_250_000_000
 """9 GB of float32. A node holds a few such vectors beside its state, and a job hands one over in each round."""
-_LARGE = 2**28
-"""Parameters from which it matters that a run with one fragment holds its state twice: a gigabyte."""
 _MOST_CHUNKS = 2**16
 """Beyond so many, chunks grow again: every round hashes a leaf for each, and the ledger has lines for each."""
 _MOST_CHUNK_ELEMENTS = 2**20
@@ -102,13 +100,8 @@ def _phase_s(charter: Charter, options: RunOptions) -> float:
 
 
 def usual_fragments(charter: Charter) -> int:
-    """Fragments for trainers that go on during rounds."""
+    """Also for trainers that wait for their rounds, because a run with one fragment holds its state twice."""
     return min(fragments_by_size(charter), charter.training.inner_steps)
-
-
-def needed_fragments(charter: Charter) -> int:
-    """Fragments where only memory speaks for more than one."""
-    return usual_fragments(charter) if charter.model.parameters >= _LARGE else 1
 
 
 def fragments_by_size(charter: Charter) -> int:
@@ -117,10 +110,10 @@ def fragments_by_size(charter: Charter) -> int:
     return max(1, min(wanted, -(-parameters // charter.reduce.chunk_elements) // CHUNKS_A_FRAGMENT))
 
 
-def usual_chunk_elements(parameters: int) -> int:
+def usual_chunk_elements(parameters: int, most_elements: int = _MOST_CHUNK_ELEMENTS) -> int:
     """Elements of a chunk. Every frame costs its sender 400 bytes of disk for good, so large models get large ones."""
     elements = Reduce().chunk_elements
-    while elements < _MOST_CHUNK_ELEMENTS and parameters >= 2 * elements * _LEAST_CHUNKS * _FRAGMENTS:
+    while elements < most_elements and parameters >= 2 * elements * _LEAST_CHUNKS * _FRAGMENTS:
         elements *= 2
     while elements < MAX_CHUNK_ELEMENTS and parameters > elements * _MOST_CHUNKS:
         elements *= 2
