@@ -97,6 +97,9 @@ anyrules: setup #: 3,000 schedules under any due rule and quorum, with secure su
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 20000000 --count 3000 --processes $$(nproc)
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 40000000 --count 1000 --processes $$(nproc)
 
+threads: setup #: 300 schedules in which worker threads are late at random
+	$(BIN)/python -m tests.simulated.chaos.schedules --seed 50000000 --count 300 --processes $$(nproc)
+
 upgraded: setup #: 300 schedules that begin from stored states of 0.8 and 0.9
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 30000000 --count 300 --processes $$(nproc)
 
@@ -144,6 +147,9 @@ titan: setup .cache/titan/.ready #: torchtitan jobs of many meshes: exact hand-o
 cluster: setup .cache/titan/.ready #: a consortium of three clusters in network namespaces, a requeued job, and fifty kills (20 minutes)
 	for part in quality requeue; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
 	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
+
+nodes: setup #: real nodes with 2 B parameters beside doctor's prediction, and with 56,051 chunks a round (23 GB, 60 GB of disk)
+	for part in nodes chunks; do $(BIN)/python -m tests.lab.cluster.$$part --out benchmarks/results/cluster/$$part.json || exit; done
 
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
 	$(BIN)/python -m tests.lab.unequal

@@ -32,12 +32,12 @@ keeps no peak of these two. The second peak is that of an idle peer: interpreter
 The input vector counts, and so does a base that node and trainer share. A model and its inner optimizer do not: they
 are the trainer's.
 
-So is a whole node's time for a parameter, with guards, ledger and disk, and with the chunks of a 235 B model:
+So is a whole node's time for a parameter, with guards, ledger and disk, and with the chunks that clusters get:
 
     (CPU time of a round with the vector asked for - that with 1,000 elements) / parameters
 
 It is the median over rounds of the mean over peers, for all threads of the node and for its event loop's alone. The
-second term is the protocol's fixed cost, which is nothing beside the two billion parameters of such a model's round.
+second term is the protocol's fixed cost, which is nothing beside the two billion parameters of a large model's round.
 
 Linux only (/proc, netlink).
 """
@@ -51,11 +51,10 @@ from benchmarks.harness import Sample, Say, repeat
 from benchmarks.workers import process_group
 from benchmarks.workers.control import PROGRESS, Workers, started
 from benchmarks.workers.interface import Plan, RoundFigures
-from peers.founding.pacing import usual_chunk_elements
+from peers.founding.clusters import CHUNK_ELEMENTS
 
 WARM_UP_ROUNDS = 2
 _IDLE_ELEMENTS = 1_000
-_FRONTIER_PARAMETERS = 235 * 10**9
 _MEMORY_ROUNDS = 8
 """For each fragment. In one of them the state is written to the disk."""
 
@@ -102,7 +101,7 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
 def ns_per_parameter(plan: Plan, rounds: int, say: Say) -> tuple[float, float]:
     """Measures a node's CPU time twice, idle and with the plan's vector: (all threads, event loop's thread)."""
     idle, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
-    full, _ = measure(replace(plan, chunk_elements=usual_chunk_elements(_FRONTIER_PARAMETERS)), rounds, say)
+    full, _ = measure(replace(plan, chunk_elements=CHUNK_ELEMENTS), rounds, say)
 
     def of(field: str) -> float:
         return 1e9 * max(0.0, median(one[field] for one in full) - median(one[field] for one in idle)) / plan.elements

@@ -10,11 +10,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.founding.pacing import fragments_by_size, with_codec
+from peers.founding.pacing import fragments_by_size, usual_chunk_elements, with_codec
 from peers.founding.recipe import (
     LEAST_ROUND_S,
     LEAST_STEP_S,
-    NODE_NS_A_PARAMETER,
+    NODE_CORES,
     active_parameters,
     link_seconds,
     node_seconds,
@@ -26,6 +26,8 @@ from swarm.charter.manifest import Charter, Deadlines
 from swarm.charter.rules import MAX_INNER_STEPS, MAX_ROUND_S
 from swarm.charter.sizes import part_bytes
 
+CHUNK_ELEMENTS = 2**22
+"""Fast links carry such a chunk at once, and the event loop's work and the ledger's lines are per chunk."""
 _PASS_STEPS = 100
 _SPARE = 1.25
 """Links and nodes also serve newcomers, and rest while a round is formed and voted on."""
@@ -34,12 +36,14 @@ _SLOWEST_SHARE = 0.5
 
 
 def with_rounds(charter: Charter, options: RunOptions) -> Charter:
-    """Adds fragments, codec, inner steps, the round's seconds and deadlines to a charter with a batch and chunks."""
+    """Adds chunks, fragments, codec, inner steps, the round's seconds and deadlines to a charter with a batch."""
+    chunk_elements = usual_chunk_elements(charter.model.parameters, CHUNK_ELEMENTS)
+    charter = replace(charter, reduce=replace(charter.reduce, chunk_elements=chunk_elements))
     step_s = _step_seconds(charter, options)
     fragments = min(fragments_by_size(charter), options.inner_steps or MAX_INNER_STEPS)
     round_s = options.round_seconds or step_s * max(1, round((options.inner_steps or _PASS_STEPS) / fragments))
     charter = with_codec(charter, options.codec or "int8")
-    is_slow = link_seconds(charter, options) > max(node_seconds(charter), round_s * fragments / _SPARE)
+    is_slow = link_seconds(charter, options) > max(node_seconds(charter, options), round_s * fragments / _SPARE)
     if is_slow and not (options.codec or options.is_secure or options.rounds):
         charter = with_codec(charter, "int2")
     if not options.round_seconds:
@@ -54,7 +58,8 @@ def with_rounds(charter: Charter, options: RunOptions) -> Charter:
         round_seconds=options.round_seconds or float(math.ceil(round_s)),
     )
     link_bps = options.link_mbit * 1e6
-    node_bps = 8e9 * part_bytes(charter.reduce) / NODE_NS_A_PARAMETER  # a node fills no link faster than this
+    # A node fills no link faster than this.
+    node_bps = 8 * part_bytes(charter.reduce) * charter.model.parameters / node_seconds(charter, options)
     deadlines = Deadlines(
         slowest_bps=int(rounded(min(_SLOWEST_SHARE * link_bps, node_bps))),
         fastest_bps=max(Deadlines().fastest_bps, int(link_bps)),
@@ -65,7 +70,7 @@ def with_rounds(charter: Charter, options: RunOptions) -> Charter:
 def document(charter: Charter, options: RunOptions) -> dict[str, Any]:
     """The predicted pass, for `--json`."""
     training, step_s = charter.training, _step_seconds(charter, options)
-    link_s, node_s = link_seconds(charter, options), node_seconds(charter)
+    link_s, node_s = link_seconds(charter, options), node_seconds(charter, options)
     steps_s, moving_s = (
         training.round_seconds * training.fragments or training.inner_steps * step_s,
         max(link_s, node_s),
@@ -94,7 +99,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
         "predicted for clusters; no real cluster has run it:",
         f"  a step takes {plan['step_s']:.3g} s, with {plan['active_parameters']:,} active parameters",
         f"  a pass over {counted(plan['fragments'], 'fragment')} takes {in_time(plan['pass_s'])}: the link needs "
-        f"{in_time(plan['link_s'])} of it, and the node {in_time(plan['node_s'])}",
+        f"{in_time(plan['link_s'])} of it, and a node with {NODE_CORES} cores {in_time(plan['node_s'])}",
         f"  {limit[plan['limit']]}",
     ]
     if charter.training.waits:
@@ -122,4 +127,4 @@ def _step_seconds(charter: Charter, options: RunOptions) -> float:
 
 
 def _moving_seconds(charter: Charter, options: RunOptions) -> float:
-    return max(link_seconds(charter, options), node_seconds(charter))
+    return max(link_seconds(charter, options), node_seconds(charter, options))

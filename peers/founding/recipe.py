@@ -27,8 +27,11 @@ GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
 """Speeds in training: of a gaming GPU, and of one or two cores."""
 CLUSTER_TFLOPS, USUAL_CLUSTERS = 1000.0, 3
 """A peer of this speed or more is planned as a cluster. Without `--peers`, a run has so many of them."""
-NODE_NS_A_PARAMETER = 25.0
-"""A node's time for each parameter of a round, with guards and ledger. Measured at 34 M parameters in int8."""
+_NODE_NS, _SENT_NS, _SECURE_FACTOR = 12.0, 24.0, 1.35
+"""A node's CPU time for a parameter of a round, and for one that another peer owns, on a 2 GHz Xeon. Fitted to
+`tapestry bench allreduce`, and to `tests.lab.cluster.nodes` with 300 M parameters."""
+NODE_CORES, _NODE_SPEED_UP = 8, 4.0
+"""Plans assume that a node has so many cores, and keeps half of them busy."""
 _CLUSTER_STEP_S, _MOST_CLUSTER_STEP_TOKENS = 15.0, 2**22
 """So long a step gives each GPU several sequences of a 70 B model."""
 LEAST_ROUND_S = 1.0
@@ -206,16 +209,21 @@ def link_seconds(charter: Charter, options: RunOptions) -> float:
     return bits * charter.model.parameters / (options.link_mbit * 1e6)
 
 
-def node_seconds(charter: Charter) -> float:
-    """A node's time for the same."""
-    return NODE_NS_A_PARAMETER * 1e-9 * charter.model.parameters
+def node_cpu_seconds(charter: Charter, options: RunOptions) -> float:
+    """A node's CPU time for the same."""
+    each_ns = _NODE_NS + _SENT_NS * (1 - 1 / max(2, options.peers or USUAL_CLUSTERS))
+    return 1e-9 * each_ns * (_SECURE_FACTOR if is_secure(charter, options) else 1) * charter.model.parameters
+
+
+def node_seconds(charter: Charter, options: RunOptions) -> float:
+    return node_cpu_seconds(charter, options) / _NODE_SPEED_UP
 
 
 def waiting_seconds(charter: Charter, options: RunOptions) -> float:
     """The time that trainers wait for the rounds of all fragments. PCs wait noticeably only for secure sums."""
     if is_for_clusters(charter.model, options):
         waits = options.is_secure or charter.training.waits
-        return waits * max(link_seconds(charter, options), node_seconds(charter))
+        return waits * max(link_seconds(charter, options), node_seconds(charter, options))
     return is_secure(charter, options) * link_seconds(charter, options)
 
 

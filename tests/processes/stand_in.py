@@ -22,6 +22,8 @@ from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SHARED_VARIABLE
 STEPS_S = 0.4
 """Well below the shortest deadline of a round, so that built-in trainers wait for it."""
 LOSS = 5.0
+_PIECE = 2**21
+"""A larger update repeats itself, which saves time and memory."""
 
 
 def train(node: TrainerEnd) -> None:
@@ -37,7 +39,9 @@ def train(node: TrainerEnd) -> None:
             case messages.Base(round=awaited):
                 node.send(messages.Progress(awaited, steps, LOSS, tokens, tokens / STEPS_S))
             case None:
-                update_F[:] = random.normal(0.0, training.inner_lr, update_F.size).astype(np.float32)
+                noise_n = random.normal(0.0, training.inner_lr, min(update_F.size, _PIECE)).astype(np.float32)
+                for start in range(0, update_F.size, _PIECE):
+                    update_F[start : start + _PIECE] = noise_n[: update_F.size - start]
                 node.send(messages.UpdateMade(awaited, tokens, LOSS, steps, tokens / STEPS_S, STEPS_S / steps))
                 awaited = 0
             case messages.Release():

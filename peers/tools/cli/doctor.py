@@ -87,7 +87,7 @@ def doctor(
     of_run = needs.rungs(llamas(optimizer), planned) if run is None else needs.needs(run, planned)
     of_gateway = None
     if run is not None and config is not None:
-        of_gateway = gateway.predicted(run, link_bps, checkpoints)
+        of_gateway = gateway.predicted(run, link_bps, checkpoints, is_here=gpu_gb is None)
         of_run.insert(0, good("model", needs.planned_in_words(run)))
     if run is not None and not joins:
         of_run += needs.days(run, needs.USUAL_OTHERS, planned.choices, link_bps)

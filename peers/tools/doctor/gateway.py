@@ -1,22 +1,31 @@
 """Predicts what a cluster's gateway takes of its host, of its link, and of the folder that it shares with its job."""
 
-import math
 from dataclasses import dataclass
+from statistics import median
+
+import numpy as np
 
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
-from peers.founding.recipe import node_seconds
+from peers.founding.recipe import NODE_CORES, node_cpu_seconds
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_mbit_s, in_time
 from peers.tools.doctor.finding import Finding, good
 from swarm.charter.manifest import Charter
 from swarm.charter.sizes import FLOAT_BYTES, state_bytes
+from swarm.clock import thread_cpu_s
+from swarm.vector.digest import chunk_bytes, chunk_digest
+from swarm.vector.stored import INT8_CODEC
 
-_TFLOPS, _LINK_BPS = 25_600.0, 10e9
+TFLOPS, _LINK_BPS = 25_600.0, 10e9
 """The assumed cluster has 64 GPUs of 400 TFLOP/s."""
 _CORES_BESIDE_NODE = 2
 """For the gateway's own process, and the libp2p daemon."""
+_BUFFERED_CHUNKS = 24
+"""Open sums, frames and the threads' scratch memory, in chunks of float32."""
+_PROBE_NS = 2.5
+"""The time of `slowness` for an element on the machine of `node_cpu_seconds`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +51,7 @@ class GatewayNeeds:
         rows = {
             "memory": f"{in_bytes(self.memory_bytes)} and no GPU, or {in_bytes(self.least_memory_bytes)} {in_files}",
             "disk": f"{in_bytes(self.disk_bytes)}, or {in_bytes(self.most_disk_bytes)} {in_files}",
-            "cores": f"{self.cores}; its node computes for {in_time(self.round_cpu_s)} a round",
+            "cores": f"{self.cores}; a round takes its node {in_time(self.round_cpu_s)} of CPU time",
             "folder traffic": f"{in_bytes(self.folder_round_bytes)} a round with "
             f"{counted(self.fragments, 'fragment')}, and the folder holds no more; {in_bytes(self.folder_model_bytes)} "
             "at each start of a job, and in every third pass for the held-out score",
@@ -52,25 +61,42 @@ class GatewayNeeds:
         return [good(f"a gateway's {name}", f"predicted {text}") for name, text in rows.items()]
 
 
-def predicted(run: Charter, link_bps: float | None, checkpoints: int) -> GatewayNeeds:
+def predicted(run: Charter, link_bps: float | None, checkpoints: int, *, is_here: bool) -> GatewayNeeds:
     """For the run of this model that `tapestry found` would write for clusters."""
-    link_bps = link_bps or _LINK_BPS
-    options = RunOptions(sequence_length=run.training.sequence_length, tflops=_TFLOPS, link_mbit=link_bps / 1e6)
-    run = with_settings(run, options)
+    link_mbit = (link_bps or _LINK_BPS) / 1e6
+    options = RunOptions(sequence_length=run.training.sequence_length, tflops=TFLOPS, link_mbit=link_mbit)
+    return needs_in(with_settings(run, options), options, checkpoints, slowness() if is_here else 1.0)
+
+
+def slowness() -> float:
+    """This processor's time for quantising and hashing, as a multiple of the time that plans assume."""
+    chunks_Cn = np.tile(np.linspace(-1, 1, 2**20, dtype=np.float32), (16, 1))  # more than most caches hold
+
+    def probe_ns() -> float:
+        began_s = thread_cpu_s()
+        for chunk_n in chunks_Cn:
+            INT8_CODEC.encode(chunk_n)
+            chunk_digest(chunk_bytes(chunk_n))
+        return 1e9 * (thread_cpu_s() - began_s) / chunks_Cn.size
+
+    return median(probe_ns() for _ in range(9)) / _PROBE_NS
+
+
+def needs_in(run: Charter, options: RunOptions, checkpoints: int, slowness: float) -> GatewayNeeds:
     parameters, fragments = run.model.parameters, run.training.fragments
     in_memory = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints))
     in_files = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints, memory_bytes=1))
-    cpu_s = node_seconds(run) / fragments
+    buffers_bytes = _BUFFERED_CHUNKS * FLOAT_BYTES * run.reduce.chunk_elements
     return GatewayNeeds(
         fragments=fragments,
-        memory_bytes=in_memory.memory_bytes,
+        memory_bytes=in_memory.memory_bytes + buffers_bytes,
         disk_bytes=in_memory.disk_bytes,
-        least_memory_bytes=in_files.memory_bytes,
+        least_memory_bytes=in_files.memory_bytes + buffers_bytes,
         most_disk_bytes=in_files.disk_bytes,
-        cores=_CORES_BESIDE_NODE + math.ceil(cpu_s / run.training.round_seconds),
-        round_cpu_s=cpu_s,
+        cores=_CORES_BESIDE_NODE + NODE_CORES,
+        round_cpu_s=slowness * node_cpu_seconds(run, options) / fragments,
         folder_round_bytes=2 * FLOAT_BYTES * parameters // fragments,
         folder_model_bytes=FLOAT_BYTES * parameters,
         download_bytes=state_bytes(run.outer) * parameters,
-        link_bps=link_bps,
+        link_bps=1e6 * options.link_mbit,
     )

@@ -85,7 +85,7 @@ def test_typed_values_stay_and_get_a_warning_if_they_do_not_fit() -> None:
     assert charter.training.inner_steps == 2 and "raise --inner-steps" in clusters.warnings(charter, options)[0]
 
 
-@pytest.mark.parametrize(("parameters", "fragments"), [(10**8, 1), (10**9, 4), (MOE, 105)])
+@pytest.mark.parametrize(("parameters", "fragments"), [(10**6, 1), (10**7, 2), (10**8, 4), (10**9, 4), (MOE, 105)])
 def test_a_large_model_has_fragments_under_secure_sums_too(parameters: int, fragments: int) -> None:
     charter, _ = planned(parameters, aggregation="secure_sum", rounds=50)
     training, decay = charter.training, charter.lr_decay
@@ -96,7 +96,9 @@ def test_a_large_model_has_fragments_under_secure_sums_too(parameters: int, frag
 def test_the_wait_for_secure_sums_is_in_the_plan() -> None:
     charter, options = planned(DENSE, aggregation="secure_sum", link_mbit=1e5)
     plan = clusters.document(charter, options)
-    assert plan["pass_s"] == pytest.approx(charter.training.inner_steps * plan["step_s"] + node_seconds(charter))
+    assert plan["pass_s"] == pytest.approx(
+        charter.training.inner_steps * plan["step_s"] + node_seconds(charter, options)
+    )
     assert summary.plan_document(charter, options)["decayed_day"] == pytest.approx(90)
 
 
@@ -123,5 +125,5 @@ def test_a_large_model_of_ones_own_has_fragments(tmp_path: Path, monkeypatch: py
         "peers.models.state_dict.read_state_dict", lambda _: SimpleNamespace(named_in=lambda model: model)
     )
     options = RunOptions(adopt=tmp_path / "net.safetensors")
-    charters = (own_model.PRESET.complete(founded(size, RunOptions()), options) for size in (1e8, 1e9))
+    charters = (own_model.PRESET.complete(founded(size, RunOptions()), options) for size in (1e6, 1e8))
     assert [charter.training.fragments for charter in charters] == [1, 4]

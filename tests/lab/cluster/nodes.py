@@ -1,0 +1,150 @@
+"""Real nodes make rounds of a large model, beside `doctor`'s prediction: `make lab NAME=nodes`.
+
+`found` plans the run as for clusters. Each peer is `tapestry peer` with guards, ledger and disk. Its trainer is a
+stand-in that hands over noise, because no machine here holds a job of that size. The first peer keeps its vectors in
+memory. The others keep them in files if memory is short. Times are those of the second pass over the fragments, since
+the first one also takes the memory for momentum and residual.
+"""
+
+import argparse
+import json
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from msgspec.structs import replace
+
+from benchmarks.harness import available_memory_bytes, commit, fingerprint, say, to_json
+from benchmarks.workers.process_group import cpu_s
+from peers.founding.options import RunOptions
+from peers.machine import trainer_memory
+from peers.tools.doctor import gateway
+from swarm import events
+from swarm.charter import files
+from swarm.charter.manifest import Charter, Genesis
+from swarm.charter.signing import SignedCharter, sign_charter
+from swarm.identity.key import Identity
+from tests.lab.billion.__main__ import config_of
+from tests.lab.billion.watch import Watch
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import write_data
+from tests.processes.processes import STAND_IN, Peer, digests_of, entrance_of, tapestry, wait_for
+from tests.summary import write_summary
+
+WITHIN, LOOP_BAR_NS = 0.2, 3.0
+_LIMIT_S = 1800.0
+_TIMED_ROUNDS = 3
+_WITHOUT_A_MODEL = """
+from peers.cli import main
+from peers.machine import trainer_memory
+trainer_memory.in_float32 = lambda *_, **__: trainer_memory.Taken(0, 0)
+main()
+"""
+"""A peer would else leave room for its trainer's model, and the stand-in has none."""
+
+
+def found(folder: Path, parameters: float, keys: list[Path]) -> Charter:
+    """These keys replace the bootstrap node in genesis, which would need one more copy of the state."""
+    (config := folder / "model.json").write_text(json.dumps(config_of(parameters)))
+    plan = "--tflops", gateway.TFLOPS, "--link-mbit", 10_000, "--peers", len(keys), "--round-seconds", 30
+    made = tapestry("found", folder / "run", "--name=nodes", "--open", "--config", config, *plan, limit_s=_LIMIT_S)
+    assert made.returncode == 0, made.stderr
+    for key in keys:
+        Identity.generate().save(key)
+    path, genesis = folder / "run/charter.toml", Genesis(peers=tuple(Identity.load(key).peer_id for key in keys))
+    charter = replace(files.read(path).charter, genesis=genesis)
+    signed = sign_charter(SignedCharter(charter=charter), Identity.load(folder / "run-founder.key"))
+    path.write_text(files.encode_toml(signed))
+    return charter
+
+
+def _clocks(peer: Peer) -> tuple[float, float]:
+    """The CPU seconds of a peer's node, and of its event loop's thread."""
+    pid = peer.child("swarm.node")
+    return cpu_s([pid]), int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9
+
+
+def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
+    keys = [folder / f"{number}.key" for number in range(count)]
+    charter = found(folder, parameters, keys)
+    fragments, slowness = charter.training.fragments, gateway.slowness()
+    needs = gateway.needs_in(charter, RunOptions(peers=count), 2, slowness)
+    say(f"founded; predicted: {needs}")
+    in_memory = count if count * needs.memory_bytes < 0.8 * available_memory_bytes() else 1
+    words = "--listen", LOOPBACK, "--anyway", *STAND_IN, "--data", write_data(folder / "text", "text")
+    peers, watches, clocks = list[Peer](), list[Watch](), list[list[tuple[float, float]]]()
+    with ExitStack() as stack:
+        plain = "--charter", folder / "run/charter.toml", "--plain", "--json", "--listen", LOOPBACK
+        stack.callback((server := Peer(folder / "server", *plain, by="bootstrap")).kill)
+        invite = entrance_of(server)["invite"]
+        for number, key in enumerate(keys):
+            own = invite, "--identity", key, *(["--memory-gb", 0.5] if number >= in_memory else [])
+            peers.append(Peer(folder / str(number), *words, *own, command=(sys.executable, "-c", _WITHOUT_A_MODEL)))
+            stack.callback(peers[-1].kill)
+            watches.append(Watch(peers[-1].pid, "rounds"))
+            stack.callback(watches[-1].end)
+            peers[-1].wait_for(events.NodeStarted, limit_s=_LIMIT_S)
+
+        def whole_rounds() -> list[events.RoundCommitted]:
+            assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
+            return [event for event in peers[0].happened(events.RoundCommitted) if len(event.trained) == count]
+
+        while len(clocks) < fragments + _TIMED_ROUNDS:
+            wait_for("a round of all peers", lambda: len(whole_rounds()) > len(clocks), _LIMIT_S)
+            clocks.append([*map(_clocks, peers)])
+            say(f"{time.strftime('%X')} round {peers[0].round}: CPU seconds of node and loop {clocks[-1]}")
+        rounds = whole_rounds()
+    assert all(len(each) == 1 for each in digests_of(*peers).values())
+    each, beside_bytes = charter.model.parameters / fragments, trainer_memory.gateway(charter).host_bytes
+
+    def of(number: int) -> dict[str, Any]:
+        timed = [*pairwise(clock[number] for clock in clocks[fragments - 1 :])]
+        node_s, loop_s = (median(after[which] - before[which] for before, after in timed) for which in (0, 1))
+        predicted_bytes = needs.memory_bytes if number < in_memory else needs.least_memory_bytes
+        return {
+            "vectors_in": "memory" if number < in_memory else "files",
+            "peak_bytes": watches[number].used.peak_bytes,
+            "predicted_bytes": predicted_bytes - beside_bytes,
+            "round_cpu_s": node_s,
+            "predicted_cpu_s": needs.round_cpu_s,
+            "node_ns_per_parameter": 1e9 * node_s / each,
+            "loop_ns_per_parameter": 1e9 * loop_s / each,
+            "ledger_lines": len(peers[number].ledger()),
+            "events": len(peers[number].happened(events.Event)),
+        }
+
+    return {
+        "parameters": charter.model.parameters,
+        "fragments": fragments,
+        "chunk_elements": charter.reduce.chunk_elements,
+        "codec": charter.reduce.codec,
+        "slowness": slowness,
+        "rounds": [{"round": one.round, "attempt": one.attempt, "seconds": one.seconds} for one in rounds],
+        "peers": [*map(of, range(count))],
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--parameters", type=float, default=2e9, help="2e9 need 23 GB of memory and 60 GB of disk")
+    parser.add_argument("--peers", type=int, default=2)
+    parser.add_argument("--out", type=Path, help="the result file")
+    typed, machine = parser.parse_args(), fingerprint()
+    commit()  # the code may change meanwhile
+    with tempfile.TemporaryDirectory(prefix="tapestry-nodes-") as name:
+        figures = measure(Path(name), typed.parameters, typed.peers)
+    command = f"python -m tests.lab.cluster.nodes --parameters {typed.parameters:g} --peers {typed.peers}"
+    write_summary(typed.out, machine, command, figures)
+    print(to_json(figures))
+    first = figures["peers"][0]
+    ratios = first["peak_bytes"] / first["predicted_bytes"], first["round_cpu_s"] / first["predicted_cpu_s"]
+    sys.exit(any(abs(ratio - 1) > WITHIN for ratio in ratios) or first["loop_ns_per_parameter"] > LOOP_BAR_NS)
+
+
+if __name__ == "__main__":
+    main()
