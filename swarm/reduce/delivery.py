@@ -76,11 +76,7 @@ class Rounding:
 
     def encode(self, chunk: int, mean_n: Vector, codec: Codec, share: float = 1.0) -> Encoded:
         """Encodes a mean after `add_loss`, and notes the new loss."""
-        lost_n = scratch(mean_n.size)
-        data = codec.encode(mean_n, lost_n)
-        with suppress(StateError):  # other peers wait for the mean
-            self._lost.put(chunk, np.multiply(lost_n, np.float32(share), out=lost_n))
-        return data
+        return self._lost.put_loss(chunk, mean_n, codec, share)
 
     def settle(self, committed: Sequence[bytes]) -> None:
         """Keeps the losses of the results with these digests, by chunk."""
@@ -125,19 +121,18 @@ class Delivery:
         if self.is_over:
             return self._run.codec.encode(np.zeros(self._run.grid.length(chunk), np.float32))
         self._means.pop(chunk, None)
-        data = self._run.codec.encode(x_n := self._own(chunk), lost_n := scratch(x_n.size))
-        with suppress(StateError):  # `settle_chunk` computes it again
-            self._rounded.put(chunk, lost_n)
-        return data
+        return self._rounded.put_loss(chunk, self._own(chunk), self._run.codec)
 
     def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
         """Encodes a mean that has this peer's own part in it unquantised. The loss goes into this peer's residual."""
-        lost_n = scratch(mean_n.size)
-        data = codec.encode(mean_n, lost_n)
+        if chunk not in self._means:
+            return self._taken.put_loss(chunk, mean_n, codec, own_share)
+        # This peer quantised a sum before, and a result now: both losses count.
+        data = codec.encode(mean_n, lost_n := scratch(mean_n.size))
         share_in(lost_n, own_share)
-        if chunk in self._means:  # this peer quantised a sum before, and a result now: add both losses
-            lost_n += self._taken.get(chunk)
-        self._note_loss(chunk, lost_n)
+        self._taken.add_to(chunk, lost_n)
+        with suppress(StateError):
+            self._taken.put(chunk, lost_n)
         return data
 
     def made(self, chunk: int, mark: bytes) -> None:
@@ -161,10 +156,6 @@ class Delivery:
         """Frees the losses of this attempt, after its last chunk is settled."""
         self._taken.clear()
         self._rounded.clear()
-
-    def _note_loss(self, chunk: int, lost_n: Vector) -> None:
-        with suppress(StateError):  # a full disk drops one quantising error, but other peers wait for the mean
-            self._taken.put(chunk, lost_n)
 
     def _own(self, chunk: int) -> Vector:
         assert self.contribution is not None

@@ -229,6 +229,8 @@ class Owner:
 
     def _look_at(self, chunks: Iterable[int]) -> None:
         """Closes those of these sums that are whole. They may be thousands, so a few tasks take them in turns."""
+        if self._attempt.is_closed:
+            return
         self._due += chunks
         for _ in range(min(len(self._due), self._attempt.jobs.at_once - self._closers)):
             self._closers += 1

@@ -64,6 +64,23 @@ VECTORISED static float encode(const float *restrict values, size elements, size
     return as_float(top);
 }
 
+/* As two calls of `encode`, but the losses stay in the first-level cache. `block` divides TILE. */
+enum { TILE = PAGE / sizeof(float), LOST_BLOCK = 128, LOST_LIMIT = 127 };
+VECTORISED static float encode_twice(const float *values, size elements, size block, float limit, uint16_t *bits_K,
+                                     int8_t *codes, float factor, uint16_t *lost_bits_K, int8_t *lost_codes)
+{
+    float lost[TILE];
+    int32_t top = 0;
+    for (size start = 0, count; (count = least(TILE, elements - start)) > 0; start += count) {
+        top = most(top, encode_tile(values + start, count, block, limit, bits_K + start / block, codes + start, lost));
+        for (size i = 0; factor != 1.0f && i < count; i++)
+            lost[i] *= factor;
+        top = most(top, encode_tile(lost, count, LOST_BLOCK, LOST_LIMIT, lost_bits_K + start / LOST_BLOCK,
+                                    lost_codes + start, NULL));
+    }
+    return as_float(top);
+}
+
 INLINED int8_t any_code(const int8_t *restrict codes, size count)
 {
     int8_t any = 0;
@@ -247,6 +264,26 @@ static PyObject *call_encode(PyObject *Py_UNUSED(module), PyObject *args)
     return fits ? PyFloat_FromDouble(largest) : NULL;
 }
 
+static PyObject *call_encode_twice(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 5};
+    Py_buffer *v = a.views;
+    float limit, factor, largest = 0.0f;
+    if (!PyArg_ParseTuple(args, "y*nfw*w*fw*w*", &v[0], &a.block, &limit, &v[1], &v[2], &factor, &v[3], &v[4]))
+        return NULL;
+    const size elements = v[0].len / (size)sizeof(float);
+    const int fits = holds_scales(&a, 1, elements) && holds(&a, 0, elements, sizeof(float)) && holds(&a, 2, elements, 1)
+                     && holds(&a, 3, blocks_of(elements, LOST_BLOCK), sizeof(uint16_t)) && holds(&a, 4, elements, 1)
+                     && (TILE % a.block == 0 || PyErr_Format(PyExc_ValueError, "a block must divide %d", TILE));
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        largest = encode_twice(v[0].buf, elements, a.block, limit, v[1].buf, v[2].buf, factor, v[3].buf, v[4].buf);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return fits ? PyFloat_FromDouble(largest) : NULL;
+}
+
 static PyObject *call_check(PyObject *Py_UNUSED(module), PyObject *args)
 {
     static const char *const WORDS[] = {"", "scale", "code", "zero scale"};
@@ -367,6 +404,8 @@ static PyObject *call_mean_squares(PyObject *Py_UNUSED(module), PyObject *args)
 
 static PyMethodDef METHODS[] = {
     {"encode", call_encode, METH_VARARGS, "encode(values_N, block, limit, bits_K, codes_N, lost_N | None) -> largest"},
+    {"encode_twice", call_encode_twice, METH_VARARGS,
+     "encode_twice(values_N, block, limit, bits_K, codes_N, factor, lost_bits_K, lost_codes_N) -> largest"},
     {"check", call_check, METH_VARARGS, "check(codes_N, block, bits_K, max_bits, limit) -> what is wrong"},
     {"dequantise", call_dequantise, METH_VARARGS, "dequantise(codes_N, block, bits_K, weight, out_N)"},
     {"accumulate", call_accumulate, METH_VARARGS, "accumulate(codes_N, block, bits_K, weight, sum_N)"},

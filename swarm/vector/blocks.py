@@ -26,6 +26,8 @@ from swarm.vector.kernels import kernels
 
 _SCALE = np.dtype("<u2")
 """A scale on the wire: the upper half of a float32, read as an unsigned integer."""
+_TILE_ELEMENTS = 1024
+"""As `TILE` in `_kernels.c`."""
 _LIFT = np.uint8(16)
 """Moves a code to the high half of its byte. numpy multiplies bytes twelve times as fast as it shifts them left."""
 
@@ -68,6 +70,22 @@ class BlockCodec(Codec):
             raise ValueError(unfit(values_N))
         data[:split] = bits_K.astype(_SCALE, copy=False).view(np.uint8)
         self._pack(codes_N, data[split:])
+
+    @property
+    def encodes_twice(self) -> bool:
+        return _TILE_ELEMENTS % self._block == 0 and _SCALE.isnative
+
+    def encode_twice(self, values_N: Vector, factor: float, lost: npt.NDArray[np.uint8]) -> memoryview:
+        """As `encode`. The same pass writes `factor` times the loss to `lost`, encoded by `Int8Block(128)`."""
+        data, size = np.empty(self.encoded_bytes(values_N.size), np.uint8), values_N.size
+        split = self._blocks(size) * _SCALE.itemsize
+        bits_K, codes_N = data[:split].view(np.uint16), self._room(data[split:], size)
+        of_loss = lost[:-size].view(np.uint16), lost[-size:].view(np.int8)
+        largest = kernels.encode_twice(values_N, self._block, self._limit, bits_K, codes_N, factor, *of_loss)
+        if not largest <= MAX_MAGNITUDE:
+            raise ValueError(unfit(values_N))
+        self._pack(codes_N, data[split:])
+        return data.data
 
     def check(self, data: Buffer, elements: int) -> None:
         self.checked(data, elements)

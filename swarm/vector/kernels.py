@@ -17,7 +17,7 @@ else:
     try:
         from swarm.vector import _kernels as _found
 
-        _ = _found.mean_squares  # a module from before the last `git pull` may lack it
+        _ = _found.encode_twice  # a module from before the last `git pull` may lack it
     except (ImportError, AttributeError):
         from swarm.vector.fallback import kernels as _found
 

@@ -6,10 +6,12 @@ from typing import Self
 
 import numpy as np
 
-from swarm.vector.blocks import Int8Block
+from swarm.errors import StateError
+from swarm.vector.blocks import BlockCodec, Int8Block
 from swarm.vector.chunk_store import ChunkStore, Pinned, Version
+from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.grid import FLOAT32, Buffer, DType, Grid, Readable, StateVector, Vector, dtype_of
-from swarm.vector.turns import map_chunks
+from swarm.vector.turns import map_chunks, scratch
 
 INT8_CODEC = Int8Block(128)
 
@@ -126,6 +128,18 @@ class Int8Chunks:
         """Keeps a chunk, float32 [n], of finite values. Raises StateError if the disk refuses."""
         with self._version.writing(chunk, self._size_of(chunk)) as data:
             INT8_CODEC.encode_into(data, values_n)
+
+    def put_loss(self, chunk: int, values_n: Vector, codec: Codec, factor: float = 1.0) -> Encoded:
+        """Encodes values, and keeps `factor` times the loss. A full disk drops it, as others wait for the bytes."""
+        try:
+            if isinstance(codec, BlockCodec) and codec.encodes_twice:
+                with self._version.writing(chunk, self._size_of(chunk)) as lost:
+                    return codec.encode_twice(values_n, factor, lost)
+            data = codec.encode(values_n, lost_n := scratch(values_n.size))
+            self.put(chunk, lost_n if factor == 1 else np.multiply(lost_n, np.float32(factor), out=lost_n))
+        except StateError:
+            return codec.encode(values_n)
+        return data
 
     def put_codes(self, chunk: int, codes: Buffer) -> None:
         """As `put`, for a chunk that is encoded already. Raises ProtocolError for invalid codes."""

@@ -74,7 +74,7 @@ class NativeLoops(Worker):
         size = self._codec.encoded_bytes(CHUNK)
         self._base_CN, self._next_CN = np.ones((2, chunks, CHUNK), np.float32)
         self._residuals, self._results = np.zeros((2, chunks, size), np.uint8)
-        self._sum_N, self._lost_N = np.zeros((2, CHUNK), np.float32)
+        self._sum_N = np.zeros(CHUNK, np.float32)
         self._frame, self._sealed = bytearray(size), memoryview(bytearray(size + TAG_BYTES))
         self._cipher, self._key = AESGCM(bytes(32)), Identity.generate()
         self._signature = self._key.sign("mean", b"")
@@ -108,14 +108,13 @@ class NativeLoops(Worker):
             np.copyto(self._sum_N, update_N)
             for _ in range(PEERS - 1):
                 codec.accumulate(self._frame, CHUNK, 1.0, self._sum_N)
-            mean = codec.encode(self._sum_N, self._lost_N)
+            mean = codec.encode_twice(self._sum_N, PEERS, self._residuals[chunk])
             self._key.sign("mean", b"")
             for _ in range(PEERS - 1):
                 self._send(mean)
         else:
-            self._send(codec.encode(update_N, self._lost_N))
+            self._send(codec.encode_twice(update_N, 1.0, self._residuals[chunk]))
             assert verify(self._key.peer_id, self._signature, "mean", b"")
-        codec.encode_into(self._residuals[chunk], self._lost_N)
         measure(codec, self._frame, CHUNK)
         chunk_digest(self._frame)
         self._results[chunk] = np.frombuffer(self._frame, np.uint8)

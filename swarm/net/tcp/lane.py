@@ -74,7 +74,7 @@ class Connection:
         try:
             async with self._sending:
                 await self._pipe.write_alone(await compute(len(frame), self._seal, frame))
-        except (asyncio.CancelledError, OSError):
+        except (asyncio.CancelledError, *GONE):
             self.close()  # the frame's nonce may be used up
             raise
         finally:

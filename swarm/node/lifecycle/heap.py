@@ -15,9 +15,9 @@ import struct
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
-_MMAP_FROM_BYTES = 8 * 1024 * 1024
-_KEPT_BYTES = 32 * 1024 * 1024
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h
+_MMAP_FROM_BYTES = 32 * 1024 * 1024
+_KEPT_BYTES = 256 * 1024 * 1024
 _LARGE_BYTES = 1024 * 1024
 _SCHED_SETATTR, _SLICE_NS = {"x86_64": 314, "aarch64": 274}, 20_000_000  # glibc wraps this call only since 2.41
 
@@ -28,6 +28,7 @@ def keep_freed_chunks(kept_bytes: int = _KEPT_BYTES) -> None:
         libc = ctypes.CDLL(None)
         libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_FROM_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, kept_bytes)
+        libc.mallopt(_M_ARENA_MAX, 1)  # with a heap of its own, each thread would keep freed chunks apart
 
 
 def schedule_as_batch() -> None:

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from swarm.chain.run import Run
 from swarm.errors import StateError
-from swarm.reduce.delivery import Contribution, Delivery, share_in
+from swarm.reduce.delivery import Contribution, Delivery
 from swarm.reduce.secure.stage import Stage
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.codec_base import Codec, Encoded
+from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
 from swarm.vector.masks import chunk_key, mask, stream
 from swarm.vector.secure_codes import WORD, Words
@@ -42,15 +42,6 @@ class MaskedParts(Delivery):
         keys = self.stage.pair_keys(chunk)
         masked_n = mask(codes_n, self._weight, seat=self.stage.seat, pairs=keys, own=self.stage.own_key(chunk))
         return masked_n.astype(WORD, copy=False)
-
-    def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
-        """Encodes a mean with this peer's part in it. The loss is added to that from quantising the part."""
-        lost_n = scratch(mean_n.size)
-        data = codec.encode(mean_n, lost_n)
-        share_in(lost_n, own_share)
-        self._taken.add_to(chunk, lost_n)
-        self._note_loss(chunk, lost_n)
-        return data
 
     def settle_chunk(self, chunk: int, left: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
         has_made = self._means.get(chunk) in (digest, group_bitmap)

@@ -6,7 +6,7 @@ scale over a block twice as fast. Numpy has cheaper calls, and reads the read-on
 
 import math
 from collections.abc import Iterator
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -70,6 +70,14 @@ def _quantise(values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, l
             np.subtract(rounded_n, _ROUNDER, out=rounded_n)
             lost_RB = torch.from_numpy(lost_N[tile]).view_as(rows_RB)
             torch.addcmul(values_RB, rows_RB, scales_K1[blocks], value=-1, out=lost_RB)
+
+
+def encode_twice(
+    values_N: Vector, block: int, limit: int, bits_K: ScaleBits, codes_N: Codes, factor: float, *lost: Any
+) -> float:
+    """As `encode`. It also encodes `factor` times the loss in int8 with blocks of 128, into `lost`: (bits, codes)."""
+    largest = encode(values_N, block, limit, bits_K, codes_N, lost_N := np.zeros_like(values_N))
+    return max(largest, encode(lost_N * np.float32(factor), 128, 127, lost[0], lost[1], None))
 
 
 def check(

@@ -8,10 +8,11 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from swarm.vector.blocks import Int4Block, Int8Block
+from swarm.vector.blocks import BlockCodec, Int4Block, Int8Block
 from swarm.vector.fallback import kernels as plain_kernels
-from swarm.vector.grid import MAX_MAGNITUDE, Codes, ScaleBits, Vector
+from swarm.vector.grid import MAX_MAGNITUDE, Codes, Grid, ScaleBits, Vector
 from swarm.vector.kernels import ARE_COMPILED, kernels
+from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.extensions import CAN_COMPILE, TARGETS, built_for
 
 BOTH = (kernels, plain_kernels)
@@ -194,3 +195,17 @@ def test_the_loops_of_secure_sums_give_the_same_bits(elements: int, block: int) 
         return [each.tobytes() for each in (codes, lost, means)]
 
     assert outputs(kernels) == outputs(plain_kernels)
+
+
+@pytest.mark.parametrize("elements", [1, 129, 5000])
+@pytest.mark.parametrize("codec", [Int8Block(128), Int4Block(64), Int8Block(7)])
+@pytest.mark.parametrize("by", BOTH)
+def test_one_pass_for_codes_and_loss_gives_the_bytes_of_two(
+    elements: int, codec: BlockCodec, by: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarm.vector.blocks.kernels", by)
+    values, kept = values_of(elements), Int8Chunks.zeros(Grid(elements, elements))
+    data = codec.encode(values, lost := np.empty_like(values))
+    assert kept.put_loss(0, values, codec, 3.0) == data and kept.codes(0) == INT8_CODEC.encode(lost * 3)
+    with pytest.raises(ValueError, match="NaN"):
+        kept.put_loss(0, values * np.nan, codec)
