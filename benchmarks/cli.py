@@ -47,13 +47,17 @@ def allreduce(
         list[Variant] | None,
         typer.Option(help="Measure ours also as a whole node with a disk, or with its state in files too; repeatable."),
     ] = None,
+    chunk_elements: Annotated[
+        int | None,
+        typer.Option(min=2**12, max=2**24, help="Size of our chunks; if left out, as `found` plans for clusters."),
+    ] = None,
     json: Json = False,
 ) -> None:
     """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory."""
     from benchmarks.allreduce.run import OURS, run, table
 
     others = [*map(str, baseline or []), *(f"{OURS}-{one}" for one in variant or [])]
-    document = run(peers, mb, codec, rounds, others, say, fragments)
+    document = run(peers, mb, codec, rounds, others, say, fragments, chunk_elements or 0)
     say(str(document.machine))
     show(document, [table(document.results)], as_json=json)
 

@@ -32,7 +32,7 @@ keeps no peak of these two. The second peak is that of an idle peer: interpreter
 The input vector counts, and so does a base that node and trainer share. A model and its inner optimizer do not: they
 are the trainer's.
 
-So is a whole node's time for a parameter, with guards, ledger and disk, and with the chunks that clusters get:
+So is a whole node's time for a parameter, with guards, ledger and disk, and with the chunks of a 70 B model:
 
     (CPU time of a round with the vector asked for - that with 1,000 elements) / parameters
 
@@ -51,7 +51,7 @@ from benchmarks.harness import Sample, Say, repeat
 from benchmarks.workers import process_group
 from benchmarks.workers.control import PROGRESS, Workers, started
 from benchmarks.workers.interface import Plan, RoundFigures
-from peers.founding.clusters import CHUNK_ELEMENTS
+from peers.founding.clusters import MOST_CHUNK_ELEMENTS
 
 WARM_UP_ROUNDS = 2
 _IDLE_ELEMENTS = 1_000
@@ -101,7 +101,7 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
 def ns_per_parameter(plan: Plan, rounds: int, say: Say) -> tuple[float, float]:
     """Measures a node's CPU time twice, idle and with the plan's vector: (all threads, event loop's thread)."""
     idle, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
-    full, _ = measure(replace(plan, chunk_elements=CHUNK_ELEMENTS), rounds, say)
+    full, _ = measure(replace(plan, chunk_elements=MOST_CHUNK_ELEMENTS), rounds, say)
 
     def of(field: str) -> float:
         return 1e9 * max(0.0, median(one[field] for one in full) - median(one[field] for one in idle)) / plan.elements

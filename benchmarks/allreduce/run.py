@@ -25,6 +25,7 @@ from benchmarks.harness import (
     summary,
 )
 from benchmarks.workers.interface import Plan, Site
+from peers.founding.clusters import chunk_elements
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import UsageError
 
@@ -67,6 +68,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     peers: int
     mb: int
     """Float32 input per peer, in units of 10^6 bytes."""
+    chunk_elements: int = 0
+    """Of our engines in the timed rounds."""
     rounds: int
     form_s: float
     data_s: float
@@ -110,9 +113,18 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(
-    peers: int, mb: int, codec: str, rounds: int, baselines: Sequence[str], say: Say, fragments: int = 1
+    peers: int,
+    mb: int,
+    codec: str,
+    rounds: int,
+    baselines: Sequence[str],
+    say: Say,
+    fragments: int = 1,
+    chunks: int = 0,
 ) -> Document:
     """Measures our engine, then each other one. Our memory is measured in a run with so many `fragments`.
+
+    `chunks` are the elements of our chunks in the timed rounds; by default as `found` plans for clusters.
 
     Raises:
         UsageError: the machine has not the memory, or there are too few peers for secure aggregation.
@@ -128,10 +140,11 @@ def run(
     for name in (OURS, *dict.fromkeys(baselines)):
         engine, sites, elements = ENGINES[name], (Site(),) * peers, mb * ELEMENTS_PER_MB
         plan = Plan(worker=engine.worker, sites=sites, codec=engine.codecs[codec], elements=elements, threads=threads)
-        samples, incomplete = measure(plan, rounds, say)
+        timed = replace(plan, chunk_elements=chunks or chunk_elements(elements, peers))
+        samples, incomplete = measure(timed, rounds, say)
         # Seconds and bytes are always those of whole vectors.
         peak = bytes_per_parameter(replace(plan, worker=engine.memory_worker or plan.worker, fragments=fragments), say)
-        results.append(result(name, plan, samples, incomplete, peak))
+        results.append(result(name, timed, samples, incomplete, peak))
         if name == OURS:
             node_ns, loop_ns = ns_per_parameter(replace(plan, worker=engine.memory_worker), rounds, say)
             results[0] = msgspec.structs.replace(
@@ -152,6 +165,7 @@ def result(
         codec=plan.codec,
         peers=len(plan.sites),
         mb=plan.elements // ELEMENTS_PER_MB,
+        chunk_elements=plan.chunk_elements if engine.startswith(OURS) else 0,
         rounds=len(samples),
         peak_bytes_per_parameter=peak_bytes_per_parameter,
         threads_per_peer=plan.threads,

@@ -10,11 +10,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.founding.pacing import fragments_by_size, usual_chunk_elements, with_codec
+from peers.founding.pacing import fragments_by_size, with_codec
 from peers.founding.recipe import (
     LEAST_ROUND_S,
     LEAST_STEP_S,
     NODE_CORES,
+    USUAL_CLUSTERS,
     active_parameters,
     link_seconds,
     node_seconds,
@@ -22,12 +23,12 @@ from peers.founding.recipe import (
     rounded,
 )
 from peers.terminal.figures import counted, in_time
-from swarm.charter.manifest import Charter, Deadlines
-from swarm.charter.rules import MAX_INNER_STEPS, MAX_ROUND_S
+from swarm.charter.manifest import Charter, Deadlines, Reduce
+from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_INNER_STEPS, MAX_ROUND_S
 from swarm.charter.sizes import part_bytes
 
-CHUNK_ELEMENTS = 2**22
-"""Fast links carry such a chunk at once, and the event loop's work and the ledger's lines are per chunk."""
+MOST_CHUNK_ELEMENTS = 2**22
+_CHUNKS_AN_OWNER = 4
 _PASS_STEPS = 100
 _SPARE = 1.25
 """Links and nodes also serve newcomers, and rest while a round is formed and voted on."""
@@ -37,10 +38,12 @@ _SLOWEST_SHARE = 0.5
 
 def with_rounds(charter: Charter, options: RunOptions) -> Charter:
     """Adds chunks, fragments, codec, inner steps, the round's seconds and deadlines to a charter with a batch."""
-    chunk_elements = usual_chunk_elements(charter.model.parameters, CHUNK_ELEMENTS)
-    charter = replace(charter, reduce=replace(charter.reduce, chunk_elements=chunk_elements))
     step_s = _step_seconds(charter, options)
     fragments = min(fragments_by_size(charter), options.inner_steps or MAX_INNER_STEPS)
+    wanted = chunk_elements(charter.model.parameters // fragments, options.peers or USUAL_CLUSTERS)
+    charter = replace(
+        charter, reduce=replace(charter.reduce, chunk_elements=max(wanted, charter.reduce.chunk_elements))
+    )
     round_s = options.round_seconds or step_s * max(1, round((options.inner_steps or _PASS_STEPS) / fragments))
     charter = with_codec(charter, options.codec or "int8")
     is_slow = link_seconds(charter, options) > max(node_seconds(charter, options), round_s * fragments / _SPARE)
@@ -65,6 +68,14 @@ def with_rounds(charter: Charter, options: RunOptions) -> Charter:
         fastest_bps=max(Deadlines().fastest_bps, int(link_bps)),
     )
     return replace(charter, training=training, deadlines=deadlines)
+
+
+def chunk_elements(round_elements: int, peers: float) -> int:
+    """The largest chunks of which each peer can own a few: signatures, frames and ledger lines are per chunk."""
+    elements, least_chunks = Reduce().chunk_elements, max(CHUNKS_A_FRAGMENT, _CHUNKS_AN_OWNER * peers)
+    while elements < MOST_CHUNK_ELEMENTS and round_elements >= 2 * elements * least_chunks:
+        elements *= 2
+    return elements
 
 
 def document(charter: Charter, options: RunOptions) -> dict[str, Any]:

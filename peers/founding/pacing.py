@@ -110,10 +110,10 @@ def fragments_by_size(charter: Charter) -> int:
     return max(1, min(wanted, -(-parameters // charter.reduce.chunk_elements) // CHUNKS_A_FRAGMENT))
 
 
-def usual_chunk_elements(parameters: int, most_elements: int = _MOST_CHUNK_ELEMENTS) -> int:
+def usual_chunk_elements(parameters: int) -> int:
     """Elements of a chunk. Every frame costs its sender 400 bytes of disk for good, so large models get large ones."""
     elements = Reduce().chunk_elements
-    while elements < most_elements and parameters >= 2 * elements * _LEAST_CHUNKS * _FRAGMENTS:
+    while elements < _MOST_CHUNK_ELEMENTS and parameters >= 2 * elements * _LEAST_CHUNKS * _FRAGMENTS:
         elements *= 2
     while elements < MAX_CHUNK_ELEMENTS and parameters > elements * _MOST_CHUNKS:
         elements *= 2

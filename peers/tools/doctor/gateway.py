@@ -24,6 +24,8 @@ _CORES_BESIDE_NODE = 2
 """For the gateway's own process, and the libp2p daemon."""
 _BUFFERED_CHUNKS = 24
 """Open sums, frames and the threads' scratch memory, in chunks of float32."""
+_IN_FILES_FACTOR = 2.5
+"""For a round's CPU time, if the page cache cannot hold the files. From one run of `make lab NAME=nodes`."""
 _PROBE_NS = 2.5
 """The time of `slowness` for an element on the machine of `node_cpu_seconds`."""
 
@@ -51,7 +53,8 @@ class GatewayNeeds:
         rows = {
             "memory": f"{in_bytes(self.memory_bytes)} and no GPU, or {in_bytes(self.least_memory_bytes)} {in_files}",
             "disk": f"{in_bytes(self.disk_bytes)}, or {in_bytes(self.most_disk_bytes)} {in_files}",
-            "cores": f"{self.cores}; a round takes its node {in_time(self.round_cpu_s)} of CPU time",
+            "cores": f"{self.cores}; a round takes its node {in_time(self.round_cpu_s)} of CPU time, or "
+            f"{in_time(_IN_FILES_FACTOR * self.round_cpu_s)} {in_files}",
             "folder traffic": f"{in_bytes(self.folder_round_bytes)} a round with "
             f"{counted(self.fragments, 'fragment')}, and the folder holds no more; {in_bytes(self.folder_model_bytes)} "
             "at each start of a job, and in every third pass for the held-out score",

@@ -71,6 +71,12 @@ def test_the_summary_says_what_limits(tflops: float, link_mbit: float, codec: st
     assert (90 <= charter.training.inner_steps <= 110) == (said == "keep up")
 
 
+def test_clusters_get_the_largest_chunks_of_which_each_can_own_a_few() -> None:
+    chosen = [planned(size, tflops=3200)[0].reduce.chunk_elements for size in (10**7, 128 * 10**6, MOE)]
+    assert chosen == [2**18, 2**20, 2**22]
+    assert clusters.chunk_elements(32 * 10**6, peers=64) == 2**18
+
+
 def test_only_the_chosen_experts_count_for_a_step() -> None:
     model = planned(MOE)[0].model
     assert active_parameters(model) == pytest.approx(22e9, rel=0.01)
