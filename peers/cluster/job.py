@@ -34,7 +34,7 @@ VERSION = 1
 LATE_FILES_S = 120.0
 """NFS may hide a new file for a minute."""
 MAX_JSON_BYTES = 2**26
-_BEAT_S, _SHORTEST_POLL_S, _LONGEST_POLL_S, _FIRST_NOTICE_S = 0.5, 0.002, 0.5, 10.0
+_BEAT_S, _SHORTEST_POLL_S, _LONGEST_POLL_S, _FIRST_NOTICE_S = 0.25, 0.002, 0.25, 10.0
 _FAILURES = (OSError, SafetensorError, LookupError, TypeError, ValueError)
 """Of files and of orders. Any other error ends the job, because its ranks may be in different collectives."""
 _log = logging.getLogger(__name__)

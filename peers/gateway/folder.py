@@ -2,11 +2,13 @@
 
 import fcntl
 import shutil
+from collections import deque
 from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
+from statistics import median
 from typing import TypeVar
 
 from peers.gateway.contract import VERSION, Answer, HandOverError, RefusedError, Status, read_json, write_json
@@ -15,10 +17,12 @@ from swarm.errors import UsageError
 
 DEAD_AFTER_S = 90.0
 """Without a heartbeat. NFS may show an old file for a minute."""
+SILENT_AFTER_S, _SILENT_AFTER_PAUSES = 1.0, 3
+"""Half of a round's shortest deadline, so that the peer can still take its seat; more where heartbeats come slowly."""
 LATE_FILES_S = 120.0
 SLOW_AFTER_S = 120.0
 RIVAL_BEATS = 3
-"""Of two jobs, the older one stays if it beats so often, and goes if the newer one beats so often without it."""
+"""Of two jobs, the older one stays if it beats so often, and goes if it hangs while the newer one does."""
 MAX_JOBS = 1024
 _REMOVED_AFTER_S = 3600.0
 _LOOK_EVERY_S = 0.25
@@ -42,11 +46,20 @@ class Job:
     """Since the chosen job's last one."""
     rival_beats: int = 0
     """Times that both it and the chosen job were seen alive."""
+    silent_s: float = 0.0
+    """Its time without a heartbeat, at the last look."""
+    pauses_s: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=16))
+    """The same before each of its last heartbeats."""
     number: int = -1
     """Of the last order."""
     is_refused: bool = False
     is_stuck: bool = False
     """Whether an answer is overdue. The heartbeat goes on while a collective hangs."""
+
+    @property
+    def patience_s(self) -> float:
+        """After such a silence no round waits for it, and after twice as long a newer job replaces it."""
+        return max(SILENT_AFTER_S, _SILENT_AFTER_PAUSES * median(self.pauses_s))
 
     @property
     def next_tensors(self) -> Path:
@@ -90,8 +103,6 @@ class Folder:
         self._looked_s = 0.0
         self.job: Job | None = None
         """The chosen one."""
-        self.silent_s = 0.0
-        """Its time without a heartbeat, at the last look."""
 
     def close(self) -> None:
         self._lock.close()
@@ -113,11 +124,9 @@ class Folder:
                 other.beats, other.rival_beats = 0, other.rival_beats + 1
                 if other.rival_beats >= RIVAL_BEATS:
                     self.refuse(other, f"job {job.path.name} uses this folder: end it, or give each job a gateway")
-        is_replaced = any(other.beats >= RIVAL_BEATS for other in others)
-        if is_replaced and job.is_stuck:
+        if job.is_stuck and any(other.beats >= RIVAL_BEATS for other in others):
             raise RefusedError("it does not answer, and a newer job has come")
-        self.silent_s = process_s() - job.beat_s
-        if job.status.ended or is_replaced or self.silent_s > DEAD_AFTER_S:
+        if job.status.ended or (others and job.silent_s > 2 * job.patience_s) or job.silent_s > DEAD_AFTER_S:
             self.job, job.beats = None, 0
             for tensors in job.path.glob("*/"):
                 shutil.rmtree(tensors, ignore_errors=True)
@@ -192,10 +201,12 @@ def _has_beaten(job: Job, run_id: str) -> bool:
     """Reads a job's status. The first one proves nothing: a dead job leaves its file behind. Raises RefusedError."""
     status, before = read_json(job.path / "status.json", Status), job.status.beat
     if status is None or status.beat <= before:
+        job.silent_s = process_s() - job.beat_s
         return False
     if status.version != VERSION:
         raise RefusedError(f"it follows version {status.version} of the folder's contract, and the gateway {VERSION}")
     if status.run != run_id:  # a job outlives its gateway, and its text may not be for this run
         raise RefusedError("it was started for another run: start it again if its text is meant for this one")
-    job.status, job.beat_s = status, process_s()
+    job.pauses_s.append(job.silent_s)
+    job.status, job.beat_s, job.silent_s = status, process_s(), 0.0
     return before >= 0

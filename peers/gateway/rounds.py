@@ -34,8 +34,6 @@ RATES_AHEAD = 256
 """So many steps a job makes at most after its gateway has died."""
 SCORED_EVERY_PASSES = 3
 """A score sends the whole base, which adds a sixth to the folder's traffic."""
-IDLE_AFTER_S = 3.0
-"""Without a heartbeat. Rounds then stop waiting for the job, which keeps its steps if it was only slow to be seen."""
 RETRY_S, _LONGEST_RETRY_S = 2.0, 300.0
 _POLL_S, _REPORT_EVERY_S = 0.1, 1.0
 _MOST_PIECES, _MOST_TEXT_BYTES, _MOST_TEXTS = 16, 600, 16
@@ -238,7 +236,8 @@ class Gateway:
 
     def _rest(self, seconds: float) -> None:
         """Every wait passes here, so that the node is heard, and knows whether steps can come."""
-        is_idle = self._weights is None or self._weights.job.is_stuck or self.folder.silent_s > IDLE_AFTER_S
+        job = self._weights and self._weights.job
+        is_idle = job is None or job.is_stuck or job.silent_s > job.patience_s
         if self._base.round and is_idle != self._is_idle:
             self._is_idle = is_idle
             self._send(messages.Idle(is_idle))

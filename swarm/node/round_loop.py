@@ -20,7 +20,7 @@ from swarm.node.training.round_length import is_round_over
 from swarm.node.training.update_states import SPENT, TOO_OLD
 from swarm.node.training.updates import UpdateTracker, most_missed
 from swarm.round import handover
-from swarm.round.asking import read_documents
+from swarm.round.asking import read_documents, watch_leader
 from swarm.round.context import Context
 from swarm.round.outcome import HeldOutScore, NoTrainer, Offer, TrainerLink
 from swarm.round.round import Behind, run_round
@@ -121,11 +121,15 @@ class TrainerRounds:
         self._announce_training()
 
     def set_idle(self, *, is_idle: bool) -> None:
-        """While the trainer cannot make steps, this peer takes part like an auxiliary one."""
-        self._ctx.peer.is_idle = self.updates.is_idle = is_idle
-        if self._presence.mine.phase in ("training", "auxiliary"):
-            self._announce_training()
-        self._ctx.news.changed.fire()
+        """From the end of the trainer's steps until its next update, this peer takes part like an auxiliary one."""
+        ctx = self._ctx
+        ctx.peer.is_back = ctx.peer.is_idle and not is_idle
+        if is_idle and not ctx.peer.is_idle:
+            ctx.peer.is_idle = self.updates.is_idle = True
+            ctx.peer.in_background(watch_leader(ctx))
+            if self._presence.mine.phase == "training":
+                self._announce_training()
+        ctx.news.changed.fire()
 
     def _announce_training(self) -> None:
         self._presence.enter("training" if self._ctx.peer.makes_steps else "auxiliary")
@@ -137,6 +141,8 @@ class TrainerRounds:
 
     async def _announced(self, bring: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
         offer = await bring(head)
+        if self._ctx.peer.is_back:
+            self._ctx.peer.is_back = self._ctx.peer.is_idle = self.updates.is_idle = False
         await let_others_follow(self._ctx, self._donor.gave_s)
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent

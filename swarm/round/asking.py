@@ -27,6 +27,7 @@ _MANY, _RARER = 64, 5
 _REFUSED = wire.Status(-1, b"", 0, "")
 """Stands for a peer that lives, and whose answer does not help."""
 _ASK_LIMIT_S = 3.0
+_WATCHES = 8
 
 
 async def ask_around(ctx: Context) -> None:
@@ -60,6 +61,14 @@ async def keep_polling(ctx: Context) -> None:
             heard_s = monotonic_s()
             ctx.call_to(ctx.open.attempt + 1)
         await asyncio.sleep(pause_s(ctx))
+
+
+async def watch_leader(ctx: Context) -> None:
+    """Asks the leader often for a while. It calls a peer that has just become idle only once the DHT has told it."""
+    for _ in range(_WATCHES):
+        if (leader := ctx.ballot(max(1, ctx.open.attempt)).leader) != ctx.me and not ctx.open.is_attempting:
+            await ask_status(ctx, leader)
+        await asyncio.sleep(poll_s(ctx.run))
 
 
 def pause_s(ctx: Context) -> float:

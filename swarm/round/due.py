@@ -116,6 +116,18 @@ class Attendance:
     def have_trainer(self) -> bool:
         return any(entry.phase in TRAINING_PHASES for entry in self._peer.announced().values())
 
+    def auxiliary(self) -> set[PeerId]:
+        """Peers that announce no steps, and join when they are called."""
+        return {peer for peer, entry in self._peer.announced().items() if entry.phase == "auxiliary"}
+
+    def lack_trainers(self) -> bool:
+        """Whether all voters are here, but so many of them are idle that every secure sum would fail."""
+        electorate = self._replica.electorate
+        if self._replica.run.secure is None or self.unheard() or not (idle := self.auxiliary()) & electorate.peers:
+            return False
+        members = dict(electorate.members)
+        return len({members.get(peer, peer) for peer in self._peer.announced().keys() - idle}) < SECURE_MEMBERS
+
     def have_dialable(self) -> bool:
         """Whether a peer other than this one could lead."""
         others = (entry for peer, entry in self._peer.announced().items() if peer != self._peer.me)

@@ -113,6 +113,8 @@ class Forming:
         # A voter whose trainer hangs can still vote.
         is_stuck = self._tried_s >= limit_s and not ctx.electorate.has_quorum(promised)
         self._call(FORMING if is_stuck else AWAITING_STEPS)
+        if self._tried_s < grace_s(ctx.run) and self._missing() & ctx.others.auxiliary():
+            return 0.0, limit_s  # they come only when called, and this leader may itself have come at the deadline
         return self._tried_s if steps.since_s is None else monotonic_s() - steps.since_s, limit_s
 
     @property
@@ -175,7 +177,7 @@ class Forming:
         ctx, call = self._ctx, wire.CallToAttempt(self._ctx.round, self._ballot, awaits_steps)
         first = self._missing()
         if is_about_due(ctx) and self._ballot.attempt == 1:
-            first &= {peer for peer, entry in ctx.peer.announced().items() if entry.phase == "auxiliary"}
+            first &= ctx.others.auxiliary()
         ctx.peer.in_background(ctx.peer.push(sorted(first), call))
         if not awaits_steps:
             await asyncio.sleep(_PROBE_EVERY_S)

@@ -5,6 +5,7 @@
                          gets the grace time to make it first
 
 So a run without trainers makes no rounds, and a slow trainer votes and takes results without holding up a round.
+While too few members train for a secure sum, the others hold their updates back.
 
 Every record names the next voters. If no round of updates is due, a record without updates does that while a quorum
 remains. Such a record also carries amendments, revocations and restarts while nobody trains, and counts down a run's
@@ -41,6 +42,9 @@ ALONE_S = 600.0
 _LEAST_STAY_S = 5.0
 _LEAST_WAIT_S = 0.001
 """Event loops round shorter waits down to none."""
+_BACK_SHARE = 0.75
+"""Of the grace time. A peer whose trainer is back waits so long for its update, and then takes its seat without."""
+_TOO_FEW = "a secure sum takes three members' updates, and too few train. It goes on when another member's job runs"
 _EMPTY_EVERY = 8
 """Every so many attempts one takes no updates. Updates that cap or gate refuse must not block hand-overs too."""
 
@@ -61,7 +65,7 @@ def wants_record(ctx: Context) -> bool:
     # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.electorate.restarts):
         return True
-    if ctx.due.is_busy:
+    if _is_busy(ctx):
         return False  # the next round of updates does all the rest
     if ctx.others.unheard():
         return True
@@ -79,7 +83,7 @@ def is_record_needed(ctx: Context, roster: Roster) -> bool:
     if _has_documents(ctx) or ctx.head.rules.last_round > 0 or is_stuck:
         return True
     leaving = {seat.peer for seat in roster.seats if seat.leaves}
-    absent = frozenset[PeerId]() if ctx.due.is_busy else ctx.electorate.peers - roster.index.keys()
+    absent = frozenset[PeerId]() if _is_busy(ctx) else ctx.electorate.peers - roster.index.keys()
     return bool(absent or leaving & ctx.electorate.peers)
 
 
@@ -147,6 +151,10 @@ async def _until_known(ctx: Context) -> None:
                 return
 
 
+def _is_busy(ctx: Context) -> bool:
+    return ctx.due.is_busy and not ctx.others.lack_trainers()
+
+
 def _has_documents(ctx: Context) -> bool:
     return bool(ctx.replica.rulebook.brings or ctx.electorate.restarts)
 
@@ -207,7 +215,7 @@ def ended(ctx: Context) -> events.RunEnded | None:
 
 async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
     """Returns when this peer should enter the attempt, or when there is news."""
-    has_hurried = False
+    has_hurried = has_said = False
     while not ctx.replica.has_news:
         if ctx.news.is_state_suspect:  # without that newcomer, no round may come that would find the damage
             await ctx.hardware.ensure_intact()
@@ -217,10 +225,18 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
             ctx.enter_attempt(called)
         if wants_record(ctx) or _has_guests(ctx) or _wants_seat(ctx):
             ctx.open.want()
-        if ctx.due.ends_steps and not has_hurried:
+        lacks_trainers = ctx.others.lack_trainers()
+        if lacks_trainers and trainer.offer is not None and not has_said:
+            has_said = True
+            ctx.sink(events.Note(text=f"round {ctx.round} waits: {_TOO_FEW}", holds_up="peer"))
+        # Not while trainers lack: an update of a few steps would hardly hide the other two of its sum.
+        is_called_back = ctx.peer.is_back and ctx.open.wanted_s is not None and takes_updates(ctx)
+        if (ctx.due.ends_steps or is_called_back) and not has_hurried:
             has_hurried = True
             trainer.hurry()
-        wait_s = _wait_s(ctx, has_update=trainer.offer is not None)
+        wait_s = _wait_s(ctx, has_update=trainer.offer is not None and not lacks_trainers)
+        if lacks_trainers:
+            wait_s = min(wait_s, poll_s(ctx.run))  # a new announcement wakes nobody
         if wait_s <= 0:
             return
         sleep = asyncio.sleep(max(_LEAST_WAIT_S, min(wait_s, ctx.due.left_s or wait_s)))
@@ -230,7 +246,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
 
 def takes_updates(ctx: Context) -> bool:
     """Whether peers bring their updates to the current attempt."""
-    return is_about_due(ctx) and ctx.open.attempt % _EMPTY_EVERY != 0
+    return is_about_due(ctx) and ctx.open.attempt % _EMPTY_EVERY != 0 and not ctx.others.lack_trainers()
 
 
 def is_about_due(ctx: Context) -> bool:
@@ -242,6 +258,8 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
     left_s, wanted_s = ctx.due.left_s, ctx.open.wanted_s
     if ctx.is_leaving and not ctx.is_voter:
         return poll_s(ctx.run)
+    if wanted_s is not None and ctx.peer.is_back and takes_updates(ctx):
+        return wanted_s + _BACK_SHARE * grace_s(ctx.run) - monotonic_s()
     if wanted_s is not None and (not ctx.peer.makes_steps or ctx.is_leaving or not is_about_due(ctx)):
         return 0.0
     if has_update:
@@ -253,7 +271,7 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
 
 def _wants_seat(ctx: Context) -> bool:
     """Whether a peer without steps joins uncalled, as a round of steps begins. Without a seat it is always late."""
-    if ctx.peer.makes_steps or not (monotonic_s() < ctx.open.began_s + poll_s(ctx.run) and ctx.due.is_busy):
+    if ctx.peer.makes_steps or not (monotonic_s() < ctx.open.began_s + poll_s(ctx.run) and _is_busy(ctx)):
         return False
     last = ctx.replica.archive.committed(ctx.head.round)
     return last is not None and ctx.me not in last.roster.index
@@ -269,7 +287,7 @@ def _has_guests(ctx: Context) -> bool:
         return not ctx.due.left_s and (not ctx.peer.makes_steps or _are_steps_overdue(ctx, ballot, guests))
     if guests and ctx.open.attempt % _EMPTY_EVERY == 0:
         return True
-    if ctx.due.is_busy and not any(guest.seat.leaves for guest in guests):
+    if _is_busy(ctx) and not any(guest.seat.leaves for guest in guests):
         return False
     if any(guest.peer in ctx.electorate.peers for guest in guests):
         return True

@@ -161,8 +161,7 @@ def quality() -> dict[str, Any]:
 
 def requeue() -> dict[str, Any]:
     with Run() as run:
-        # The default steps of so small a model take less time than it takes to miss a heartbeat.
-        run.begin("requeue", ["berlin"], "--inner-steps=128")
+        run.begin("requeue", ["berlin"])
         gateway, other, seated, waits = run.peers["berlin"], run.peers["rome"], [], []
 
         def next_round(*, is_counted: bool) -> Any:
@@ -178,12 +177,17 @@ def requeue() -> dict[str, Any]:
         gateway.wait_for(events.TrainerReady)
         for mesh in ((1, 2), (2, 1, "torchtitan")):
             job.close()
-            without = [next_round(is_counted=False) for _ in range(4)]
-            seated += [(gateway.id in each.peers, each.voters) for each in without]
+            died = other.round
+            for _ in range(4):
+                next_round(is_counted=False)
             earlier, launchers = jobs(), job.enter_context(job_of("berlin", *mesh))
             wait_for("the job", lambda earlier=earlier: bool(jobs() - earlier))
             came = other.round
             waits.append(next_round(is_counted=True).round - came)
+            committed = other.happened(events.RoundCommitted)
+            seated += [
+                (gateway.id in each.peers, each.voters) for each in committed if died < each.round <= came + waits[-1]
+            ]
             say(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
         run.agree("set", "--inner-lr=0.001")
         run.agree("rollback", "--round", other.happened(events.CheckpointSaved)[-1].round)

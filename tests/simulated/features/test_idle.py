@@ -7,8 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
+from peers.gateway.folder import SILENT_AFTER_S
 from swarm import events
-from swarm.charter.manifest import SecureSum
+from swarm.charter.manifest import MEASURED_DEADLINES, SecureSum
 from tests.long import lab_after
 from tests.simulated.features.test_any_run import rounds_of_updates
 from tests.simulated.home import end, until
@@ -36,12 +37,44 @@ def test_idle_members_vote_and_count_soon_after_their_return(members: int, idle:
         meanwhile = peers[-1].of(events.RoundCommitted)[before:]
         assert len(meanwhile) >= 10 if members - idle >= 3 else not meanwhile
         assert all((len(each.peers), each.voters, len(each.trained)) == (members, members, 3) for each in meanwhile)
+        assert not any(peer.of(events.RoundAborted)[1:] for peer in peers)
+        said = [note for note in peers[-1].of(events.Note) if "too few train" in note.text and note.holds_up]
+        assert len(said) == (0 < members - idle < 3)
         assert all(each.kept for each in peers[0].of(events.UpdateLate))
         for link, trainer in zip(links, trainers, strict=True):
             link.set_idle(is_idle=False)
+            trainer._step.cancel()
+            trainer.finish = lambda trainer=trainer: (trainer._step.cancel(), trainer._hand_over())
             trainer._step = asyncio.create_task(trainer._make_step())
         await rounds_of_updates(sim, 2, within_s=30.0)
         assert len(peers[0].of(events.RoundCommitted)[-1].trained) == members
+        await end(sim)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("number", lab_after(2, range(4)))
+@pytest.mark.parametrize("after_s", lab_after(2, [2.9, 1.7, 0.1, 1.0, 2.3]))
+def test_a_job_dies_and_a_slower_one_comes_at_any_time_of_a_round(number: int, after_s: float) -> None:
+    async def main() -> None:
+        rule = SecureSum(block_elements=64, initial_rms=0.1)
+        charter = make_charter(4, members=4, aggregation=rule, regions=REGIONS[:1])
+        sim = Simulation(replace(charter, deadlines=MEASURED_DEADLINES), seed=1)
+        peer = [await sim.start(each, training_s=lambda: 3.0) for each in range(4)][number]
+        await sim.until_round(5, within_s=60.0)
+        await asyncio.sleep(after_s - 0.1)
+        link, trainer = peer.engine.training, peer.engine.training.updates._trainer
+        trainer._seconds = lambda: 3600.0
+        trainer._step.cancel()
+        await asyncio.sleep(SILENT_AFTER_S)
+        link.set_idle(is_idle=True)
+        await sim.until_round(8, within_s=30.0)
+        await asyncio.sleep(after_s)
+        trainer.is_prompt = True
+        link.set_idle(is_idle=False)
+        await until(lambda: len(peer.of(events.RoundCommitted)[-1].trained) == 4)
+        committed = peer.of(events.RoundCommitted)
+        assert committed[-1].round <= 10 and {(len(each.peers), each.voters) for each in committed} == {(4, 4)}
         await end(sim)
 
     run_virtual(main())

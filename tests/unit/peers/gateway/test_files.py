@@ -12,11 +12,13 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from peers.gateway.contract import Answer, HandOverError, RefusedError, read_json, read_rows
+from peers.gateway.folder import Job
 from peers.gateway.probe import Probe
 from peers.gateway.tensors import Rows, Tensors
 from peers.models.model import build
 from peers.models.outline import weightless
 from peers.models.weights import flat
+from swarm.charter.manifest import Deadlines
 from tests.processes.papers import MODEL
 
 ROWS = [Rows.all_of("w", (4, 4))]
@@ -91,3 +93,10 @@ def test_only_plain_files_of_the_orders_folder_are_read(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "link").symlink_to(path)
     assert read_json(tmp_path / "pipe", Answer) is read_json(tmp_path / "link", Answer) is None
+
+
+def test_a_job_whose_heartbeats_are_seen_rarely_gets_more_patience(tmp_path: Path) -> None:
+    (job := Job(tmp_path, 0.0)).pauses_s.extend([0.25, 20.0, 0.25])
+    assert job.patience_s <= Deadlines().floor_s / 2
+    job.pauses_s.extend([20.0] * 4)
+    assert job.patience_s > 20
