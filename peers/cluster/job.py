@@ -86,6 +86,8 @@ class Gateway:
         self._counts: dict[str, Any] = {"steps": 0, "tokens": 0, "loss": None}
         self._settings: dict[int, tuple[float, float, float | None]] = {}
         """The arguments of `Engine.tune`, by step."""
+        self.position: list[int] = []
+        """The `position` of the last step that any earlier job has handed over, once `next_step` has returned."""
         self._run = ""
         self._number = self._beat = 0
         self._is_stopped = self._is_failing = False
@@ -131,10 +133,11 @@ class Gateway:
                 next(waiting)
         return False
 
-    def count_step(self, tokens: int, loss: float | None) -> None:
-        """Takes the tokens of the whole job's step, each counted once, and their mean loss. Rank 0's figures count."""
+    def count_step(self, tokens: int, loss: float | None, position: Sequence[int] = ()) -> None:
+        """Takes the whole job's step: its tokens, their mean loss, and its end in the text. Rank 0's figures count."""
         steps, tokens = self._counts["steps"] + 1, self._counts["tokens"] + int(tokens)
         self._counts = {"steps": steps, "tokens": tokens, "loss": _finite(loss)}
+        self._counts |= {"position": list(position)} if position else {}
 
     def _next_order(self) -> dict[str, Any] | None:
         path = self.path / f"{self._number}.json"
@@ -166,6 +169,7 @@ class Gateway:
         match order:
             case {"verb": "check", "shapes": dict(shapes)}:
                 _check(self._held, shapes, set(order.get("fixed", ())))
+                self.position = order.get("position", [])
             case {"verb": "set" | "add" as verb, "rows": dict(rows), "files": dict(files)}:
                 self._load(rows, files, Tensor.copy_ if verb == "set" else Tensor.add_)
             case {"verb": "give", "rows": dict(rows)}:

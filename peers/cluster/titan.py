@@ -28,6 +28,7 @@ from torchtitan.components.loss import IGNORE_INDEX, compute_logprobs
 from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer
 
+from .batches import Batches
 from .engine import Engine, Layer, local
 from .job import Gateway, GatewayError
 
@@ -168,6 +169,7 @@ def train_in_run(trainer: Any, train_alone: Callable[[], None], folder: Path) ->
     """torchtitan has no callbacks, so this wraps methods of its trainer. Raises GatewayError."""
     engine, dims = TitanEngine(trainer), trainer.parallel_dims
     forward_backward, has_steps_left = trainer.forward_backward_step, trainer.should_continue_training
+    batches = _take_over_loader(trainer)
     passes: list[tuple[Tensor, Tensor]] = []
     """Of one step: the tokens of the whole step, and this rank's share of their mean loss."""
 
@@ -181,9 +183,12 @@ def train_in_run(trainer: Any, train_alone: Callable[[], None], folder: Path) ->
         if passes:
             has_loss = not dims.pp_enabled or trainer.pp_has_last_stage
             dist.all_reduce(loss := torch.stack([share for _, share in passes]).sum() * has_loss / dims.tp)
-            gateway.count_step(int(passes[0][0]), float(loss))
+            gateway.count_step(int(passes[0][0]), float(loss), batches.position)
             passes.clear()
-        return has_steps_left() and gateway.next_step()
+        goes_on = has_steps_left() and gateway.next_step()
+        if gateway.position:
+            batches.go_past(gateway.position)
+        return goes_on
 
     trainer.forward_backward_step, trainer.should_continue_training = recorded_pass, should_continue
     trainer.lr_schedulers.get_metrics = lambda: {"lr": engine.optimizers[0].param_groups[0]["lr"]}
@@ -191,6 +196,41 @@ def train_in_run(trainer: Any, train_alone: Callable[[], None], folder: Path) ->
         train_alone()  # loads the job's own checkpoint before it asks for the first step
     if not has_steps_left():
         logger.warning("The job has left before the run's end: raise --training.steps to stay longer.")
+
+
+def _take_over_loader(trainer: Any) -> Batches[Any]:
+    """Makes the trainer draw from `Batches`. Its own loader, which checkpoints resume, serves if the split fits."""
+    config, dims, own = trainer.config, trainer.parallel_dims, trainer.dataloader
+    mesh = dims.get_mesh("batch") if dims.dp_enabled else None
+    share = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
+    length, sequences = config.training.seq_len, config.training.local_batch_size
+    sequences //= trainer.num_pipeline_parallel_microbatches
+    load_loader, state_dict, generate = own.load_state_dict, trainer.state_dict, trainer.batch_generator
+    is_resumed, resumed_tokens = False, 0
+
+    def resume(state: dict[str, Any]) -> None:
+        nonlocal is_resumed
+        load_loader(state)
+        is_resumed = True
+
+    def begin(_: object) -> Any:
+        nonlocal resumed_tokens
+        resumed_tokens = trainer.ntokens_seen * dims.cp * is_resumed
+        return generate(batches)
+
+    def open_stream(stream: int, streams: int) -> tuple[Any, int]:
+        if (stream, streams) == share:
+            return own, resumed_tokens
+        sizes = {"seq_len": length, "local_batch_size": sequences, "snapshot_every_n_steps": None}
+        return config.dataloader.build(dp_world_size=streams, dp_rank=stream, tokenizer=trainer.tokenizer, **sizes), 0
+
+    def saved() -> dict[str, Any]:
+        """A loader's state does not say where it stands, so this count must include the skipped tokens."""
+        return state_dict() | {"ntokens_seen": batches.read_tokens.get(share, resumed_tokens) // dims.cp}
+
+    batches = Batches(open_stream, *share, sequences * length)
+    own.load_state_dict, trainer.state_dict, trainer.batch_generator = resume, saved, begin
+    return batches
 
 
 def _own_experts(find: Callable[..., Any], *, dtensor_placements: Any, **rest: Any) -> Any:

@@ -27,6 +27,8 @@ _SIZE_BYTES = 8
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 FileName = Annotated[str, msgspec.Meta(pattern=r"\A[\w.-]{1,200}\.safetensors\Z")]
+Position = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_FILES)]
+"""A place in a job's text. Only jobs know what its numbers mean."""
 T = TypeVar("T")
 
 
@@ -62,6 +64,7 @@ class Status(Counts, frozen=True, kw_only=True):
 class Answer(Counts, frozen=True, kw_only=True):
     files: Annotated[dict[FileName, Count], msgspec.Meta(max_length=MAX_FILES)] = {}
     losses: list[float | None] = []
+    position: Position = ()
     error: str | None = None
 
 

@@ -11,9 +11,22 @@ from pathlib import Path
 from statistics import median
 from typing import TypeVar
 
-from peers.gateway.contract import VERSION, Answer, HandOverError, RefusedError, Status, read_json, write_json
+import msgspec
+
+from peers.gateway.contract import (
+    VERSION,
+    Answer,
+    Count,
+    HandOverError,
+    Position,
+    RefusedError,
+    Status,
+    read_json,
+    write_json,
+)
 from swarm.clock import process_s
-from swarm.errors import UsageError
+from swarm.errors import StateError, UsageError
+from swarm.storage.disk import replace_file
 
 DEAD_AFTER_S = 90.0
 """Without a heartbeat. NFS may show an old file for a minute."""
@@ -100,12 +113,28 @@ class Folder:
         except OSError:
             warn(f"the file system of {path} has no locks: see to it that no second gateway uses this folder")
         self._jobs: dict[Path, Job] = {}
+        self._position_path = path / f"position-{run_id}.json"
         self._looked_s = 0.0
         self.job: Job | None = None
         """The chosen one."""
 
     def close(self) -> None:
         self._lock.close()
+
+    def position(self) -> Position:
+        """Where the steps of the last update have ended. Raises RefusedError, and OSError."""
+        if self._position_path not in self.path.iterdir():
+            return ()
+        if (position := read_json(self._position_path, tuple[Count, ...])) is None:
+            raise RefusedError(f"{self._position_path} cannot be read: remove it only if the job has new text")
+        return position
+
+    def keep_position(self, position: Position) -> None:
+        """Durably, because no later job may repeat the batches of an update. Raises HandOverError."""
+        try:
+            replace_file(self._position_path, [msgspec.json.encode(position)])
+        except StateError as error:
+            raise HandOverError(str(error)) from None
 
     def look(self) -> None:
         """Reads the heartbeats. Raises JobGoneError or RefusedError for the chosen job, and OSError."""

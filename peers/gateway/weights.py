@@ -44,7 +44,7 @@ class JobWeights:
         self.had_rates = False
         self.pause()
         shapes = {each.name: each.whole_shape for each in tensors.shared + tensors.fixed_rows}
-        answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed))
+        answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed), position=folder.position())
         if answer.error:
             raise RefusedError(answer.error)
         self._given: Counts = answer
@@ -93,6 +93,8 @@ class JobWeights:
                     z_F[piece.here] = z_n[piece.inside]
         if answer.steps < self._given.steps or answer.tokens < self._given.tokens:
             raise RefusedError("its count of steps or tokens has fallen: each start needs a folder of its own in jobs/")
+        if answer.position:
+            self._folder.keep_position(answer.position)
         made, self._given, self._y[fragment] = self._since(answer), answer, z_F
         return made
 

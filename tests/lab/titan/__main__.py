@@ -1,6 +1,7 @@
 """torchtitan jobs of many meshes obey a scripted gateway, and transformers judges their losses."""
 
 import argparse
+import os
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,17 @@ CASES = {
     "MoE, FSDP x EP, uneven, tied": (MOE | UNEVEN_TIED, 4, "--ep 2"),
     "MoE, FSDP x EP, more ranks than experts": (MOE | {"num_experts": 2}, 4, "--ep 2"),
     "MoE, HSDP x EP": (MOE, 4, "--ep 2 --parallelism.data_parallel_replicate_degree 2"),
+}
+RESUME = "--checkpoint.enable"
+RESIZED = f"{RESUME} --checkpoint.exclude_from_loading dataloader"
+RESTARTS = {
+    "first": (2, RESUME),
+    "resumed": (2, RESUME),
+    "from nothing": (2, ""),
+    "resumed after a skip": (2, RESUME),
+    "resumed on more ranks": (4, RESIZED),
+    "resumed on the first mesh": (2, RESIZED),
+    "from nothing, as a pipeline": (2, "--pp 2"),
 }
 TOKENS = list(b"The quick brown fox jumps over the lazy dog."[: LENGTH + 1])
 
@@ -111,17 +123,39 @@ def _assert_refused(start: Start, folder: Path) -> None:
     assert "stale tied embeddings" in (folder / "log").read_text()
 
 
+def _restarts(start: Start, root: Path) -> dict[str, Any]:
+    """Each job makes five steps with torchtitan's loader, saves a checkpoint after every second one, and is killed."""
+    (text := root / "text").mkdir(parents=True)
+    (text / "train.txt").write_text("".join(f"{number:0{LENGTH + 1}}\n" for number in range(1000)))
+    position, trained = [], list[str]()
+    for name, (ranks, options) in RESTARTS.items():
+        AutoConfig.for_model(**LLAMA).save_pretrained((folder := root / name) / "model")
+        saving = "--dump_folder", root, "--checkpoint.interval", 2
+        gateway = start(ranks, folder, text, "--own-loader", *saving, *options.split())
+        weights = AutoModelForCausalLM.from_config(AutoConfig.for_model(**LLAMA)).state_dict()
+        gateway.ask("check", shapes={name: each.shape for name, each in weights.items()}, position=position)
+        position = gateway.train(*[1e-3] * 5)["position"]
+        trained += set((folder / "trained").read_text().split())  # the stages of a pipeline note the same ones
+        assert ("Training starts at step 1\n" in (folder / "log").read_text()) == ("resumed" not in name)
+    assert sorted(map(int, trained)) == [first + n for first in (0, 500) for n in range(5 * BATCH * len(RESTARTS) // 2)]
+    return {"jobs": list(RESTARTS), "sequences": len(trained), "repeated": len(trained) - len(set(trained))}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path)
     parser.add_argument("--case", action="append", choices=CASES)
     options, machine, found = parser.parse_args(), fingerprint(), dict[str, Any]()
+    os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1"}
     with tempfile.TemporaryDirectory() as scratch, launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
         _assert_refused(start, Path(scratch, "refused"))
+        restarts = _restarts(start, Path(scratch, "restarts"))
         for number, name in enumerate(options.case or CASES):
             found[name] = _case(start, Path(scratch, str(number)), *CASES[name])
             print(name, found[name], flush=True)
-    write_summary(options.out, machine, "make lab NAME=titan", {"torchtitan": "0.3.0", "cases": found})
+    write_summary(
+        options.out, machine, "make lab NAME=titan", {"torchtitan": "0.3.0", "cases": found, "restarts": restarts}
+    )
 
 
 if __name__ == "__main__":

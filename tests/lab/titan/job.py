@@ -50,7 +50,7 @@ class RunTokenizer(Configurable):
     def __init__(self, config: Config, *, tokenizer_path: str) -> None:
         self._path = Path(tokenizer_path, "tokenizer.json")
 
-    def encode(self, text: str) -> list[int]:
+    def encode(self, text: str, **_: bool) -> list[int]:
         return Tokenizer.from_file(str(self._path)).encode(text).ids if self._path.exists() else list(text.encode())
 
 
@@ -66,8 +66,7 @@ class Windows(BaseDataLoader):
         windows = torch.tensor(tokenizer.encode(text)).unfold(0, seq_len + 1, 1)
         self._windows = windows[-1:] if config.dataset == "held-out" else windows[: -seq_len - 1]
         self._positions = torch.arange(seq_len).repeat(rest["local_batch_size"], 1)
-        torch.distributed.broadcast(seed := torch.tensor(int.from_bytes(os.urandom(4))), 0)
-        self._draws = torch.Generator().manual_seed(int(seed) + dp_rank)
+        self._draws = torch.Generator().manual_seed(dp_rank)
 
     def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
         while True:
@@ -78,7 +77,20 @@ class Windows(BaseDataLoader):
         return {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Each start draws anew."""
+        """The job with checkpoints has torchtitan's own loader."""
+
+
+def _own_loader() -> Any:
+    """torchtitan's loader for the lines of the text. Each sequence that is trained on is noted in the folder."""
+    from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+
+    def noted(trainer: Any, batch: Any, labels: Any, process: Any = Trainer.post_dataloading_process) -> Any:
+        with (options.folder / "trained").open("ab") as file:
+            file.write(b"".join(bytes(row.tolist()) + b"\n" for row in labels))
+        return process(trainer, batch, labels)
+
+    Trainer.post_dataloading_process = noted
+    return HuggingFaceTextDataLoader.Config(dataset_path=str(options.text))
 
 
 def _spec(hf: dict[str, Any], length: int) -> Any:
@@ -125,7 +137,7 @@ def tiny() -> Trainer.Config:
         loss=ChunkedLossWrapper.Config(loss_fn=loss, num_chunks=2) if options.chunked_loss else loss,
         optimizer=optimizer,
         tokenizer=RunTokenizer.Config(),
-        dataloader=Windows.Config(),
+        dataloader=_own_loader() if options.own_loader else Windows.Config(),
         validator=Validator.Config(freq=10**9, steps=2, dataloader=Windows.Config(dataset="held-out")),
         training=TrainingConfig(
             global_batch_size=about["batch_size"],
@@ -152,6 +164,7 @@ def main() -> None:
     for degree in ("--tp", "--pp", "--ep"):
         parser.add_argument(degree, type=int, default=1)
     parser.add_argument("--chunked-loss", action="store_true")
+    parser.add_argument("--own-loader", action="store_true")
     _, rest = parser.parse_known_args(namespace=options)
     sys.argv[1:] = [str(options.folder), "--module", __name__, "--config", "tiny", *rest]
     titan.main()

@@ -101,7 +101,7 @@ class Job:
         self.optimizer = torch.optim.SGD(model.parameters(), weight_decay=0.1)
         self._engine, self._step = job.Engine(model, self.optimizer, **scorers), step
         self.rates: list[float] = []
-        self.error = ""
+        self.error, self.position = "", 0
 
     @contextmanager
     def on(self, path: Path) -> Iterator[threading.Thread]:
@@ -119,6 +119,7 @@ class Job:
                 while gateway.next_step():
                     self.rates.append(self.optimizer.param_groups[0]["lr"])
                     self._step()
-                    gateway.count_step(10, 1.0)
+                    self.position = max([self.position, *gateway.position]) + 1
+                    gateway.count_step(10, 1.0, [self.position])
         except job.GatewayError as error:
             self.error = str(error)

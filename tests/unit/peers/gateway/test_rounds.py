@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -155,7 +156,7 @@ def test_a_nan_costs_the_steps_and_the_optimizers_state(site: Site, job: Countin
     assert "its weight has a NaN" in warnings(site)
 
 
-@pytest.mark.parametrize(("module", "name"), [(weights, "write_rows"), (job_side, "save")])
+@pytest.mark.parametrize(("module", "name"), [(weights, "write_rows"), (job_side, "save"), (os, "fsync")])
 def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: Any, name: str) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -222,6 +223,18 @@ def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
             with Site(tmp_path, TENSORS, TRAINING, 16) as site:
                 site.base_N[:] = value
                 assert a_round(site) == {2} and set(flat(job.model)) == {value - 2}
+
+
+def test_a_job_learns_where_the_last_update_has_ended(tmp_path: Path) -> None:
+    for end in (2, 4):
+        with Site(tmp_path, TENSORS, TRAINING, 16) as site, (job := Counting()).on(tmp_path):
+            a_round(site)
+            (path,) = tmp_path.glob("position-*.json")
+            assert json.loads(path.read_text()) == [job.position] == [end]
+    path.write_text("[4")
+    with Site(tmp_path, TENSORS, TRAINING, 16) as site, Counting().on(tmp_path):
+        site.begin()
+        assert f"{path} cannot be read" in site.hear(Warned | UpdateMade).text
 
 
 def test_a_waiting_job_does_not_serve_another_run(site: Site, job: Counting, tmp_path: Path) -> None:
