@@ -57,7 +57,8 @@ def serve(config: TrainerConfig) -> None:
 
     usual_umask = os.umask(_FOR_THE_GROUP)
     with disk_errors(path):
-        gateway = Gateway(charter, end, SharedVectors(config.shared_fd, config.file_fd), path, tensors, probe)
+        shared = SharedVectors(config.shared_fd, config.file_fd)
+        gateway = Gateway(charter, end, shared, path, Path(config.scratch), tensors, probe)
         (path / "model").mkdir(exist_ok=True)
         if model_files is not None:
             put_files(model_files, path / "model")

@@ -46,7 +46,7 @@ class _StoppedError(Exception):
 
 
 class Gateway:
-    """`probe` is None for a model that only its members can compute."""
+    """`path` is shared with jobs, and `scratch` is not. `probe` is None for a model that only its members can compute."""
 
     def __init__(
         self,
@@ -54,12 +54,14 @@ class Gateway:
         end: TrainerEnd,
         shared: SharedVectors,
         path: Path,
+        scratch: Path,
         tensors: Tensors,
         probe: Probe | None,
     ) -> None:
         """Raises like `Folder`."""
         self._training, self._fragments = charter.training, fragments_of(charter)
         self._end, self._shared, self._tensors, self._probe = end, shared, tensors, probe
+        self._scratch = scratch
         self._inbox = deque[messages.FromNode]()
         self._said_s = self._reported_s = self._began_s = self._retry_at_s = 0.0
         self.folder = Folder(path, run_id(charter), self._rest, self._warn)
@@ -139,7 +141,7 @@ class Gateway:
     def _admit(self, job: Job) -> None:
         self._say(messages.Busy(_short(f"job {job.path.name} loads the Shared Base")))
         self._reported_s = process_s()
-        weights = JobWeights(self.folder, job, self._tensors, self._fragments, self._on_load)
+        weights = JobWeights(self.folder, job, self._tensors, self._fragments, self._scratch, self._on_load)
         weights.load(self._base_N)
         if self._must_reset:
             weights.reset_optimizer()

@@ -6,6 +6,9 @@
     an update       `give`: the update is y - z, and y becomes z
     a new base B    `add` B - y: steps since the last update stay on top of B, and y becomes B
 
+Where y is not the base it lies in a file, because a fragment may be the whole model. The job's own files would do, but
+reading them again would add half to the traffic of the shared file system.
+
 Every method raises HandOverError, RefusedError, JobGoneError or OSError. After any of them z is unknown, so the object
 is discarded, and the steps with it. That is why no step can count twice.
 
@@ -13,7 +16,10 @@ Shapes: N elements of the model, F of a fragment, n of some rows.
 """
 
 import math
+import os
 import shutil
+import tempfile
+import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,17 +33,44 @@ from peers.gateway.folder import Folder, Job
 from peers.gateway.tensors import Piece, Rows, Tensors
 from swarm.diloco.layout import decoded, encoded, is_statistic
 from swarm.net.wire import MAX_ROUND
+from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
+
+
+class _FileVector:
+    """A vector in a nameless file, which goes with this object. Raises HandOverError."""
+
+    def __init__(self, scratch: Path) -> None:
+        with _own_disk():
+            self._file = tempfile.TemporaryFile(dir=scratch, buffering=0)  # noqa: SIM115
+        weakref.finalize(self, self._file.close)
+
+    def __getitem__(self, part: slice) -> Vector:
+        with _own_disk():
+            return np.frombuffer(
+                os.pread(self._file.fileno(), 4 * (part.stop - part.start), 4 * part.start), np.float32
+            )
+
+    def __setitem__(self, part: slice, values_n: Vector) -> None:
+        with _own_disk():
+            write_all(self._file.fileno(), values_n.data.cast("B"), 4 * part.start)
 
 
 class JobWeights:
     """One job's weights, from the base that it has loaded on. `on_load` gets the share of a base that is loaded."""
 
     def __init__(
-        self, folder: Folder, job: Job, tensors: Tensors, fragments: Fragments, on_load: Callable[[float], None]
+        self,
+        folder: Folder,
+        job: Job,
+        tensors: Tensors,
+        fragments: Fragments,
+        scratch: Path,
+        on_load: Callable[[float], None],
     ) -> None:
         self._folder, self.job, self._tensors, self._fragments, self._on_load = folder, job, tensors, fragments, on_load
-        self._y: dict[int, Vector] = {}
+        self._scratch = scratch
+        self._y: dict[int, _FileVector] = {}
         """By fragment, where y is not the base."""
         self._rates_end = 0
         """The first step for which the job has no rate."""
@@ -82,7 +115,7 @@ class JobWeights:
     def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> Counts:
         """Writes y - z into the first elements of `out_F`, and returns the work since the last update."""
         pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.get(fragment)
-        z_F = np.empty(self._fragments.grid(fragment).elements, np.float32) if y_F is None else y_F
+        z_F = y_F or _FileVector(self._scratch)
         with self._tensors_folder() as path:
             answer = self._ask("give", rows=_ranges(list(pieces)))
             self._folder.await_files(sizes := {path / name: size for name, size in answer.files.items()})
@@ -158,7 +191,15 @@ class JobWeights:
         return Counts(steps=steps, tokens=tokens, loss=now.loss)
 
 
-def _y_of(piece: Piece, y_F: Vector | None, base_N: Readable) -> Vector:
+@contextmanager
+def _own_disk() -> Generator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise HandOverError(f"the gateway cannot keep its weights in the state folder: {error.strerror}") from None
+
+
+def _y_of(piece: Piece, y_F: _FileVector | None, base_N: Readable) -> Vector:
     return base_N[piece.there] if y_F is None else y_F[piece.here]
 
 

@@ -132,7 +132,9 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
             say(f"{name}: round {number}")
             if gateways:
                 counters = psutil.Process(first.child("peers.gateway")).io_counters()
-                traffic[number] = counters.read_chars + counters.write_chars
+                # Each update's weights are written to a file in the state folder, and read from it once.
+                own_bytes = 8 * run.parameters * len(first.happened(events.UpdateReady))
+                traffic[number] = counters.read_chars + counters.write_chars - own_bytes
         run.await_end()
         assert not any(each.end() for each in launchers)
         done("export", first.state, "--out=model")
@@ -143,7 +145,7 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
             "updates_by_round": [len(each.trained) for each in first.happened(events.RoundCommitted)],
             "isolation": [peer.happened(events.TrainerReady)[0].isolation for peer in run.peers.values()],
             "unseen_loss": done("eval", "model", "--text=../unseen", "--max-tokens=65536")["loss"],
-            # All that the gateway's process reads and writes, with heartbeats and held-out scores.
+            # All else that the gateway's process reads and writes, with heartbeats and held-out scores.
             "folder_bytes_per_parameter": (traffic[19] - traffic[1]) / 18 / run.parameters if gateways else 0,
         }
 

@@ -53,7 +53,7 @@ class Site(ExitStack):
         self._socket.settimeout(LIMIT_S)
         self._lines = self.enter_context(self._socket.makefile("rb"))
         self.heard: list[Any] = []
-        gateway = Gateway(charter, TrainerEnd(other), SharedVectors(fd), path, tensors, probe)
+        gateway = Gateway(charter, TrainerEnd(other), SharedVectors(fd), path, path, tensors, probe)
         write_json(path / "gateway.json", {"version": VERSION, "run": run_id(charter)})
 
         def serve() -> None:

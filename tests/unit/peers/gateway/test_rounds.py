@@ -5,6 +5,7 @@ import json
 import os
 import threading
 import time
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -106,6 +107,19 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
     assert [each.round for each in site.heard if isinstance(each, HeldOut)] == [0, 9]
 
 
+def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path) -> None:
+    model = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(64))
+    model = nn.ModuleDict({"layers": model})
+    tensors = tensors_of({name: tuple(each.shape) for name, each in model.named_parameters()})
+    with Site(tmp_path, tensors, TRAINING, 2**16) as site, Job(model, list).on(tmp_path):
+        site.callback(tracemalloc.stop)
+        tracemalloc.start()
+        for _ in range(2):
+            site.begin()
+            site.hear(UpdateMade)
+        assert tracemalloc.get_traced_memory()[1] < site.base_N.nbytes / 4
+
+
 def test_the_job_has_the_runs_warm_up_and_an_amended_rate(tmp_path: Path) -> None:
     training = replace(TRAINING, inner_lr=4.0, recipe=Recipe(warmup_steps=4))
     with Site(tmp_path, TENSORS, training, 16) as site, (job := Counting()).on(tmp_path):
@@ -156,7 +170,9 @@ def test_a_nan_costs_the_steps_and_the_optimizers_state(site: Site, job: Countin
     assert "its weight has a NaN" in warnings(site)
 
 
-@pytest.mark.parametrize(("module", "name"), [(weights, "write_rows"), (job_side, "save"), (os, "fsync")])
+@pytest.mark.parametrize(
+    ("module", "name"), [(weights, "write_rows"), (job_side, "save"), (os, "fsync"), (weights, "write_all")]
+)
 def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: Any, name: str) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
