@@ -166,8 +166,7 @@ class Gateway:
             self._say(messages.Busy(_short(f"the gateway waits for a job in {self.folder.path}")))
         if (weights := self._weights) is None:
             return
-        for fragment in self._fragments.changed(before.round, base.round - 1):
-            weights.follow(before_N, self._base_N, fragment)
+        weights.follow(before_N, self._base_N, self._fragments.changed(before.round, base.round - 1))
         is_time = base.round >= self._scored_round + SCORED_EVERY_PASSES * self._fragments.count
         if is_time and (weights.job.status.has_held_out or self._is_probe_due(weights.job)):
             with weights.holding(self._base_N):

@@ -20,7 +20,7 @@ import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -74,7 +74,7 @@ class JobWeights:
         """By fragment, where y is not the base."""
         self._rates_end = 0
         """The first step for which the job has no rate."""
-        self.had_rates = False
+        self.had_rates = self._gave_paused = False
         self.pause()
         shapes = {each.name: each.whole_shape for each in tensors.shared + tensors.fixed_rows}
         answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed), position=folder.position())
@@ -108,9 +108,12 @@ class JobWeights:
     def load(self, base_N: Readable) -> None:
         """Loads a base into a paused job. The folder never holds more than a fragment of it."""
         for batch in self._tensors.in_batches(self._fragments.grid(0).elements):
-            self._send("set", batch, lambda rows: decoded(rows.name, torch.tensor(base_N[rows.there])))
+            self.set_rows(base_N, batch)
             self._on_load(batch[-1].there.stop / base_N.size)
         self._set_fixed()
+
+    def set_rows(self, base_N: Readable, some: Sequence[Rows]) -> None:
+        self._send("set", some, lambda rows: decoded(rows.name, torch.tensor(base_N[rows.there])))
 
     def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> Counts:
         """Writes y - z into the first elements of `out_F`, and returns the work since the last update."""
@@ -129,10 +132,16 @@ class JobWeights:
         if answer.position:
             self._folder.keep_position(answer.position)
         made, self._given, self._y[fragment] = self._since(answer), answer, z_F
+        self._gave_paused = not self._rates_end
         return made
 
-    def follow(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
-        """Moves a fragment from one base to the next."""
+    def follow(self, before_N: Readable, base_N: Readable, changed: Iterable[int]) -> None:
+        """Moves from one base to the next. After a failed secure sum they are the same, and the spent steps go."""
+        for fragment in sorted({*changed, *self._y}):
+            self._follow(before_N, base_N, fragment)
+        self._set_fixed()  # an engine may move a buffer that the run's model does not
+
+    def _follow(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
         pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.pop(fragment, None)
 
         def change(rows: Rows) -> Tensor:
@@ -143,7 +152,8 @@ class JobWeights:
 
         # Statistics are measurements. Their change on top of a base that has made the same change would overshoot.
         self._send("add", [rows for rows in pieces if not is_statistic(rows.name)], change)
-        self._set_fixed()  # an engine may move a router's bias, which the run's model does not
+        if y_F is not None and self._gave_paused:  # a part of them would be in the next update, and so in two sums
+            self.set_rows(base_N, [rows for rows in pieces if is_statistic(rows.name)])
 
     def losses(self, tokens: Sequence[int] | None = None) -> list[float]:
         """Of each of these tokens, or of each piece of the job's held-out text."""

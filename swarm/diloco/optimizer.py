@@ -370,7 +370,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._inner_steps.follow(self._base_N, changed)
             copy_from_first(self._copied, self._ranks)
             # Statistics are measurements. Their change on top of a base that has made the same change would overshoot.
-            self._buffers.write(statistics=False)
+            # A trainer that has waited made none, and its last ones must not recur in a second secure sum.
+            self._buffers.write(statistics=self._training.waits and not self.steps)
         else:
             self._inner_steps.begin(self._base_N)
             put(self._base_N, () if self._ranks.is_first else self._copied)

@@ -73,13 +73,13 @@ class Founded:
 class Loop:
     """Hands over after every second step, and does not wait."""
 
-    def __init__(self, run: Founded, model: nn.Module | None = None) -> None:
+    def __init__(self, run: Founded, model: nn.Module | None = None, training: Training | None = None) -> None:
         self.node, self.model = FakeNode(run.base_N.size), model or Net()
         named, buffers = vector_by_layout(self.model, run.layout)
         self.node.give_base(1, run.base_N)
-        inner, training = torch.optim.SGD(self.model.parameters()), Training(inner_steps=2, waits=False)
+        inner, training = torch.optim.SGD(self.model.parameters()), training or Training(inner_steps=2, waits=False)
         self.optimizer = SwarmOptimizer(
-            self.model, inner, self.node.trainer, self.node.shared, training, named=named, buffers=buffers
+            self.model, inner, self.node.trainer, self.node.shared, training, 8, named=named, buffers=buffers
         )
         assert self.node.hear() == TrainerHello(run.charter.model.schema_digest)
 
@@ -135,6 +135,13 @@ def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(t
     (folder / "config.json").write_text(config)
     exported = AutoModelForCausalLM.from_pretrained(folder).state_dict()
     torch.testing.assert_close(exported, run.model.state_dict() | {name: torch.tensor([2.0, -1, -1, 0]) / 8})
+
+
+def test_a_trainer_that_waits_drops_the_statistics_of_a_spent_update(run: Founded) -> None:
+    with closing((loop := Loop(run, training=Training(inner_steps=2, fragments=2))).node):
+        loop.optimizer.handed_over = lambda: loop.node.give_base(1, run.base_N, keeps=True)
+        loop.step(100, 60)
+    assert (loop.model.norm.running_mean[0], loop.model.norm.running_var[0]) == (0, 1)
 
 
 def test_an_outer_step_that_overshoots_leaves_no_negative_variance(run: Founded, loop: Loop) -> None:

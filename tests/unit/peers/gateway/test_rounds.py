@@ -317,6 +317,20 @@ def test_buffers_travel_in_their_form_in_the_vector(tmp_path: Path) -> None:
         assert (model.running_var, model.num_batches_tracked) == (9, 5)
 
 
+@pytest.mark.parametrize("rounds_gone", [0, 2])
+def test_no_statistics_of_a_spent_update_recur(tmp_path: Path, rounds_gone: int) -> None:
+    model, training = nn.BatchNorm1d(16), Training(inner_steps=2, fragments=2, fragment_layout="contiguous")
+    tensors = tensors_of(dict.fromkeys(("running_mean", "running_var", "bias", "weight"), (16,)))
+    means = [torch.tensor(mean) for mean in (0.0, 64.0)]
+    with (
+        Site(tmp_path, tensors, training, 16) as site,
+        Job(model, lambda: model.running_mean.lerp_(means.pop(), 0.5)).on(tmp_path),
+    ):
+        assert a_round(site) == {0, -2}
+        site.round = rounds_gone
+        assert a_round(site) == {0}
+
+
 @pytest.mark.parametrize("is_reordered", [False, True])
 def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path, is_reordered: bool) -> None:
     model = build(config := json.dumps(MODEL))
