@@ -1,10 +1,16 @@
-"""Shows a job's model and optimizers to `job.Gateway`. A stack with other tensors overrides `Engine.layers`."""
+"""Shows a job's model and optimizers to `job.Gateway`. A stack with other tensors overrides `Engine.layers`.
 
+It also finds a rank's boxes of a tensor, and reads and writes them as safetensors, so that a site needs only torch.
+"""
+
+import json
 import math
+import mmap
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Literal, NamedTuple
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +22,8 @@ from torch.optim import Optimizer
 
 Rows = dict[str, list[int]]
 """The start and the stop along the first dimension, by the tensor's name."""
+_DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "BOOL": torch.bool}
+_DTYPES |= {"I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8}
 
 
 class Layer(NamedTuple):
@@ -146,3 +154,39 @@ def boxes_in(tensors: dict[str, Tensor], rows: Rows) -> Iterator[tuple[str, Tens
 
 def slices(offsets: Sequence[int], lengths: Sequence[int]) -> tuple[slice, ...]:
     return tuple(slice(start, start + length) for start, length in zip(offsets, lengths, strict=True))
+
+
+def save(boxes: Sequence[tuple[str, Tensor, Sequence[int]]]) -> bytearray:
+    """A file of `boxes_in`, as the Hugging Face writer of `torch.distributed.checkpoint` makes it."""
+    sharding = json.dumps({name: {"saved_offsets": offsets} for name, _, offsets in boxes})
+    fields: dict[str, Any] = {"__metadata__": {"format": "pt", "DCP_SHARDING_INFO": sharding}}
+    words, end = {dtype: word for word, dtype in _DTYPES.items()}, 0
+    for name, box, _ in sorted(boxes, key=lambda each: -each[1].itemsize):  # so that all are aligned
+        fields[name] = {"dtype": words[box.dtype], "shape": box.shape, "data_offsets": [end, end := end + box.nbytes]}
+    header = (text := json.dumps(fields).encode()) + b" " * (-len(text) % 8)
+    content = bytearray(8 + len(header) + end)
+    content[: 8 + len(header)] = len(header).to_bytes(8, "little") + header
+    places = _views(content)
+    for name, box, _ in boxes:
+        places[name].copy_(box)
+    return content
+
+
+def load(path: Path) -> dict[str, Tensor]:
+    """Maps a file, so that a rank reads only the pages of its boxes. Raises OSError or ValueError."""
+    with path.open("rb") as file:
+        return _views(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+
+
+def _views(content: bytearray | mmap.mmap) -> dict[str, Tensor]:
+    if (first := 8 + int.from_bytes(content[:8], "little")) > len(content):
+        raise ValueError("the header of a safetensors file is damaged")
+    data = torch.frombuffer(content, dtype=torch.uint8)[first:]
+    try:
+        return {
+            name: data[slice(*each["data_offsets"])].view(_DTYPES[each["dtype"]]).view(each["shape"])
+            for name, each in json.loads(content[8:first]).items()
+            if name != "__metadata__"
+        }
+    except (RuntimeError, AttributeError, LookupError, TypeError) as error:
+        raise ValueError(f"a safetensors file is damaged: {error}") from None

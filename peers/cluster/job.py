@@ -16,26 +16,24 @@ import threading
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
-from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
 
-from .engine import Engine, Layer, Rows, box_of, boxes_in, slices
+from .engine import Engine, Layer, Rows, box_of, boxes_in, load, save, slices
 
 VERSION = 1
 LATE_FILES_S = 120.0
 """NFS may hide a new file for a minute."""
 MAX_JSON_BYTES = 2**26
 _BEAT_S, _SHORTEST_POLL_S, _LONGEST_POLL_S, _FIRST_NOTICE_S = 0.25, 0.002, 0.25, 10.0
-_FAILURES = (OSError, SafetensorError, LookupError, TypeError, ValueError)
+_FAILURES = (OSError, LookupError, TypeError, ValueError)
 """Of files and of orders. Any other error ends the job, because its ranks may be in different collectives."""
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -194,24 +192,21 @@ class Gateway:
         return None
 
     def _load(self, rows: Rows, files: dict[str, int], apply: Callable[[Tensor, Tensor], object]) -> None:
-        layers, sources = self._layers_with(rows), dict[str, Any]()
-        with ExitStack() as opened:
+        layers, sources = self._layers_with(rows), dict[str, Tensor]()
+        with self._together():
+            for file_name, size_bytes in files.items():
+                sources |= _await_tensors(self.path / str(self._number) / Path(file_name).name, size_bytes)
+            for each in (each for each in self._held if each.name in rows):
+                shape = [len(range(*rows[each.name])), *each.shape[1:]]
+                if each.name not in sources or list(sources[each.name].shape) != shape:
+                    raise ValueError(f"the order's files have no {each.name} of shape {shape}")
+        for layer in layers:
+            tensors = layer.read()
             with self._together():
-                for file_name, size_bytes in files.items():
-                    path = self.path / str(self._number) / Path(file_name).name
-                    file = opened.enter_context(_await_tensors(path, size_bytes))
-                    sources |= dict.fromkeys(file.keys(), file)
-                for each in (each for each in self._held if each.name in rows):
-                    shape = [len(range(*rows[each.name])), *each.shape[1:]]
-                    if each.name not in sources or sources[each.name].get_slice(each.name).get_shape() != shape:
-                        raise ValueError(f"the order's files have no {each.name} of shape {shape}")
-            for layer in layers:
-                tensors = layer.read()
-                with self._together():
-                    for name, own, offsets in boxes_in(tensors, rows):
-                        apply(own, sources[name].get_slice(name)[slices(offsets, own.shape)].to(own.device))
-                if layer.write is not None:
-                    layer.write(tensors)
+                for name, own, offsets in boxes_in(tensors, rows):
+                    apply(own, sources[name][slices(offsets, own.shape)].to(own.device))
+            if layer.write is not None:
+                layer.write(tensors)
 
     def _give(self, rows: Rows) -> dict[str, int]:
         folder, files = self.path / str(self._number), dict[str, int]()
@@ -222,10 +217,8 @@ class Gateway:
             tensors = layer.read()
             with self._together():
                 if boxes := list(boxes_in(tensors, own_rows)):
-                    values = {name: own.to("cpu", copy=True).contiguous() for name, own, _ in boxes}
-                    sharding = json.dumps({name: {"saved_offsets": offsets} for name, _, offsets in boxes})
                     path = folder / f"layer-{number}-rank-{self._rank}.safetensors"
-                    files[path.name] = _write(path, save(values, {"format": "pt", "DCP_SHARDING_INFO": sharding}))
+                    files[path.name] = _write(path, save(boxes))
         return {name: size for each in self._gather(files) for name, size in each.items()}
 
     def _layers_with(self, rows: Rows) -> list[Layer]:
@@ -349,16 +342,16 @@ def _read_json(path: Path) -> dict[str, Any]:
     return fields
 
 
-def _await_tensors(path: Path, size_bytes: int) -> Any:
-    def whole() -> Any:
+def _await_tensors(path: Path, size_bytes: int) -> dict[str, Tensor]:
+    def whole() -> dict[str, Tensor]:
         if not (_is_listed(path.parent) and _is_listed(path) and path.stat().st_size == size_bytes):
             raise TimeoutError(f"the file system does not show {path} with its {size_bytes} bytes")
-        return safe_open(path, "pt")
+        return load(path)
 
     return _patiently(whole, str(path), LATE_FILES_S)
 
 
-def _write(path: Path, content: bytes) -> int:
+def _write(path: Path, content: bytes | bytearray) -> int:
     new = path.with_name(f".{path.name}.new")
     try:
         new.write_bytes(content)

@@ -16,10 +16,12 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from safetensors.torch import load, save_file
 from torch import nn
 
 from peers.cluster import job
 from peers.cluster.job import Engine, Gateway, GatewayError
+from peers.models.mapped import DTYPE_NAMES
 from swarm.diloco.hyperparameters import follow_outer_step
 from tests.unit.peers.cluster.scripted import ScriptedGateway, assert_same_bits
 from tests.unit.peers.cluster.toy import Toy
@@ -47,10 +49,21 @@ def running(folder: Path, engine: Engine, step: Callable[[], Any] = lambda: 1.0)
             ended.result()
 
 
-def test_a_site_needs_only_torch_and_safetensors() -> None:
+def test_a_site_needs_only_torch() -> None:
     for path in Path(job.__file__).parent.glob("*.py"):
-        allowed = {"torch", "torchtitan" if path.stem == "titan" else "safetensors"}
+        allowed = {"torch", "torchtitan"} if path.stem == "titan" else {"torch"}
         assert read(path).imports - sys.stdlib_module_names <= allowed
+
+
+def test_files_are_those_of_the_safetensors_library(tmp_path: Path) -> None:
+    tensors = {str(dtype): torch.arange(15).view(5, 3).to(dtype) for dtype in reversed(DTYPE_NAMES)}
+    save_file(tensors, path := tmp_path / "file")
+    torch.testing.assert_close(job.load(path), tensors)
+    torch.testing.assert_close(load(bytes(job.save([(name, each, [0, 0]) for name, each in tensors.items()]))), tensors)
+    for length in reversed(range(path.stat().st_size)):
+        os.truncate(path, length)
+        with pytest.raises(ValueError, match=r"damaged|empty"):
+            job.load(path)
 
 
 def test_hand_overs_are_exact_and_open_to_the_group(tmp_path: Path) -> None:
