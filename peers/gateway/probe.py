@@ -1,8 +1,11 @@
 """Checks that a job computes the run's model, by its loss on each token of a fixed sequence.
 
 Names and shapes do not show another row order, activation or RoPE. The mean loss of an untrained model hardly does.
+Its attention is so even that bfloat16 hides a wrong row order in every token, so `Sharpened` weights are scored too.
 """
 
+import math
+import re
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
@@ -14,6 +17,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
 from peers.gateway.contract import RefusedError
+from peers.gateway.tensors import Rows
 from peers.models.weights import without_memory
 from swarm.vector.flatten import named_parameters, places
 from swarm.vector.grid import Readable, Vector
@@ -23,6 +27,9 @@ TOLERANCES = {"float32": 1e-3, "bfloat16": 0.15}
 _LEAST_NATS = 1e-5
 _MOST_TOKENS = 128
 _STRIDE = 7919
+_ATTENTION = re.compile(r"(.*?\.(\d+)\.).*(attn|attention)")
+_GAIN = 3.0
+"""Of the random matrices. Attention scores then have a standard deviation of its square."""
 
 
 class Probe:
@@ -57,6 +64,31 @@ class Probe:
                 f"{precision} explains {most:.2g}. Compare its config with model/config.json in the folder, and check "
                 "the row order of its queries and keys"
             )
+
+
+class Sharpened:
+    """A base whose last attention has random weights that choose few tokens. No later layer amplifies rounding."""
+
+    def __init__(self, base_N: Readable, tensors: Sequence[Rows]) -> None:
+        self._base_N, self.size = base_N, base_N.size
+        found = {each: match for each in tensors if (match := _ATTENTION.match(each.name))}
+        _, last = max(((int(match[2]), match[1]) for match in found.values()), default=(0, None))
+        layer = [each for each in tensors if last and each.name.startswith(last) and each.name.endswith("weight")]
+        # Trained norms may have gains that would make the choice a matter of rounding.
+        self.changed = [each for each in layer if each in found or len(each.shape) == 1]
+
+    def __getitem__(self, part: slice, /) -> Vector:
+        """Of whole tensors."""
+        values_n = np.array(self._base_N[part])
+        for each in self.changed:
+            if part.start <= each.offset < part.stop:
+                own_n = values_n[each.offset - part.start : each.there.stop - part.start]
+                if len(each.shape) == 1:
+                    np.clip(own_n, -1, 1, out=own_n)
+                else:
+                    np.random.default_rng(each.offset).standard_normal(dtype=np.float32, out=own_n)
+                    own_n *= _GAIN / math.sqrt(each.width)
+        return values_n
 
 
 class _FromBase(TorchDispatchMode):

@@ -13,7 +13,7 @@ import numpy as np
 
 from peers.gateway.contract import Counts, DivergedError, HandOverError, RefusedError
 from peers.gateway.folder import Folder, Job, JobGoneError
-from peers.gateway.probe import Probe
+from peers.gateway.probe import Probe, Sharpened
 from peers.gateway.tensors import Tensors
 from peers.gateway.weights import JobWeights
 from peers.training.learning_rate import share_at, share_by_tokens
@@ -46,7 +46,7 @@ class _StoppedError(Exception):
 
 
 class Gateway:
-    """`path` is shared with jobs, and `scratch` is not. `probe` is None for a model that only its members can compute."""
+    """Jobs see `path`, but not `scratch`. `probe` is None for a model that only its members can compute."""
 
     def __init__(
         self,
@@ -180,12 +180,17 @@ class Gateway:
         job, self._scored_round = weights.job, self._base.round
         if self._probe is not None and self._is_probe_due(job):
             self._probe.check(self._base_N, weights.losses(self._probe.tokens), job.status.precision)
+            if job is not self._probed and job.status.precision != "float32":
+                sharp_N = Sharpened(self._base_N, self._tensors.shared)
+                weights.set_rows(sharp_N, sharp_N.changed)
+                self._probe.check(sharp_N, weights.losses(self._probe.tokens), job.status.precision)
+                weights.set_rows(self._base_N, sharp_N.changed)
             self._probed, self._probed_round = job, self._base.round
         if job.status.has_held_out:
             self._send(messages.HeldOut(self._base.round - 1, _scored(0, weights.losses()).loss))
 
     def _is_probe_due(self, job: Job) -> bool:
-        """It is repeated, because rounding can hide a wrong row order in an untrained model."""
+        """It is repeated, because rounding can hide other differences in an untrained model."""
         return self._probe is not None and (job is not self._probed or self._base.round >= 2 * self._probed_round)
 
     def _give_rates(self, weights: JobWeights) -> None:

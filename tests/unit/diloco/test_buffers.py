@@ -139,7 +139,7 @@ def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(t
 
 def test_a_trainer_that_waits_drops_the_statistics_of_a_spent_update(run: Founded) -> None:
     with closing((loop := Loop(run, training=Training(inner_steps=2, fragments=2))).node):
-        loop.optimizer.handed_over = lambda: loop.node.give_base(1, run.base_N, keeps=True)
+        loop.optimizer.handed_over = lambda: loop.node.send(Base(1, keeps=True))
         loop.step(100, 60)
     assert (loop.model.norm.running_mean[0], loop.model.norm.running_var[0]) == (0, 1)
 

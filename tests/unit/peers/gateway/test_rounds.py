@@ -107,7 +107,8 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
     assert [each.round for each in site.heard if isinstance(each, HeldOut)] == [0, 9]
 
 
-def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path) -> None:
+def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_side, "MAX_JSON_BYTES", 2**16)  # the job is in this process too
     model = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(64))
     model = nn.ModuleDict({"layers": model})
     tensors = tensors_of({name: tuple(each.shape) for name, each in model.named_parameters()})
@@ -332,7 +333,10 @@ def test_no_statistics_of_a_spent_update_recur(tmp_path: Path, rounds_gone: int)
 
 
 @pytest.mark.parametrize("is_reordered", [False, True])
-def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path, is_reordered: bool) -> None:
+@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
+def test_another_row_order_is_refused_even_in_an_untrained_model(
+    tmp_path: Path, precision: str, is_reordered: bool
+) -> None:
     model = build(config := json.dumps(MODEL))
     with weightless():
         made = build(config)
@@ -341,11 +345,14 @@ def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path,
         each.register_forward_hook(lambda _, __, out: out.unflatten(-1, (2, 8, 2)).transpose(-1, -2).flatten(-3))
 
     def losses(row: torch.Tensor) -> torch.Tensor:
-        return nn.functional.cross_entropy(model(row[None, :-1]).logits[0], row[1:], reduction="none")
+        with torch.autocast("cpu", enabled=precision == "bfloat16"):
+            logits = model(row[None, :-1]).logits[0]
+        return nn.functional.cross_entropy(logits.float(), row[1:], reduction="none")
 
     with Site(tmp_path, Tensors.of_model(made), TRAINING, 1024, Probe(made, 32)) as site:
         site.base_N[:] = flat(model)
-        with Job(model, list, token_losses=losses).on(tmp_path):
+        with Job(model, list, token_losses=losses, precision=precision).on(tmp_path):
             site.begin()
             site.hear(Warned | UpdateMade)
     assert ("computes another model" in warnings(site)) == is_reordered
+    assert is_reordered or np.array_equal(flat(model), site.base_N)
