@@ -74,7 +74,7 @@ class Gateway:
         self._give_s = 0.0
         """The last hand-over took so long, so the next one is ordered that much earlier."""
         self._retry_s = RETRY_S
-        self._is_awaited = self._may_train = self._must_reset = self._is_idle = False
+        self._is_awaited = self._may_train = self._must_reset = self._is_idle = self._is_admitting = False
         self._scored_round = self._probed_round = 0
         self._probed: Job | None = None
 
@@ -123,7 +123,11 @@ class Gateway:
         self.folder.look()
         if (weights := self._weights) is None:
             if self.folder.job is not None:
-                self._admit(self.folder.job)
+                self._is_admitting = True
+                try:
+                    self._admit(self.folder.job)
+                finally:
+                    self._is_admitting = False
             return
         made = weights.made
         if self._is_awaited and made.steps and (process_s() >= self._due_s or self._steps_left(made) <= 0):
@@ -242,7 +246,7 @@ class Gateway:
 
     def _rest(self, seconds: float) -> None:
         """Every wait passes here, so that the node is heard, and knows whether steps can come."""
-        job = self._weights and self._weights.job
+        job = self.folder.job if self._weights or self._is_admitting else None
         is_idle = job is None or job.is_stuck or job.silent_s > job.patience_s
         if self._base.round and is_idle != self._is_idle:
             self._is_idle = is_idle

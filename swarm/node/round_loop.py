@@ -9,6 +9,7 @@ from swarm import events
 from swarm.chain.held_out import Curve, curve_at
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
+from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import tasks
 from swarm.net.audited import DIRECTORY, is_service
@@ -123,7 +124,7 @@ class TrainerRounds:
     def set_idle(self, *, is_idle: bool) -> None:
         """From the end of the trainer's steps until its next update, this peer takes part like an auxiliary one."""
         ctx = self._ctx
-        ctx.peer.is_back = ctx.peer.is_idle and not is_idle
+        ctx.peer.back_s = monotonic_s() if ctx.peer.is_idle and not is_idle else None
         if is_idle and not ctx.peer.is_idle:
             ctx.peer.is_idle = self.updates.is_idle = True
             ctx.peer.in_background(watch_leader(ctx))
@@ -141,8 +142,8 @@ class TrainerRounds:
 
     async def _announced(self, bring: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
         offer = await bring(head)
-        if self._ctx.peer.is_back:
-            self._ctx.peer.is_back = self._ctx.peer.is_idle = self.updates.is_idle = False
+        if (peer := self._ctx.peer).back_s is not None and offer.tokens > self.updates.carried_tokens:
+            peer.back_s, peer.is_idle, self.updates.is_idle = None, False, False
         await let_others_follow(self._ctx, self._donor.gave_s)
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent

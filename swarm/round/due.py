@@ -77,6 +77,7 @@ class Attendance:
         self._outdated_witnesses: set[PeerId] = set()
         self.seated: frozenset[PeerId] = frozenset()
         """The peers of the last roster that stay. Announcements lag behind short rounds."""
+        self._without_trainer: set[PeerId] = set()
 
     def outdated(self) -> frozenset[PeerId]:
         """Peers that have to upgrade before they can share a round with this one."""
@@ -120,12 +121,15 @@ class Attendance:
         """Peers that announce no steps, and join when they are called."""
         return {peer for peer, entry in self._peer.announced().items() if entry.phase == "auxiliary"}
 
+    def idle_voters(self) -> set[PeerId]:
+        """Those of them that vote, and have a trainer."""
+        return (self.auxiliary() & self._replica.electorate.peers) - self._without_trainer
+
     def lack_trainers(self) -> bool:
         """Whether all voters are here, but so many of them are idle that every secure sum would fail."""
-        electorate = self._replica.electorate
-        if self._replica.run.secure is None or self.unheard() or not (idle := self.auxiliary()) & electorate.peers:
+        if self._replica.run.secure is None or self.unheard() or not self.idle_voters():
             return False
-        members = dict(electorate.members)
+        members, idle = dict(self._replica.electorate.members), self.auxiliary()
         return len({members.get(peer, peer) for peer in self._peer.announced().keys() - idle}) < SECURE_MEMBERS
 
     def have_dialable(self) -> bool:
@@ -136,6 +140,7 @@ class Attendance:
     def saw_roster(self, roster: Roster) -> None:
         """Remembers the peers that announced work on this round and are not in its roster."""
         self.seated = frozenset(seat.peer for seat in roster.seats if not seat.leaves)
+        self._without_trainer = {seat.peer for seat in roster.seats if seat.is_auxiliary}
         self.absences.saw(roster.round, roster.index.keys(), self.at_work() - roster.index.keys())
 
 
@@ -154,6 +159,11 @@ def usual_pause_s(run: Run, round_s: float) -> float:
 def grace_s(run: Run) -> float:
     """How long a round waits for an update that is due. A slower machine gives its update to a later round."""
     return max(poll_s(run), run.charter.deadlines.floor_s + run.pass_s)
+
+
+def return_s(run: Run) -> float:
+    """How long a round waits for an idle voter that it has called. A new job's first step may outlast short rounds."""
+    return grace_s(run) + (run.charter.training.due != "seconds") * run.charter.deadlines.ceiling_s / 2
 
 
 @dataclass(frozen=True)

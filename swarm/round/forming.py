@@ -17,7 +17,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import grace_s
+from swarm.round.due import grace_s, return_s
 from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
@@ -113,8 +113,8 @@ class Forming:
         # A voter whose trainer hangs can still vote.
         is_stuck = self._tried_s >= limit_s and not ctx.electorate.has_quorum(promised)
         self._call(FORMING if is_stuck else AWAITING_STEPS)
-        if self._tried_s < grace_s(ctx.run) and self._missing() & ctx.others.auxiliary():
-            return 0.0, limit_s  # they come only when called, and this leader may itself have come at the deadline
+        if self._tried_s < return_s(ctx.run) and self._missing() & ctx.others.idle_voters():
+            return 0.0, limit_s  # they come at once, unless a new job is about to give its first steps
         return self._tried_s if steps.since_s is None else monotonic_s() - steps.since_s, limit_s
 
     @property

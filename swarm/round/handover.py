@@ -28,7 +28,7 @@ from swarm.net.tasks import first_of
 from swarm.round.asking import ask_status, pause_s
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import grace_s, poll_s
+from swarm.round.due import grace_s, poll_s, return_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import TrainerLink
 from swarm.round.seats import Guest
@@ -43,7 +43,7 @@ _LEAST_STAY_S = 5.0
 _LEAST_WAIT_S = 0.001
 """Event loops round shorter waits down to none."""
 _BACK_SHARE = 0.75
-"""Of the grace time. A peer whose trainer is back waits so long for its update, and then takes its seat without."""
+"""Of the leader's wait. A peer whose trainer is back waits so long for its update, and then joins without."""
 _TOO_FEW = "a secure sum takes three members' updates, and too few train. It goes on when another member's job runs"
 _EMPTY_EVERY = 8
 """Every so many attempts one takes no updates. Updates that cap or gate refuse must not block hand-overs too."""
@@ -230,7 +230,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
             has_said = True
             ctx.sink(events.Note(text=f"round {ctx.round} waits: {_TOO_FEW}", holds_up="peer"))
         # Not while trainers lack: an update of a few steps would hardly hide the other two of its sum.
-        is_called_back = ctx.peer.is_back and ctx.open.wanted_s is not None and takes_updates(ctx)
+        is_called_back = ctx.peer.back_s is not None and ctx.open.wanted_s is not None and takes_updates(ctx)
         if (ctx.due.ends_steps or is_called_back) and not has_hurried:
             has_hurried = True
             trainer.hurry()
@@ -258,8 +258,9 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
     left_s, wanted_s = ctx.due.left_s, ctx.open.wanted_s
     if ctx.is_leaving and not ctx.is_voter:
         return poll_s(ctx.run)
-    if wanted_s is not None and ctx.peer.is_back and takes_updates(ctx):
-        return wanted_s + _BACK_SHARE * grace_s(ctx.run) - monotonic_s()
+    if wanted_s is not None and (back_s := ctx.peer.back_s) is not None and takes_updates(ctx):
+        first_step_s = min(back_s, wanted_s) + ctx.is_voter * _BACK_SHARE * return_s(ctx.run)
+        return max(first_step_s, wanted_s + _BACK_SHARE * grace_s(ctx.run)) - monotonic_s()
     if wanted_s is not None and (not ctx.peer.makes_steps or ctx.is_leaving or not is_about_due(ctx)):
         return 0.0
     if has_update:

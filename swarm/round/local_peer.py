@@ -89,8 +89,8 @@ class LocalPeer:
     is_auxiliary: bool = False
     is_idle: bool = False
     """Whether no round may count on its trainer, like a gateway from its job's end to the next job's first update."""
-    is_back: bool = False
-    """Whether an idle trainer makes steps again. It began late, so it gives those that it has when it is called."""
+    back_s: float | None = None
+    """Since when an idle trainer is back. It began late, so it gives the steps that it has when it is called."""
     warned: set[str] = field(default_factory=set[str])
     """Warnings that later attempts of a round need not repeat."""
     _background: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])

@@ -87,7 +87,7 @@ class Busy(Message, frozen=True):
 
 
 class Idle(Message, frozen=True):
-    """A gateway has lost its job, or has one again. No round waits for the steps of an idle trainer."""
+    """A gateway has lost its job, or takes one on. No round waits for all steps of a trainer that was idle."""
 
     is_idle: bool
 

@@ -53,7 +53,23 @@ def test_idle_members_vote_and_count_soon_after_their_return(members: int, idle:
     run_virtual(main())
 
 
-@pytest.mark.parametrize("number", lab_after(2, range(4)))
+def test_a_long_load_holds_the_run_up_only_once() -> None:
+    async def main() -> None:
+        sim = Simulation(replace(make_charter(4, members=4), deadlines=MEASURED_DEADLINES), seed=1)
+        peers = [await sim.start(each, training_s=lambda: 3.0) for each in range(4)]
+        await sim.until_round(2, within_s=60.0)
+        link = peers[0].engine.training
+        link.updates._trainer._hand_over = lambda: None
+        for is_idle in (True, False):
+            link.set_idle(is_idle=is_idle)
+        await sim.until_round(8, within_s=60.0)
+        assert {len(each.peers) for each in peers[0].of(events.RoundCommitted)} == {4}
+        await end(sim)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("number", lab_after(1, range(4)))
 @pytest.mark.parametrize("after_s", lab_after(2, [2.9, 1.7, 0.1, 1.0, 2.3]))
 def test_a_job_dies_and_a_slower_one_comes_at_any_time_of_a_round(number: int, after_s: float) -> None:
     async def main() -> None:
@@ -64,14 +80,14 @@ def test_a_job_dies_and_a_slower_one_comes_at_any_time_of_a_round(number: int, a
         await sim.until_round(5, within_s=60.0)
         await asyncio.sleep(after_s - 0.1)
         link, trainer = peer.engine.training, peer.engine.training.updates._trainer
-        trainer._seconds = lambda: 3600.0
-        trainer._step.cancel()
+        trainer.is_prompt, trainer._hand_over = True, lambda: None
         await asyncio.sleep(SILENT_AFTER_S)
         link.set_idle(is_idle=True)
         await sim.until_round(8, within_s=30.0)
         await asyncio.sleep(after_s)
-        trainer.is_prompt = True
         link.set_idle(is_idle=False)
+        await asyncio.sleep(10.0)  # its first step
+        FakeTrainer._hand_over(trainer)
         await until(lambda: len(peer.of(events.RoundCommitted)[-1].trained) == 4)
         committed = peer.of(events.RoundCommitted)
         assert committed[-1].round <= 10 and {(len(each.peers), each.voters) for each in committed} == {(4, 4)}
