@@ -1,8 +1,8 @@
 """The consortium's reference run with real processes: three clusters and one machine, under secure sums. Needs root.
 
 `quality` compares it with four built-in trainers. In `requeue` one member's job comes late, dies and returns with
-another mesh in torchtitan, and the members steer the run. Each cluster has two hosts: network namespaces that reach
-only each other.
+another mesh in torchtitan, and the members steer the run. `fragments` has a guarded mean of contiguous fragments
+instead. Each cluster has two hosts: network namespaces that reach only each other.
 """
 
 import argparse
@@ -16,12 +16,17 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, chdir, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import psutil
 
 from benchmarks.harness import commit, fingerprint, say, to_json
 from benchmarks.scaling.continued_task import fetch_fortunes
 from swarm import events
+from swarm.chain import run as chain
+from swarm.charter import files
+from swarm.storage.store import DiskStore
+from swarm.storage.stored_chain import Archive
 from tests.lab.continued.texts import LICENCES
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL
@@ -55,7 +60,7 @@ class Run(ExitStack):
         self.enter_context(chdir(name))
         members = (f"--member={member}={country}" for member, country in COUNTRIES.items())
         small = "--config=../model.json", "--sequence-length=64", "--batch-size=8"
-        self.parameters = done("found", "run", "--name=fortunes", "--secure", *members, *small, *words)["parameters"]
+        self.parameters = done("found", "run", "--name=fortunes", *members, *small, *words)["parameters"]
         self._server = self._start("server", "bootstrap", "--charter=run/charter.toml", "--json")
         self.peers = {}
         for member, invitation in entrance_of(self._server)["invitations"].items():
@@ -124,7 +129,7 @@ def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator
 
 def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
     with Run() as run:
-        run.begin(name, gateways, f"--rounds={ROUNDS}", "--inner-steps=16")
+        run.begin(name, gateways, "--secure", f"--rounds={ROUNDS}", "--inner-steps=16")
         launchers = [each for member in gateways for each in run.enter_context(job_of(member, *MESHES[member]))]
         first, traffic = run.peers["berlin"], {}
         for number in range(1, ROUNDS):
@@ -163,7 +168,7 @@ def quality() -> dict[str, Any]:
 
 def requeue() -> dict[str, Any]:
     with Run() as run:
-        run.begin("requeue", ["berlin"])
+        run.begin("requeue", ["berlin"], "--secure")
         gateway, other, seated, waits = run.peers["berlin"], run.peers["rome"], [], []
 
         def next_round(*, is_counted: bool) -> Any:
@@ -208,6 +213,40 @@ def requeue() -> dict[str, Any]:
     return {"seat_and_voters_without_a_job": seated, "rounds_until_counted": waits, "bars": bars}
 
 
+def fragments() -> dict[str, Any]:
+    # With the usual chunks, so small a model would have one fragment.
+    with Run() as run, patch("peers.founding.presets.usual_chunk_elements", return_value=4096):
+        gateways = "berlin", "paris"
+        run.begin("fragments", gateways, f"--region=all={','.join(COUNTRIES.values())}", "--round-seconds=4")
+        for member in gateways:
+            run.enter_context(job_of(member, *MESHES[member]))
+        first = run.peers["berlin"]
+
+        def of_all() -> int:
+            return sum(len(each.trained) == len(COUNTRIES) for each in first.happened(events.RoundCommitted))
+
+        wait_for("rounds of all members", lambda: of_all() >= ROUNDS, LIMIT_S)
+        run.agree("finish", "--now")
+        run.await_end()
+        charter = files.read(first.state / "charter.toml").charter
+        archive, given, counted = Archive(chain.Run(charter), DiskStore(first.state)), 0, 0
+        for event in first.happened(events.RoundCommitted):
+            decided = archive.committed(event.round)
+            trained = {number for number, seat in enumerate(decided.roster.seats) if seat.contributes and seat.tokens}
+            for bitmap in decided.value.contributors:
+                given += len(trained)
+                counted += len(trained.intersection(decided.roster.contributors(bitmap)))
+        training, losses = charter.training, [each.loss for each in first.happened(events.HeldOutLoss)]
+        assert charter.aggregation.guarded and training.fragment_layout == "contiguous" and training.fragments > 1
+        bars = {
+            "every round has one digest": all(len(each) == 1 for each in digests_of(*run.peers.values()).values()),
+            "guards leave out no chunk of an update": counted == given,
+            "the job's held-out loss falls": losses[-1] < losses[0],
+        }
+        found = {"fragments": training.fragments, "rounds_with_four_updates": of_all(), "held_out_losses": losses}
+    return found | {"chunks_given": given, "chunks_counted": counted, "bars": bars}
+
+
 def write_inputs() -> None:
     wider = {"hidden_size": 96, "intermediate_size": 256, "num_hidden_layers": 2}
     Path("model.json").write_text(json.dumps(MODEL | wider))
@@ -224,7 +263,7 @@ def write_inputs() -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=(parts := {"quality": quality, "requeue": requeue}))
+    parser.add_argument("part", choices=(parts := {"quality": quality, "requeue": requeue, "fragments": fragments}))
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the runs and the screens")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
