@@ -142,7 +142,7 @@ titan: setup .cache/titan/.ready #: torchtitan jobs of many meshes: exact hand-o
 	$(BIN)/python -m tests.lab.titan --out benchmarks/results/cluster/titan.json
 
 cluster: setup .cache/titan/.ready #: a consortium of three clusters in network namespaces, a requeued job, and fifty kills (20 minutes)
-	for part in quality requeue; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
+	for part in quality requeue fragments; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
 	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
 
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
