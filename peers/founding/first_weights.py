@@ -15,12 +15,13 @@ from peers.data.shards.manifest import TOKENIZER_FOLDER
 from peers.data.tokenizer import put_tokenizer, tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
 from peers.founding.options import RunOptions
+from peers.founding.recipe import is_for_clusters
 from peers.models import locate
 from peers.models.files import GENERATION_NAME
 from peers.models.lora.options import Lora
 from peers.provenance.mark import require_shareable
 from swarm.charter.manifest import Charter
-from swarm.charter.model import text_config
+from swarm.charter.model import SHARES_BIAS, text_config
 from swarm.corpora.model_files import digest_over
 from swarm.errors import ModelError, UsageError
 from swarm.printable import printable
@@ -118,9 +119,14 @@ def first_weights(
             "--chat-template needs a model's folder or id in --adopt, and no --corpus: for a corpus, save the template "
             "as chat_template.jinja beside the tokenizer, and pack the corpus with that"
         )
+    # Only a cluster's job moves a router's bias. Other runs keep the schema that earlier releases can join.
+    has_jobs = lora is None and (options.invites_members or is_for_clusters(draft.model, options))
     if typed is None:
         from peers.models.model import initial_state  # imports torch
 
+        if has_jobs and _has_router_bias(config_json := draft.model.config_json):
+            config_json = json.dumps(json.loads(config_json) | {SHARES_BIAS: True}, separators=(",", ":"))
+            draft = replace(draft, model=replace(draft.model, config_json=config_json))
         state = initial_state(draft.model.config_json, options.seed, draft.outer, draft.reduce, room, say)
         tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
         return _with_loss(_with_state(draft, state), tokenizer), FirstWeights(state.base)
@@ -137,7 +143,7 @@ def first_weights(
 
     from peers.models.checkpoint import adopt
 
-    checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora, room, say)
+    checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora, room, say, shares_bias=has_jobs)
     files = checkpoint.files | given
     model = replace(
         draft.model,
@@ -154,6 +160,15 @@ def first_weights(
     places = {} if lora is None else {model.adapter.frozen_digest: found.folder}
     start = FirstWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, places)
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
+
+
+def _has_router_bias(config_json: str) -> bool:
+    from peers.models.model import build  # imports torch
+    from peers.models.outline import weightless
+    from swarm.diloco.buffers import router_biases
+
+    with weightless():
+        return bool(router_biases(build(config_json)))
 
 
 def _from_file(draft: Charter, path: Path, room: "Room", say: "Say") -> tuple[Charter, FirstWeights]:

@@ -50,6 +50,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
         options,
         regions=regions,
         members=members,
+        invites_members=True,
         founders=founders.keys,
         threshold=founders.threshold,
         genesis=genesis,

@@ -60,6 +60,8 @@ class RunOptions:
     replays: bool = False
     """Whether the last corpus is general text, which does not decide the length of the run."""
     peers: int | None = None
+    invites_members: bool = False
+    """Any of them may bring a cluster."""
     tflops: float | None = None
     """The expected swarm: its machines, and the speed of one in training."""
     epsilon: float = 0.0

@@ -46,15 +46,16 @@ from peers.models.model import (
 )
 from peers.models.weights import buffers_of, generation_settings, load_each, outline_of
 from swarm.charter.manifest import Outer, Reduce
-from swarm.charter.model import Adapter, Dtype
+from swarm.charter.model import SHARES_BIAS, Adapter, Dtype
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.corpora import contents, frozen
+from swarm.diloco.buffers import router_biases
 from swarm.diloco.sketch import SKETCH_NAME, sketch_of
 from swarm.errors import ModelError, UsageError
 from swarm.vector.flatten import named_parameters
 
 _DTYPES: dict[str, Dtype] = {"BF16": "bfloat16", "F16": "float16"}
-_OF_ITS_PLACE = ("_name_or_path", "transformers_version", "auto_map")
+_OF_ITS_PLACE = ("_name_or_path", "transformers_version", "auto_map", SHARES_BIAS)
 """Keys of a config that say nothing about the model, or name code to run."""
 
 
@@ -80,9 +81,18 @@ class Checkpoint:
 
 
 def adopt(
-    folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None, room: Room = IN_MEMORY, say: Say = quiet
+    folder: Path,
+    outer: Outer,
+    reduce: Reduce,
+    lora: Lora | None = None,
+    room: Room = IN_MEMORY,
+    say: Say = quiet,
+    *,
+    shares_bias: bool = False,
 ) -> Checkpoint:
     """Reads a checkpoint folder. With `lora` its weights stay frozen, and state 0 is a new adapter.
+
+    With `shares_bias`, state 0 also holds the routers' biases, if the model has any.
 
     Raises:
         UsageError: the folder does not exist.
@@ -102,7 +112,9 @@ def adopt(
     generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
     dtype = _dtype_of(folder / name for name in weights)
     if lora is None:
-        outline = outline_of(folder)
+        shares_bias = shares_bias and bool(router_biases(outline_of(folder, shares_bias=False).model))
+        outline = outline_of(folder, shares_bias=shares_bias)
+        fields |= {SHARES_BIAS: True} if shares_bias else {}
         base_N, take = new_base(outline.parameters, room, say)
         model, adapter = load_each(folder, outline, take), Adapter()
         state = state_from(base_N, outline.parameters, outer, reduce, say)

@@ -25,6 +25,8 @@ from peers.models.outline import Outline, Take, weightless
 from peers.models.torch_modes import product_dtype
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import Outer, Reduce
+from swarm.charter.model import SHARES_BIAS
+from swarm.diloco.buffers import router_biases
 from swarm.errors import ModelError, first_line
 from swarm.vector.digest import state_digest
 from swarm.vector.flatten import elements, named_parameters, places, scatter, schema, schema_digest, trained_parameters
@@ -63,6 +65,21 @@ class State0:
 
 
 def build(config_json: str, seed: int = 0) -> PreTrainedModel:
+    """A causal LM with fresh weights, whose parameters are the run's vector. Raises ModelError."""
+    return with_shared_bias(build_to_train(config_json, seed))
+
+
+def with_shared_bias(model: Any) -> Any:
+    """Makes frozen parameters of the routers' biases, if the config says that they are in the vector.
+
+    A model that trains keeps them as buffers, because FSDP would round a parameter to 16 bits.
+    """
+    for slot in router_biases(model).values() if getattr(model.config, SHARES_BIAS, None) is True else ():
+        setattr(slot.module, slot.attribute, nn.Parameter(slot.tensor, requires_grad=False))
+    return model
+
+
+def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
     """A causal LM with fresh weights from a `transformers` config.
 
     Raises:

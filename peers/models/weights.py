@@ -24,10 +24,10 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import Say, build, quiet
+from peers.models.model import Say, build, quiet, with_shared_bias
 from peers.models.outline import Outline, Take, weightless
 from peers.models.shard_writer import save_weights
-from swarm.charter.model import Dtype, Model
+from swarm.charter.model import SHARES_BIAS, Dtype, Model
 from swarm.errors import ModelError, first_line
 from swarm.vector.flatten import check_length, gather, named_parameters, places, put
 from swarm.vector.grid import Readable
@@ -39,7 +39,8 @@ _IN_TURN = "HF_DEACTIVATE_ASYNC_LOAD"
 def load_model(folder: Path) -> Any:
     """The model with exactly the folder's weights, in float32. Raises ModelError."""
     safely: dict[str, Any] = {"local_files_only": True, "use_safetensors": True, "trust_remote_code": False}
-    return _checked(folder, partial(AutoModelForCausalLM.from_pretrained, folder, dtype=torch.float32, **safely))
+    load = partial(AutoModelForCausalLM.from_pretrained, folder, dtype=torch.float32, **safely)
+    return with_shared_bias(_checked(folder, load))
 
 
 def load_mapped(folder: Path) -> Any:
@@ -50,12 +51,14 @@ def load_mapped(folder: Path) -> Any:
     return _load_from(folder, outline_of(folder), tensors, elements.most_common(1)[0][0])
 
 
-def outline_of(folder: Path) -> Outline:
-    """The outline of a folder's model, by its config. Raises ModelError."""
+def outline_of(folder: Path, *, shares_bias: bool | None = None) -> Outline:
+    """The outline of a folder's model, by its config; `shares_bias` overrides that. Raises ModelError."""
     with _refusals(folder):
         config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        if shares_bias is not None:
+            setattr(config, SHARES_BIAS, shares_bias)
         with torch.device("meta"):
-            return Outline(partial(AutoModelForCausalLM.from_config, config, trust_remote_code=False))
+            return Outline(lambda: with_shared_bias(AutoModelForCausalLM.from_config(config, trust_remote_code=False)))
 
 
 def load_each(folder: Path, outline: Outline, take: Take) -> Any:
@@ -63,7 +66,7 @@ def load_each(folder: Path, outline: Outline, take: Take) -> Any:
     before = os.environ.get(_IN_TURN)
     os.environ[_IN_TURN] = "1"
     try:
-        return outline.fill(partial(_load_from, folder, outline, _mapped(folder), torch.float32), take)
+        return outline.fill(lambda: with_shared_bias(_load_from(folder, outline, _mapped(folder), torch.float32)), take)
     except ValueError as error:
         raise ModelError(f"the config in {folder} does not give its weights' shapes ({error}): mend it") from None
     finally:

@@ -16,8 +16,8 @@ from peers.training.frozen_weights import FrozenWeights
 from peers.training.rungs import Rungs
 from swarm import events
 from swarm.charter.manifest import Charter, Training
+from swarm.diloco.buffers import vector_by_config
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.diloco.parameters import vector_in
 from swarm.diloco.ranks import Ranks
 from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
@@ -82,9 +82,10 @@ class TrainerContext:
 
     def join(self, inner: Any, training: Training) -> SwarmOptimizer:
         """Waits for the first base, and loads it into the model."""
-        chunk_elements, named = self.charter.reduce.chunk_elements, vector_in(self.model, self.charter.model)
+        chunk_elements = self.charter.reduce.chunk_elements
+        named, buffers = vector_by_config(self.model, self.charter.model)
         optimizer = SwarmOptimizer(
-            self.model, inner, self.end, self.shared, training, chunk_elements, self.ranks, named
+            self.model, inner, self.end, self.shared, training, chunk_elements, self.ranks, named, buffers
         )
         optimizer.score_pieces_with = self.score
         return optimizer

@@ -26,7 +26,7 @@ from peers.machine.device import NoMemoryError, keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
 from peers.machine.trainer_options import TrainerOptions
 from peers.models.loss import Loss, loss_for
-from peers.models.model import build
+from peers.models.model import build_to_train
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
 from peers.training.accumulation import Accumulator, computes_activations_twice
@@ -52,7 +52,7 @@ T = TypeVar("T")
 def model_for(config_json: str, *, is_sharded: bool = False, rung: Rung = "float32") -> Any:
     """A model to give to `InnerStep`; without weights unless all of it is to be float32. Raises ModelError."""
     with weightless() if is_sharded or rung != "float32" else nullcontext():
-        return build(config_json)
+        return build_to_train(config_json)
 
 
 @dataclass(frozen=True, kw_only=True)

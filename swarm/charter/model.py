@@ -15,6 +15,8 @@ Dtype = Literal["float32", "bfloat16", "float16"]
 Config = dict[str, Any]
 
 _CONTEXT = ("max_position_embeddings", "n_positions", "max_seq_len")
+SHARES_BIAS = "share_router_bias"
+"""A key of `config_json`. If it is true, the vector also holds the buffers by which routers balance their experts."""
 MAX_RANK = 1024
 MAX_ALPHA = 2**16
 MAX_TARGETS = 64
@@ -73,6 +75,10 @@ class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     def is_adapter(self) -> bool:
         """Whether the adopted weights stay frozen, and the Shared Base is an adapter."""
         return self.adapter.rank > 0
+
+    @property
+    def shares_bias(self) -> bool:
+        return re.search(rf'"{SHARES_BIAS}"\s*:\s*true', self.config_json) is not None
 
     @property
     def all_parameters(self) -> int:

@@ -12,12 +12,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from swarm.charter.model import Model
 from swarm.diloco.layout import Layout, decoded, encoded, is_statistic, key_of
-from swarm.diloco.parameters import saved_name, unwrapped
+from swarm.diloco.parameters import saved_name, shared_parameters, unwrapped, vector_in
 from swarm.errors import ModelError
 from swarm.printable import printable
 
 _log = logging.getLogger("tapestry")
+_ROUTER_BIASES = ("e_score_correction_bias", "expert_bias")
+"""Their names in `transformers`. Runs have them in their schema, so a new name needs a new key in the config."""
 _REMEDY = "build the model whose file the founder has adopted"
 
 
@@ -83,6 +86,23 @@ class Buffers:
                 changed[0],
                 len(changed),
             )
+
+
+def router_biases(model: nn.Module) -> dict[str, _Slot]:
+    """The buffers by which routers such as DeepSeek's balance their experts."""
+    return {
+        saved_name(name): slot
+        for name, slot in _slots(model).items()
+        if slot.attribute in _ROUTER_BIASES and not isinstance(slot.tensor, nn.Parameter)
+    }
+
+
+def vector_by_config(model: nn.Module, charter: Model) -> tuple[dict[str, Tensor], Buffers]:
+    """The vector of a run without named tensors, with the copies of its buffers. Raises like `vector_in`."""
+    if not charter.shares_bias:
+        return vector_in(model, charter), Buffers(model)
+    buffers = Buffers(model, router_biases(model))
+    return shared_parameters(model) | buffers.copies, buffers
 
 
 def vector_by_layout(model: nn.Module, layout: Layout) -> tuple[dict[str, Tensor], Buffers]:

@@ -146,10 +146,10 @@ class Swarm:
             ModelError: nothing keeps the models of several ranks together; or the model's adapter, frozen weights or
                 trainable parameters are not the charter's.
         """
-        from swarm.diloco.buffers import Buffers, vector_by_layout
+        from swarm.diloco.buffers import vector_by_config, vector_by_layout
         from swarm.diloco.layout import Layout
         from swarm.diloco.optimizer import SwarmOptimizer
-        from swarm.diloco.parameters import is_kept_together, unwrapped, vector_in
+        from swarm.diloco.parameters import is_kept_together, unwrapped
         from swarm.diloco.ranked_end import RankedEnd
         from swarm.diloco.sketch import SKETCH_NAME, check_frozen
         from swarm.node.training.shared_vectors import SharedVectors
@@ -165,7 +165,7 @@ class Swarm:
         if charter.model.named_tensors:
             named, buffers = vector_by_layout(model, Layout.read(self.model_files(), charter.model))
         else:
-            named, buffers = vector_in(model, charter.model), Buffers(model)
+            named, buffers = vector_by_config(model, charter.model)
         if charter.model.is_adapter:
             check_frozen(unwrapped(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
         shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)

@@ -225,7 +225,7 @@ def _given(run: Run, text: str, fetcher: BaseFetcher) -> Readable:
     elif source is not None:
         base_N = fetcher.base(source, 0).base_N
     else:
-        base_N = _adopted(locate.resolve(text).folder, fetcher)
+        base_N = _adopted(run, locate.resolve(text).folder, fetcher)
     return _verified(run, base_N, f"--round0 {text}")
 
 
@@ -241,11 +241,11 @@ def _places(
     is_on_hub = bool(hub_repository(model.origin))
     cached = hub.cached(model.origin) if is_on_hub else None
     if cached is not None:
-        yield model.origin, lambda: _adopted(cached, fetcher)
+        yield model.origin, lambda: _adopted(run, cached, fetcher)
     if isinstance(source, Invite):
         yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
     if is_on_hub and cached is None:
-        yield model.origin, lambda: _adopted(locate.resolve(model.origin).folder, fetcher)
+        yield model.origin, lambda: _adopted(run, locate.resolve(model.origin).folder, fetcher)
     if isinstance(source, Path):
         book = AddressBook(source / "addresses", PeerId(""), lambda text: None)
         book.open(run)
@@ -260,9 +260,9 @@ def _seeded(run: Run, fetcher: BaseFetcher) -> Readable:
         return initial_state(charter.model.config_json, 0, charter.outer, charter.reduce, file.room, fetcher.say).base
 
 
-def _adopted(folder: Path, fetcher: BaseFetcher) -> Readable:
+def _adopted(run: Run, folder: Path, fetcher: BaseFetcher) -> Readable:
     """In a file, as `_seeded`."""
-    outline = outline_of(folder)
+    outline = outline_of(folder, shares_bias=run.charter.model.shares_bias)
     with new_state0(fetcher.scratch / _STATE0_NAME) as file:
         base_N, take = new_base(outline.parameters, file.room, fetcher.say)
         load_each(folder, outline, take)
