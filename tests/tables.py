@@ -742,15 +742,17 @@ def billion() -> Rows:
 
 
 def clusters() -> Rows:
-    names = [f"cluster/{name}.json" for name in ("quality", "requeue", "kills", "titan")]
-    quality, requeue, kills, titan = map(_read, names)
+    names = [f"cluster/{name}.json" for name in ("quality", "requeue", "fragments", "kills", "titan")]
+    quality, requeue, fragments, kills, titan = map(_read, names)
     ours, cases, seats = quality["clusters"], titan["cases"].values(), requeue["seat_and_voters_without_a_job"]
     yield "", "wanted", "measured"
     yield "rounds with one digest", 20, ours["rounds_with_one_digest"]
     yield "loss against four built-in trainers, one run", "+1 % at most", f"{100 * (quality['loss_ratio'] - 1):+.1f} %"
     yield "folder traffic a round, bytes a parameter", "10 at most", f"{ours['folder_bytes_per_parameter']:.1f}"
-    yield "rounds without a job in which the gateway has a seat", len(seats), sum(seated for seated, _ in seats)
+    yield "rounds between two jobs in which the gateway has a seat", len(seats), sum(seated for seated, _ in seats)
     yield "rounds until a new job counts", "2 at most", max(requeue["rounds_until_counted"])
+    yield "chunks of contiguous updates that guards accept", fragments["chunks_given"], fragments["chunks_counted"]
+    yield f"sequences that {len(titan['restarts']['jobs'])} torchtitan jobs repeat", 0, titan["restarts"]["repeated"]
     wrong = kills["torn_updates"] + kills["steps_counted_twice"]
     yield f"torn updates and repeated steps in {sum(kills['kills'].values())} kills", 0, wrong
     yield "torchtitan jobs with bit-exact hand-overs", len(cases), sum(each["is_bit_exact"] for each in cases)

@@ -203,6 +203,13 @@ def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeyp
     assert a_round(site) == {2} and "has not shown its files" in warnings(site)
 
 
+def test_a_slow_file_system_costs_no_step(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+    write = job_side._write
+    monkeypatch.setattr(folder, "SILENT_AFTER_S", 0.02)
+    monkeypatch.setattr(job_side, "_write", lambda path, content: time.sleep(0.1) or write(path, content))
+    assert a_round(site) == {2} and len(job.rates) == 4 and not warnings(site)
+
+
 def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
     site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
