@@ -22,8 +22,9 @@ from torch.optim import Optimizer
 
 Rows = dict[str, list[int]]
 """The start and the stop along the first dimension, by the tensor's name."""
-_DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "BOOL": torch.bool}
-_DTYPES |= {"I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8}
+_FLOATS = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+_INTEGERS = {"I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8}
+_DTYPES = _FLOATS | _INTEGERS | {"BOOL": torch.bool}
 
 
 class Layer(NamedTuple):
