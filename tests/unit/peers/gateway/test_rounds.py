@@ -269,7 +269,9 @@ def test_a_waiting_job_does_not_serve_another_run(site: Site, job: Counting, tmp
     assert len(job.rates) == 2
 
 
-def test_a_job_that_hangs_is_replaced(site: Site, job: Counting, tmp_path: Path) -> None:
+def test_a_job_that_hangs_is_replaced(
+    monkeypatch: pytest.MonkeyPatch, site: Site, job: Counting, tmp_path: Path
+) -> None:
     job.may_step.clear()
     site.begin()
     wait_for("a step", lambda: len(job.rates) == 3)
@@ -279,6 +281,7 @@ def test_a_job_that_hangs_is_replaced(site: Site, job: Counting, tmp_path: Path)
         assert "has not answered" in site.hear(Warned).text and site.hear(Idle).is_idle
     with Counting().on(tmp_path):
         assert set(site.update()) == {2}
+    monkeypatch.setattr(job_side, "LATE_FILES_S", 0.0)  # those of its last order are gone
     job.may_step.set()
 
 
