@@ -145,7 +145,7 @@ titan: setup .cache/titan/.ready #: torchtitan jobs of many meshes: exact hand-o
 	$(BIN)/python -m tests.lab.titan --out benchmarks/results/cluster/titan.json
 
 cluster: setup .cache/titan/.ready #: a consortium of three clusters in network namespaces, a requeued job, and fifty kills (20 minutes)
-	for part in quality requeue; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
+	for part in quality requeue fragments; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
 	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
 
 nodes: setup #: real nodes with 2 B parameters beside doctor's prediction, and with 56,051 chunks a round (23 GB, 60 GB of disk)

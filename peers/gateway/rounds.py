@@ -13,7 +13,7 @@ import numpy as np
 
 from peers.gateway.contract import Counts, DivergedError, HandOverError, RefusedError
 from peers.gateway.folder import Folder, Job, JobGoneError
-from peers.gateway.probe import Probe
+from peers.gateway.probe import Probe, Sharpened
 from peers.gateway.tensors import Tensors
 from peers.gateway.weights import JobWeights
 from peers.training.learning_rate import share_at, share_by_tokens
@@ -34,8 +34,6 @@ RATES_AHEAD = 256
 """So many steps a job makes at most after its gateway has died."""
 SCORED_EVERY_PASSES = 3
 """A score sends the whole base, which adds a sixth to the folder's traffic."""
-IDLE_AFTER_S = 3.0
-"""Without a heartbeat. Rounds then stop waiting for the job, which keeps its steps if it was only slow to be seen."""
 RETRY_S, _LONGEST_RETRY_S = 2.0, 300.0
 _POLL_S, _REPORT_EVERY_S = 0.1, 1.0
 _MOST_PIECES, _MOST_TEXT_BYTES, _MOST_TEXTS = 16, 600, 16
@@ -48,7 +46,7 @@ class _StoppedError(Exception):
 
 
 class Gateway:
-    """`probe` is None for a model that only its members can compute."""
+    """Jobs see `path`, but not `scratch`. `probe` is None for a model that only its members can compute."""
 
     def __init__(
         self,
@@ -56,12 +54,14 @@ class Gateway:
         end: TrainerEnd,
         shared: SharedVectors,
         path: Path,
+        scratch: Path,
         tensors: Tensors,
         probe: Probe | None,
     ) -> None:
         """Raises like `Folder`."""
         self._training, self._fragments = charter.training, fragments_of(charter)
         self._end, self._shared, self._tensors, self._probe = end, shared, tensors, probe
+        self._scratch = scratch
         self._inbox = deque[messages.FromNode]()
         self._said_s = self._reported_s = self._began_s = self._retry_at_s = 0.0
         self.folder = Folder(path, run_id(charter), self._rest, self._warn)
@@ -74,7 +74,7 @@ class Gateway:
         self._give_s = 0.0
         """The last hand-over took so long, so the next one is ordered that much earlier."""
         self._retry_s = RETRY_S
-        self._is_awaited = self._may_train = self._must_reset = self._is_idle = False
+        self._is_awaited = self._may_train = self._must_reset = self._is_idle = self._is_admitting = False
         self._scored_round = self._probed_round = 0
         self._probed: Job | None = None
 
@@ -123,7 +123,11 @@ class Gateway:
         self.folder.look()
         if (weights := self._weights) is None:
             if self.folder.job is not None:
-                self._admit(self.folder.job)
+                self._is_admitting = True
+                try:
+                    self._admit(self.folder.job)
+                finally:
+                    self._is_admitting = False
             return
         made = weights.made
         if self._is_awaited and made.steps and (process_s() >= self._due_s or self._steps_left(made) <= 0):
@@ -141,7 +145,7 @@ class Gateway:
     def _admit(self, job: Job) -> None:
         self._say(messages.Busy(_short(f"job {job.path.name} loads the Shared Base")))
         self._reported_s = process_s()
-        weights = JobWeights(self.folder, job, self._tensors, self._fragments, self._on_load)
+        weights = JobWeights(self.folder, job, self._tensors, self._fragments, self._scratch, self._on_load)
         weights.load(self._base_N)
         if self._must_reset:
             weights.reset_optimizer()
@@ -166,8 +170,7 @@ class Gateway:
             self._say(messages.Busy(_short(f"the gateway waits for a job in {self.folder.path}")))
         if (weights := self._weights) is None:
             return
-        for fragment in self._fragments.changed(before.round, base.round - 1):
-            weights.follow(before_N, self._base_N, fragment)
+        weights.follow(before_N, self._base_N, self._fragments.changed(before.round, base.round - 1))
         is_time = base.round >= self._scored_round + SCORED_EVERY_PASSES * self._fragments.count
         if is_time and (weights.job.status.has_held_out or self._is_probe_due(weights.job)):
             with weights.holding(self._base_N):
@@ -181,12 +184,17 @@ class Gateway:
         job, self._scored_round = weights.job, self._base.round
         if self._probe is not None and self._is_probe_due(job):
             self._probe.check(self._base_N, weights.losses(self._probe.tokens), job.status.precision)
+            if job is not self._probed and job.status.precision != "float32":
+                sharp_N = Sharpened(self._base_N, self._tensors.shared)
+                weights.set_rows(sharp_N, sharp_N.changed)
+                self._probe.check(sharp_N, weights.losses(self._probe.tokens), job.status.precision)
+                weights.set_rows(self._base_N, sharp_N.changed)
             self._probed, self._probed_round = job, self._base.round
         if job.status.has_held_out:
             self._send(messages.HeldOut(self._base.round - 1, _scored(0, weights.losses()).loss))
 
     def _is_probe_due(self, job: Job) -> bool:
-        """It is repeated, because rounding can hide a wrong row order in an untrained model."""
+        """It is repeated, because rounding can hide other differences in an untrained model."""
         return self._probe is not None and (job is not self._probed or self._base.round >= 2 * self._probed_round)
 
     def _give_rates(self, weights: JobWeights) -> None:
@@ -238,7 +246,8 @@ class Gateway:
 
     def _rest(self, seconds: float) -> None:
         """Every wait passes here, so that the node is heard, and knows whether steps can come."""
-        is_idle = self._weights is None or self._weights.job.is_stuck or self.folder.silent_s > IDLE_AFTER_S
+        job = self.folder.job if self._weights or self._is_admitting else None
+        is_idle = job is None or job.is_stuck or job.silent_s > job.patience_s
         if self._base.round and is_idle != self._is_idle:
             self._is_idle = is_idle
             self._send(messages.Idle(is_idle))

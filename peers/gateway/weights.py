@@ -6,6 +6,9 @@
     an update       `give`: the update is y - z, and y becomes z
     a new base B    `add` B - y: steps since the last update stay on top of B, and y becomes B
 
+Where y is not the base it lies in a file, because a fragment may be the whole model. The job's own files would do, but
+reading them again would add half to the traffic of the shared file system.
+
 Every method raises HandOverError, RefusedError, JobGoneError or OSError. After any of them z is unknown, so the object
 is discarded, and the steps with it. That is why no step can count twice.
 
@@ -13,8 +16,11 @@ Shapes: N elements of the model, F of a fragment, n of some rows.
 """
 
 import math
+import os
 import shutil
-from collections.abc import Callable, Generator, Sequence
+import tempfile
+import weakref
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -27,24 +33,51 @@ from peers.gateway.folder import Folder, Job
 from peers.gateway.tensors import Piece, Rows, Tensors
 from swarm.diloco.layout import decoded, encoded, is_statistic
 from swarm.net.wire import MAX_ROUND
+from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
+
+
+class _FileVector:
+    """A vector in a nameless file, which goes with this object. Raises HandOverError."""
+
+    def __init__(self, scratch: Path) -> None:
+        with _own_disk():
+            self._file = tempfile.TemporaryFile(dir=scratch, buffering=0)  # noqa: SIM115
+        weakref.finalize(self, self._file.close)
+
+    def __getitem__(self, part: slice) -> Vector:
+        with _own_disk():
+            return np.frombuffer(
+                os.pread(self._file.fileno(), 4 * (part.stop - part.start), 4 * part.start), np.float32
+            )
+
+    def __setitem__(self, part: slice, values_n: Vector) -> None:
+        with _own_disk():
+            write_all(self._file.fileno(), values_n.data.cast("B"), 4 * part.start)
 
 
 class JobWeights:
     """One job's weights, from the base that it has loaded on. `on_load` gets the share of a base that is loaded."""
 
     def __init__(
-        self, folder: Folder, job: Job, tensors: Tensors, fragments: Fragments, on_load: Callable[[float], None]
+        self,
+        folder: Folder,
+        job: Job,
+        tensors: Tensors,
+        fragments: Fragments,
+        scratch: Path,
+        on_load: Callable[[float], None],
     ) -> None:
         self._folder, self.job, self._tensors, self._fragments, self._on_load = folder, job, tensors, fragments, on_load
-        self._y: dict[int, Vector] = {}
+        self._scratch = scratch
+        self._y: dict[int, _FileVector] = {}
         """By fragment, where y is not the base."""
         self._rates_end = 0
         """The first step for which the job has no rate."""
-        self.had_rates = False
+        self.had_rates = self._gave_paused = False
         self.pause()
         shapes = {each.name: each.whole_shape for each in tensors.shared + tensors.fixed_rows}
-        answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed))
+        answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed), position=folder.position())
         if answer.error:
             raise RefusedError(answer.error)
         self._given: Counts = answer
@@ -75,14 +108,17 @@ class JobWeights:
     def load(self, base_N: Readable) -> None:
         """Loads a base into a paused job. The folder never holds more than a fragment of it."""
         for batch in self._tensors.in_batches(self._fragments.grid(0).elements):
-            self._send("set", batch, lambda rows: decoded(rows.name, torch.tensor(base_N[rows.there])))
+            self.set_rows(base_N, batch)
             self._on_load(batch[-1].there.stop / base_N.size)
         self._set_fixed()
+
+    def set_rows(self, base_N: Readable, some: Sequence[Rows]) -> None:
+        self._send("set", some, lambda rows: decoded(rows.name, torch.tensor(base_N[rows.there])))
 
     def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> Counts:
         """Writes y - z into the first elements of `out_F`, and returns the work since the last update."""
         pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.get(fragment)
-        z_F = np.empty(self._fragments.grid(fragment).elements, np.float32) if y_F is None else y_F
+        z_F = y_F or _FileVector(self._scratch)
         with self._tensors_folder() as path:
             answer = self._ask("give", rows=_ranges(list(pieces)))
             self._folder.await_files(sizes := {path / name: size for name, size in answer.files.items()})
@@ -93,11 +129,19 @@ class JobWeights:
                     z_F[piece.here] = z_n[piece.inside]
         if answer.steps < self._given.steps or answer.tokens < self._given.tokens:
             raise RefusedError("its count of steps or tokens has fallen: each start needs a folder of its own in jobs/")
+        if answer.position:
+            self._folder.keep_position(answer.position)
         made, self._given, self._y[fragment] = self._since(answer), answer, z_F
+        self._gave_paused = not self._rates_end
         return made
 
-    def follow(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
-        """Moves a fragment from one base to the next."""
+    def follow(self, before_N: Readable, base_N: Readable, changed: Iterable[int]) -> None:
+        """Moves from one base to the next. After a failed secure sum they are the same, and the spent steps go."""
+        for fragment in sorted({*changed, *self._y}):
+            self._follow(before_N, base_N, fragment)
+        self._set_fixed()  # an engine may move a buffer that the run's model does not
+
+    def _follow(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
         pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.pop(fragment, None)
 
         def change(rows: Rows) -> Tensor:
@@ -108,7 +152,8 @@ class JobWeights:
 
         # Statistics are measurements. Their change on top of a base that has made the same change would overshoot.
         self._send("add", [rows for rows in pieces if not is_statistic(rows.name)], change)
-        self._set_fixed()  # an engine may move a router's bias, which the run's model does not
+        if y_F is not None and self._gave_paused:  # a part of them would be in the next update, and so in two sums
+            self.set_rows(base_N, [rows for rows in pieces if is_statistic(rows.name)])
 
     def losses(self, tokens: Sequence[int] | None = None) -> list[float]:
         """Of each of these tokens, or of each piece of the job's held-out text."""
@@ -156,7 +201,15 @@ class JobWeights:
         return Counts(steps=steps, tokens=tokens, loss=now.loss)
 
 
-def _y_of(piece: Piece, y_F: Vector | None, base_N: Readable) -> Vector:
+@contextmanager
+def _own_disk() -> Generator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise HandOverError(f"the gateway cannot keep its weights in the state folder: {error.strerror}") from None
+
+
+def _y_of(piece: Piece, y_F: _FileVector | None, base_N: Readable) -> Vector:
     return base_N[piece.there] if y_F is None else y_F[piece.here]
 
 

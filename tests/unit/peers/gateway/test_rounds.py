@@ -2,8 +2,10 @@
 
 import errno
 import json
+import os
 import threading
 import time
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -105,6 +107,20 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
     assert [each.round for each in site.heard if isinstance(each, HeldOut)] == [0, 9]
 
 
+def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_side, "MAX_JSON_BYTES", 2**16)  # the job is in this process too
+    model = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(64))
+    model = nn.ModuleDict({"layers": model})
+    tensors = tensors_of({name: tuple(each.shape) for name, each in model.named_parameters()})
+    with Site(tmp_path, tensors, TRAINING, 2**16) as site, Job(model, list).on(tmp_path):
+        site.callback(tracemalloc.stop)
+        tracemalloc.start()
+        for _ in range(2):
+            site.begin()
+            site.hear(UpdateMade)
+        assert tracemalloc.get_traced_memory()[1] < site.base_N.nbytes / 4
+
+
 def test_the_job_has_the_runs_warm_up_and_an_amended_rate(tmp_path: Path) -> None:
     training = replace(TRAINING, inner_lr=4.0, recipe=Recipe(warmup_steps=4))
     with Site(tmp_path, TENSORS, training, 16) as site, (job := Counting()).on(tmp_path):
@@ -155,7 +171,9 @@ def test_a_nan_costs_the_steps_and_the_optimizers_state(site: Site, job: Countin
     assert "its weight has a NaN" in warnings(site)
 
 
-@pytest.mark.parametrize(("module", "name"), [(weights, "write_rows"), (job_side, "save")])
+@pytest.mark.parametrize(
+    ("module", "name"), [(weights, "write_rows"), (job_side, "save"), (os, "fsync"), (weights, "write_all")]
+)
 def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: Any, name: str) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -183,6 +201,13 @@ def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeyp
     assert a_round(site) == {2} and not warnings(site)
     monkeypatch.setattr(folder, "LATE_FILES_S", 0.1)
     assert a_round(site) == {2} and "has not shown its files" in warnings(site)
+
+
+def test_a_slow_file_system_costs_no_step(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+    write = job_side._write
+    monkeypatch.setattr(folder, "SILENT_AFTER_S", 0.02)
+    monkeypatch.setattr(job_side, "_write", lambda path, content: time.sleep(0.1) or write(path, content))
+    assert a_round(site) == {2} and len(job.rates) == 4 and not warnings(site)
 
 
 def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
@@ -224,6 +249,18 @@ def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
                 assert a_round(site) == {2} and set(flat(job.model)) == {value - 2}
 
 
+def test_a_job_learns_where_the_last_update_has_ended(tmp_path: Path) -> None:
+    for end in (2, 4):
+        with Site(tmp_path, TENSORS, TRAINING, 16) as site, (job := Counting()).on(tmp_path):
+            a_round(site)
+            (path,) = tmp_path.glob("position-*.json")
+            assert json.loads(path.read_text()) == [job.position] == [end]
+    path.write_text("[4")
+    with Site(tmp_path, TENSORS, TRAINING, 16) as site, Counting().on(tmp_path):
+        site.begin()
+        assert f"{path} cannot be read" in site.hear(Warned | UpdateMade).text
+
+
 def test_a_waiting_job_does_not_serve_another_run(site: Site, job: Counting, tmp_path: Path) -> None:
     site.close()
     with Site(tmp_path, TENSORS, Training(inner_steps=3), 16) as other:
@@ -232,7 +269,9 @@ def test_a_waiting_job_does_not_serve_another_run(site: Site, job: Counting, tmp
     assert len(job.rates) == 2
 
 
-def test_a_job_that_hangs_is_replaced(site: Site, job: Counting, tmp_path: Path) -> None:
+def test_a_job_that_hangs_is_replaced(
+    monkeypatch: pytest.MonkeyPatch, site: Site, job: Counting, tmp_path: Path
+) -> None:
     job.may_step.clear()
     site.begin()
     wait_for("a step", lambda: len(job.rates) == 3)
@@ -242,6 +281,7 @@ def test_a_job_that_hangs_is_replaced(site: Site, job: Counting, tmp_path: Path)
         assert "has not answered" in site.hear(Warned).text and site.hear(Idle).is_idle
     with Counting().on(tmp_path):
         assert set(site.update()) == {2}
+    monkeypatch.setattr(job_side, "LATE_FILES_S", 0.0)  # those of its last order are gone
     job.may_step.set()
 
 
@@ -288,8 +328,25 @@ def test_buffers_travel_in_their_form_in_the_vector(tmp_path: Path) -> None:
         assert (model.running_var, model.num_batches_tracked) == (9, 5)
 
 
+@pytest.mark.parametrize("rounds_gone", [0, 2])
+def test_no_statistics_of_a_spent_update_recur(tmp_path: Path, rounds_gone: int) -> None:
+    model, training = nn.BatchNorm1d(16), Training(inner_steps=2, fragments=2, fragment_layout="contiguous")
+    tensors = tensors_of(dict.fromkeys(("running_mean", "running_var", "bias", "weight"), (16,)))
+    means = [torch.tensor(mean) for mean in (0.0, 64.0)]
+    with (
+        Site(tmp_path, tensors, training, 16) as site,
+        Job(model, lambda: model.running_mean.lerp_(means.pop(), 0.5)).on(tmp_path),
+    ):
+        assert a_round(site) == {0, -2}
+        site.round = rounds_gone
+        assert a_round(site) == {0}
+
+
 @pytest.mark.parametrize("is_reordered", [False, True])
-def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path, is_reordered: bool) -> None:
+@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
+def test_another_row_order_is_refused_even_in_an_untrained_model(
+    tmp_path: Path, precision: str, is_reordered: bool
+) -> None:
     model = build(config := json.dumps(MODEL))
     with weightless():
         made = build(config)
@@ -298,11 +355,14 @@ def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path,
         each.register_forward_hook(lambda _, __, out: out.unflatten(-1, (2, 8, 2)).transpose(-1, -2).flatten(-3))
 
     def losses(row: torch.Tensor) -> torch.Tensor:
-        return nn.functional.cross_entropy(model(row[None, :-1]).logits[0], row[1:], reduction="none")
+        with torch.autocast("cpu", enabled=precision == "bfloat16"):
+            logits = model(row[None, :-1]).logits[0]
+        return nn.functional.cross_entropy(logits.float(), row[1:], reduction="none")
 
     with Site(tmp_path, Tensors.of_model(made), TRAINING, 1024, Probe(made, 32)) as site:
         site.base_N[:] = flat(model)
-        with Job(model, list, token_losses=losses).on(tmp_path):
+        with Job(model, list, token_losses=losses, precision=precision).on(tmp_path):
             site.begin()
             site.hear(Warned | UpdateMade)
     assert ("computes another model" in warnings(site)) == is_reordered
+    assert is_reordered or np.array_equal(flat(model), site.base_N)
