@@ -33,7 +33,7 @@ PAGES = (ROOT / "README.md", *(ROOT / f"docs/{name}.md" for name in ("performanc
 _LOSS_BAR_PERCENT = 1.5
 _COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
 _STEPS_BAR = 1.5
-_ROUND_BAR = 3.5
+_ROUND_BAR, _LOOP_BAR_NS = 5, 3
 _TRAIN_BAR = 0.97
 _FORMS = {"bf16": "bf16", "nf4": "NF4"}
 _HEADLINE = "allreduce/4x128.json"
@@ -78,11 +78,9 @@ def headline() -> Rows:
     ratio = _times_hivemind(_HEADLINE)
     yield f"The whole round is {ratio:.2f} times as fast as hivemind's averaging."
     yield f"The bar is {_ROUND_BAR}: {_verdict(ratio >= _ROUND_BAR)}."
-    others = [f"allreduce/{path.name}" for path in sorted(RESULTS.glob("allreduce/4x128-*.json"))]
-    same = [name for name in others if _read(name)["commit"] == _read(_HEADLINE)["commit"]]
-    for title, names in (("Repetitions", same), ("Other commits and hosts", sorted({*others} - {*same}))):
-        ratios = map(_times_hivemind, names)
-        yield f"{title}: {'; '.join(f'{each:.2f}, {_verdict(each >= _ROUND_BAR)}' for each in ratios)}."
+    node_ns, loop_ns = ours["node_ns_per_parameter"], ours["loop_ns_per_parameter"]
+    yield f"With guards, ledger and disk, a node takes {node_ns:.1f} ns of CPU time for a parameter."
+    yield f"Its event loop takes {loop_ns:.1f} of them. The bar is {_LOOP_BAR_NS}: {_verdict(loop_ns <= _LOOP_BAR_NS)}."
     yield f"Source: {_origin(_HEADLINE)}."
 
 
@@ -92,12 +90,11 @@ def _times_hivemind(name: str) -> float:
 
 
 def floor() -> Rows:
-    names = "floor.json", "floor-again.json"
-    runs = [_read(name) for name in names]
-    yield "engine", *(f"{name}: {what}" for name in names for what in ("s", "times hivemind"))
-    for engine in runs[0]["median_s"]:
-        yield engine, *(f"{run[key][engine]:.2f}" for run in runs for key in ("median_s", "times_hivemind"))
-    yield from (f"- {_origin(name)}" for name in names)
+    run = _read("floor.json")
+    yield "engine", "seconds", "times hivemind"
+    for engine, seconds in run["median_s"].items():
+        yield engine, f"{seconds:.2f}", f"{run['times_hivemind'][engine]:.2f}"
+    yield f"Source: {_origin('floor.json')}."
 
 
 def allreduce() -> Rows:
@@ -438,10 +435,13 @@ def age() -> Rows:
 
 
 def faults() -> Rows:
-    names = [f"faults/{name}.json" for name in ("schedules", "clocked", "anyrules", "upgraded", "sigkills", "simulate")]
+    names = [
+        f"faults/{name}.json"
+        for name in ("schedules", "clocked", "anyrules", "upgraded", "threads", "sigkills", "simulate")
+    ]
     *schedules, kills, scale = map(_read, names)
     yield "NAME", "kind", "size", "outcome"
-    for suite, played in zip(("chaos", "clocked", "anyrules", "upgraded"), schedules, strict=True):
+    for suite, played in zip(("chaos", "clocked", "anyrules", "upgraded", "threads"), schedules, strict=True):
         yield (
             f"`{suite}`",
             "simulated",
@@ -761,6 +761,22 @@ def clusters() -> Rows:
         apart = max(score["loss_difference"] for score in scores)
         yield f"torchtitan's loss against transformers', {model}", f"{bar:.0e} at most", f"{apart:.1e}"
     yield from (f"- {_origin(name)}" for name in names)
+
+
+def nodes() -> Rows:
+    names = "cluster/nodes.json", "cluster/chunks.json"
+    large, many = map(_read, names)
+    yield "vectors in", "peak memory, GB", "predicted", "CPU seconds a round", "predicted", "event loop, ns a parameter"
+    for one in large["peers"]:
+        memory = (f"{one[key] / 1e9:.2f}" for key in ("peak_bytes", "predicted_bytes"))
+        times = (f"{one[key]:.1f}" for key in ("round_cpu_s", "predicted_cpu_s", "loop_ns_per_parameter"))
+        yield one["vectors_in"], *memory, *times
+    seconds, stall_s = [one["seconds"] for one in large["rounds"]], max(one["stall_s"] for one in many["rounds"])
+    yield (
+        f"- {large['parameters']:,} parameters in {large['fragments']} fragments; {len(seconds)} rounds of "
+        f"{min(seconds):.0f} to {max(seconds):.0f} s. {_origin(names[0])}"
+    )
+    yield f"- In rounds of {many['chunks']:,} chunks the longest stall was {stall_s:.2f} s. {_origin(names[1])}"
 
 
 def _markdown(given: Rows) -> str:

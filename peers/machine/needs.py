@@ -213,6 +213,7 @@ def _saved_bytes(charter: Charter, choices: Choices, rung: Rung) -> int:
     if not choices.has_trainer:
         return _LOGS_BYTES + round(disk * parameters)
     disk += inner_state_bytes(charter, choices, rung)
+    disk += choices.is_gateway * FLOAT_BYTES / fragments  # the weights that its job last gave
     return _LOGS_BYTES + round(disk * parameters) + charter.model.adapter.frozen_bytes
 
 

@@ -198,10 +198,10 @@ def with_adapter(charter: Charter, choices: Choices, holding: Holding) -> Taken:
 
 
 def gateway(charter: Charter) -> Taken:
-    """It keeps the fragment that its job last gave, and reads two parameters at a time to check the job's model."""
+    """It works on one tensor at a time, and holds up to four copies of it."""
     fragment = charter.model.parameters // charter.training.fragments
     largest = shape_of(charter.model).of_largest or fragment  # a guess, where no config tells
-    return Taken(_TRAINER_BYTES + FLOAT_BYTES * (fragment + 2 * largest), 0)
+    return Taken(_TRAINER_BYTES + 4 * FLOAT_BYTES * largest, 0)
 
 
 def _aside_bytes(charter: Charter, scoring: int, in_flight: int) -> float:

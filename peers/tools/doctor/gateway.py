@@ -41,6 +41,8 @@ class GatewayNeeds:
     """Both with the node's vectors in files."""
     cores: int
     round_cpu_s: float
+    most_round_cpu_s: float
+    """With the vectors in files."""
     folder_round_bytes: int
     """Written to the folder in a round, and read once. It never holds more."""
     folder_model_bytes: int
@@ -54,7 +56,7 @@ class GatewayNeeds:
             "memory": f"{in_bytes(self.memory_bytes)} and no GPU, or {in_bytes(self.least_memory_bytes)} {in_files}",
             "disk": f"{in_bytes(self.disk_bytes)}, or {in_bytes(self.most_disk_bytes)} {in_files}",
             "cores": f"{self.cores}; a round takes its node {in_time(self.round_cpu_s)} of CPU time, or "
-            f"{in_time(_IN_FILES_FACTOR * self.round_cpu_s)} {in_files}",
+            f"{in_time(self.most_round_cpu_s)} {in_files}",
             "folder traffic": f"{in_bytes(self.folder_round_bytes)} a round with "
             f"{counted(self.fragments, 'fragment')}, and the folder holds no more; {in_bytes(self.folder_model_bytes)} "
             "at each start of a job, and in every third pass for the held-out score",
@@ -90,6 +92,7 @@ def needs_in(run: Charter, options: RunOptions, checkpoints: int, slowness: floa
     in_memory = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints))
     in_files = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints, memory_bytes=1))
     buffers_bytes = _BUFFERED_CHUNKS * FLOAT_BYTES * run.reduce.chunk_elements
+    cpu_s = slowness * node_cpu_seconds(run, options) / fragments
     return GatewayNeeds(
         fragments=fragments,
         memory_bytes=in_memory.memory_bytes + buffers_bytes,
@@ -97,7 +100,8 @@ def needs_in(run: Charter, options: RunOptions, checkpoints: int, slowness: floa
         least_memory_bytes=in_files.memory_bytes + buffers_bytes,
         most_disk_bytes=in_files.disk_bytes,
         cores=_CORES_BESIDE_NODE + NODE_CORES,
-        round_cpu_s=slowness * node_cpu_seconds(run, options) / fragments,
+        round_cpu_s=cpu_s,
+        most_round_cpu_s=_IN_FILES_FACTOR * cpu_s,
         folder_round_bytes=2 * FLOAT_BYTES * parameters // fragments,
         folder_model_bytes=FLOAT_BYTES * parameters,
         download_bytes=state_bytes(run.outer) * parameters,

@@ -111,7 +111,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
             "peak_bytes": watches[number].used.peak_bytes,
             "predicted_bytes": predicted_bytes - beside_bytes,
             "round_cpu_s": node_s,
-            "predicted_cpu_s": needs.round_cpu_s,
+            "predicted_cpu_s": needs.round_cpu_s if number < in_memory else needs.most_round_cpu_s,
             "node_ns_per_parameter": 1e9 * node_s / each,
             "loop_ns_per_parameter": 1e9 * loop_s / each,
             "ledger_lines": len(peers[number].ledger()),

@@ -49,7 +49,7 @@ def test_a_gateway_for_235_billion_parameters(tmp_path: Path) -> None:
     fragment, stacked = parameters / gateway["fragments"], 2 * 128 * 4096 * 1536
     assert round(parameters / 1e9) == 235 and fragment < 3e9
     assert gateway["folder_round_bytes"] == pytest.approx(8 * fragment)
-    assert gateway["least_memory_bytes"] == pytest.approx(4 * (fragment + 2 * stacked) + 0.5e9)
+    assert gateway["least_memory_bytes"] == pytest.approx(16 * stacked + 0.9e9, rel=1e-3)
     assert 4 * parameters <= gateway["download_bytes"] < gateway["memory_bytes"] < gateway["disk_bytes"]
     assert [each["found"].split()[0] for each in found["findings"] if "gateway" in each["check"]] == ["predicted"] * 5
 
