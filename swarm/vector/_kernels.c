@@ -371,7 +371,7 @@ static PyObject *call_round_randomly(PyObject *Py_UNUSED(module), PyObject *args
     if (!PyArg_ParseTuple(args, "y*ny*Hy*w*w*", &v[0], &a.block, &v[1], &limit, &v[2], &v[3], &v[4]))
         return NULL;
     const size elements = v[0].len / (size)sizeof(float);
-    const int fits = holds(&a, 0, elements, sizeof(float)) && holds_blocks(&a, 1, elements, sizeof(float))
+    const int fits = holds(&a, 0, elements, sizeof(float)) && holds_per_block(&a, 1, elements, sizeof(float))
                      && holds(&a, 2, elements, sizeof(uint16_t)) && holds(&a, 3, elements, sizeof(uint16_t))
                      && holds(&a, 4, elements, sizeof(float));
     if (fits) {
@@ -389,7 +389,7 @@ static PyObject *call_mean_squares(PyObject *Py_UNUSED(module), PyObject *args)
     if (!PyArg_ParseTuple(args, "y*nw*", &a.views[0], &a.block, &a.views[1]))
         return NULL;
     const size elements = a.views[0].len / (size)sizeof(float);
-    const int fits = holds(&a, 0, elements, sizeof(float)) && holds_blocks(&a, 1, elements, sizeof(double));
+    const int fits = holds(&a, 0, elements, sizeof(float)) && holds_per_block(&a, 1, elements, sizeof(double));
     double *sums = fits ? PyMem_Calloc((size_t)least(a.block, elements), sizeof(double)) : NULL;
     PyObject *outcome = sums ? Py_NewRef(Py_None) : fits ? PyErr_NoMemory() : NULL;
     if (sums) {

@@ -123,7 +123,7 @@ static inline int holds(const Arguments *arguments, int index, size items, size 
 }
 
 /* Whether buffer `index` holds an item for each block of so many elements, else sets a ValueError. */
-static inline int holds_blocks(const Arguments *arguments, int index, size elements, size width)
+static inline int holds_per_block(const Arguments *arguments, int index, size elements, size width)
 {
     if (arguments->block >= 1)
         return holds(arguments, index, blocks_of(elements, arguments->block), width);
@@ -133,7 +133,7 @@ static inline int holds_blocks(const Arguments *arguments, int index, size eleme
 
 static inline int holds_scales(const Arguments *arguments, int index, size elements)
 {
-    return holds_blocks(arguments, index, elements, sizeof(uint16_t));
+    return holds_per_block(arguments, index, elements, sizeof(uint16_t));
 }
 
 #endif
