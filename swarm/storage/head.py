@@ -22,8 +22,8 @@ from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.chunk_store import Pinned
 from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_by_turns, state_leaf
-from swarm.vector.grid import Grid, StateVector, Vector
-from swarm.vector.kernels import kernels
+from swarm.vector.fallback.outer import checksum
+from swarm.vector.grid import Grid, Vector
 from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
@@ -164,13 +164,7 @@ async def has_checksums(run: Run, head: Head, chunks: range) -> bool:
 
 
 def _checksum_in(_whole: Grid, _vector: int, vector_N: StoredVector, chunk: int) -> int:
-    return _checksum(vector_N.chunk(chunk))
-
-
-def _checksum(values_n: StateVector) -> int:
-    if values_n.nbytes % 4:  # an odd number of bfloat16, and the kernel adds whole words
-        values_n = np.pad(values_n, (0, 1))
-    return kernels.checksum(values_n.view(np.float32))
+    return checksum(vector_N.chunk(chunk))
 
 
 async def _all_have(run: Run, head: Head, chunks: range, find: Callable[..., object], wanted: Sequence[object]) -> bool:
@@ -234,6 +228,6 @@ def _step_chunk(
     base_n, *state_n = (vector_N.chunk(chunk) for vector_N in vectors)
     with ExitStack() as writing:
         after = tuple(writing.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
-        run.rule.step(base_n, tuple(state_n), mean, steps, after, peers, step)
+        checksums = run.rule.step(base_n, tuple(state_n), mean, steps, after, peers, step)
         leaves = [state_leaf(number, chunk, chunk_bytes(after_n)) for number, after_n in enumerate(after)]
-        return leaves, [*map(_checksum, after)]
+        return leaves, checksums

@@ -27,6 +27,7 @@ typedef struct {
     float *after[ADAMW];
     const uint16_t *halves_before; /* a momentum in bfloat16, in place of vector 1 */
     uint16_t *halves_after;
+    uint32_t sums[ADAMW];
     union {
         float constants[8];
         struct { float lr, momentum, lookahead; };
@@ -42,7 +43,10 @@ INLINED uint16_t halved(float value)
     return (uint16_t)((is_nan ? 0x7FC00000u : bits + 0x7FFFu + (bits >> 16 & 1u)) >> 16);
 }
 
-INLINED void step_block(const Step *s, enum rule rule, int is_halved, int is_quantised, size k, size start, size count)
+/* Writes a value. Returns its bits for the checksum, which would else take a pass of its own. */
+INLINED uint32_t put(float *place, float value) { return (uint32_t)as_bits(*place = value); }
+
+INLINED void step_block(Step *s, enum rule rule, int is_halved, int is_quantised, size k, size start, size count)
 {
     const float scale = is_quantised ? scale_of(s->bits_K[k]) : 0.0f;
     for (int vector = 0; vector < (int)rule - is_halved; vector++) {
@@ -53,31 +57,33 @@ INLINED void step_block(const Step *s, enum rule rule, int is_halved, int is_qua
         prefetch(s->halves_before + start, count * (size)sizeof(uint16_t));
         prefetch(s->halves_after + start, count * (size)sizeof(uint16_t));
     }
+    uint32_t sum0 = 0, sum1 = 0, sum2 = 0;
     ELEMENTWISE
     for (size j = 0; j < count; j++) {
         const size i = start + j;
         const float g = is_quantised ? (float)((const int8_t *)s->mean)[i] * scale : ((const float *)s->mean)[i];
         const float base = s->before[0][i];
         if (rule == DESCEND) {
-            s->after[0][i] = base - g * s->lr;
+            sum0 += put(s->after[0] + i, base - g * s->lr);
         } else if (rule == NESTEROV) {
             const float m = (is_halved ? scale_of(s->halves_before[i]) : s->before[1][i]) * s->momentum + g;
             if (is_halved)
-                s->halves_after[i] = halved(m);
+                sum1 += s->halves_after[i] = halved(m);
             else
-                s->after[1][i] = m;
-            s->after[0][i] = base - (m * s->lookahead + g) * s->lr;
+                sum1 += put(s->after[1] + i, m);
+            sum0 += put(s->after[0] + i, base - (m * s->lookahead + g) * s->lr);
         } else {
             const float m = s->before[1][i] * s->beta1 + g * s->fresh1;
             const float v = s->before[2][i] * s->beta2 + (g * s->fresh2) * g;
-            s->after[1][i] = m;
-            s->after[2][i] = v;
-            s->after[0][i] = base * s->keep - (m / (sqrtf(v) / s->root_correction2 + s->eps)) * s->step_size;
+            sum1 += put(s->after[1] + i, m);
+            sum2 += put(s->after[2] + i, v);
+            sum0 += put(s->after[0] + i, base * s->keep - (m / (sqrtf(v) / s->root_correction2 + s->eps)) * s->step_size);
         }
     }
+    s->sums[0] += sum0, s->sums[1] += sum1, s->sums[2] += sum2;
 }
 
-INLINED void step_blocks(const Step *s, enum rule rule, int is_halved, int is_quantised, size elements, size block)
+INLINED void step_blocks(Step *s, enum rule rule, int is_halved, int is_quantised, size elements, size block)
 {
     if (is_quantised)
         FOR_BLOCKS(step_block(s, rule, is_halved, 1, k, start, count));
@@ -86,9 +92,9 @@ INLINED void step_blocks(const Step *s, enum rule rule, int is_halved, int is_qu
 }
 
 /* The branches are out here, so that each loop is compiled without any. */
-VECTORISED static void step(const Step *given, enum rule rule, int is_quantised, size elements, size block)
+VECTORISED static void step(Step *given, enum rule rule, int is_quantised, size elements, size block)
 {
-    const Step s = *given; /* no store can change a copy, so it stays in registers */
+    Step s = *given; /* no store can change a copy, so it stays in registers */
     if (rule == DESCEND)
         step_blocks(&s, DESCEND, 0, is_quantised, elements, block);
     else if (s.halves_before)
@@ -97,6 +103,7 @@ VECTORISED static void step(const Step *given, enum rule rule, int is_quantised,
         step_blocks(&s, NESTEROV, 0, is_quantised, elements, block);
     else
         step_blocks(&s, ADAMW, 0, is_quantised, elements, block);
+    memcpy(given->sums, s.sums, sizeof s.sums);
 }
 
 /* --- arguments --------------------------------------------------------------------------------------------------- */
@@ -125,6 +132,7 @@ static size take_mean(Arguments *a, PyObject *mean)
 
 static PyObject *call_step(PyObject *args, enum rule rule, size constant_count)
 {
+    static const char *const FORMATS[] = {"[I]", "[II]", "[III]"};
     Arguments a = {.block = 128};
     PyObject *mean, *before, *after, *constants;
     if (!PyArg_ParseTuple(args, "OO!O!O", &mean, &PyTuple_Type, &before, &PyTuple_Type, &after, &constants))
@@ -154,7 +162,7 @@ static PyObject *call_step(PyObject *args, enum rule rule, size constant_count)
         Py_END_ALLOW_THREADS
     }
     release(&a);
-    return fits ? Py_NewRef(Py_None) : NULL;
+    return fits ? Py_BuildValue(FORMATS[rule - 1], s.sums[0], s.sums[1], s.sums[2]) : NULL;
 }
 
 static PyObject *call_descend(PyObject *Py_UNUSED(module), PyObject *args) { return call_step(args, DESCEND, 1); }
@@ -175,7 +183,7 @@ static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_outer", NULL, 0, ME
 PyMODINIT_FUNC PyInit__outer(void)
 {
     PyObject *module = PyModule_Create(&MODULE);
-    if (module && PyModule_AddIntConstant(module, "HAS_BFLOAT16", 1) != 0)
+    if (module && PyModule_AddIntConstant(module, "HAS_CHECKSUMS", 1) != 0)
         Py_CLEAR(module);
     return module;
 }

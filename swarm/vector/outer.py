@@ -31,7 +31,7 @@ if not TYPE_CHECKING:
     with suppress(ImportError):
         from swarm.vector import _outer
 
-        if hasattr(_outer, "HAS_BFLOAT16"):  # a module from before the last `git pull` may lack it
+        if hasattr(_outer, "HAS_CHECKSUMS"):  # a module from before the last `git pull` may lack it
             loops = _outer
 
 
@@ -78,8 +78,8 @@ class OuterRule(ABC):
         into: Vectors | None = None,
         peers: float = math.inf,
         scheduled: OuterStep | None = None,
-    ) -> None:
-        """Applies one step to `base_N` and `state_VN`, slices of the same chunk, in place.
+    ) -> list[int]:
+        """Applies one step to `base_N` and `state_VN`, slices of the same chunk, in place. Returns the new checksums.
 
         With `into`, the new (base, *state) are written there instead. The new base may share the memory of `mean_N`,
         which is only read otherwise. `round_number` counts from 1. `peers` is the effective number of peers in the mean
@@ -98,12 +98,12 @@ class OuterRule(ABC):
                 "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
                 "unload the library that turned this on, or call torch.set_flush_denormal(False)"
             )
-        self._apply(mean_N, before, after, round_number, peers, scheduled)
+        return self._apply(mean_N, before, after, round_number, peers, scheduled)
 
     @abstractmethod
     def _apply(
         self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
-    ) -> None: ...
+    ) -> list[int]: ...
 
 
 class NesterovRule(OuterRule):
@@ -141,7 +141,7 @@ class NesterovRule(OuterRule):
 
     def _apply(
         self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
-    ) -> None:
+    ) -> list[int]:
         lr = self.rate(peers)
         if not self.vectors:
             constants = (lr,)
@@ -151,7 +151,7 @@ class NesterovRule(OuterRule):
             constants = min(lr, step.lr), step.momentum, step.fade * step.momentum_weight
         else:  # without any, its base rests while its momentum ages
             constants = 1.0, step.momentum, 0.0
-        (loops.nesterov if self.vectors else loops.descend)(mean_N, before, after, _rounded(*constants))
+        return (loops.nesterov if self.vectors else loops.descend)(mean_N, before, after, _rounded(*constants))
 
 
 class AdamWRule(OuterRule):
@@ -178,12 +178,12 @@ class AdamWRule(OuterRule):
 
     def _apply(
         self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
-    ) -> None:
+    ) -> list[int]:
         beta1, beta2 = self._beta1, self._beta2
         root_correction2 = math.sqrt(1.0 - _power(beta2, count))
         step_size = self._lr / (1.0 - _power(beta1, count))
         constants = _rounded(beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._keep)
-        loops.adamw(mean_N, before, after, constants)
+        return loops.adamw(mean_N, before, after, constants)
 
 
 @lru_cache(64)

@@ -93,7 +93,6 @@ class NativeLoops(Worker):
         for result, base_N, next_N in zip(self._results, self._base_CN, self._next_CN, strict=True):
             self._rule.step(base_N, (), self._codec.checked(result.data, CHUNK), 1, (next_N,), PEERS)
             chunk_digest(chunk_bytes(next_N))
-            kernels.checksum(next_N)
         if self._rank == 0:  # the leader looks for flipped bits
             kernels.checksum(self._base_CN)
         return RoundFigures(form_s=0.0, data_s=time.monotonic() - began_s, group_size=PEERS)

@@ -23,16 +23,17 @@ _TILE_ELEMENTS = 32_768
 
 # The numpy error settings of a trainer's process must not decide whether a step succeeds.
 @np.errstate(all="ignore")
-def descend(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None:
+def descend(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> list[int]:
     """`NesterovRule` without momentum."""
     (lr,) = constants
     for g_n, s_n, _, base_n, new_base_n in _tiles(mean_N, *before, *after):
         np.multiply(g_n, lr, out=s_n)
         np.subtract(base_n, s_n, out=new_base_n)
+    return [*map(checksum, after)]
 
 
 @np.errstate(all="ignore")
-def nesterov(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None:
+def nesterov(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> list[int]:
     """`NesterovRule`."""
     lr, momentum, lookahead = constants
     is_halved = before[1].dtype == BFLOAT16
@@ -44,10 +45,11 @@ def nesterov(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -
         np.add(s_n, g_n, out=s_n)
         np.multiply(s_n, lr, out=s_n)
         np.subtract(base_n, s_n, out=new_base_n)
+    return [*map(checksum, after)]
 
 
 @np.errstate(all="ignore")
-def adamw(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None:
+def adamw(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> list[int]:
     """`AdamWRule`."""
     beta1, fresh1, beta2, fresh2, root_correction2, eps, step_size, keep = constants
     for g_n, s_n, d_n, base_n, old_m_n, old_v_n, new_base_n, m_n, v_n in _tiles(mean_N, *before, *after):
@@ -67,6 +69,12 @@ def adamw(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> N
         np.multiply(s_n, step_size, out=s_n)
         np.multiply(base_n, keep, out=d_n)
         np.subtract(d_n, s_n, out=new_base_n)
+    return [*map(checksum, after)]
+
+
+def checksum(values_N: StateVector) -> int:
+    """The sum of the values' bits, modulo 2**32. Each rule returns those of the vectors that it has written."""
+    return int(values_N.sum(dtype=np.uint32)) if values_N.dtype == BFLOAT16 else kernels.checksum(values_N)
 
 
 def _tiles(mean_N: Mean, *vectors: StateVector) -> Iterator[Vectors]:

@@ -10,8 +10,10 @@ import pytest
 
 from swarm.vector.blocks import BlockCodec, Int4Block, Int8Block
 from swarm.vector.fallback import kernels as plain_kernels
+from swarm.vector.fallback.outer import checksum
 from swarm.vector.grid import MAX_MAGNITUDE, Codes, Grid, ScaleBits, Vector
 from swarm.vector.kernels import ARE_COMPILED, kernels
+from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.extensions import CAN_COMPILE, TARGETS, built_for
 
@@ -209,3 +211,17 @@ def test_one_pass_for_codes_and_loss_gives_the_bytes_of_two(
     assert kept.put_loss(0, values, codec, 3.0) == data and kept.codes(0) == INT8_CODEC.encode(lost * 3)
     with pytest.raises(ValueError, match="NaN"):
         kept.put_loss(0, values * np.nan, codec)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        NesterovRule(lr=1, momentum=0),
+        NesterovRule(lr=1, momentum=0.9),
+        NesterovRule(lr=1, momentum=0.9, state_dtype="bfloat16"),
+        AdamWRule(lr=0.1, beta1=0.9, beta2=0.99, eps=1e-8, weight_decay=0.1),
+    ],
+)
+def test_the_outer_step_returns_the_checksums_of_what_it_writes(rule: OuterRule) -> None:
+    base, state = values_of(1001), rule.zero_state(1001)
+    assert rule.step(base, state, base[::-1].copy(), 1) == [*map(checksum, (base, *state))]
