@@ -15,7 +15,7 @@ def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: 
     pass_up, struck = Owner._pass_up, list[tuple[Owner, int]]()
 
     def lose_the_owners_above(self: Owner, chunk: int) -> None:
-        """What the event loop does when the lanes to the other region break."""
+        """Acts like the event loop when the lanes to the other region break."""
         attempt = self._attempt
         if not struck and attempt.roster.round == 2:
             struck.append((self, chunk))
