@@ -21,7 +21,7 @@ from swarm.net.invite import Invite, encode
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
-from tests.processes.processes import LIMIT_S, Peer, Running, done, entrance_of, wait_for
+from tests.processes.processes import LIMIT_S, Peer, Running, done, entrance_of, in_process, wait_for
 
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "plain_pytorch.py")
 FSDP_EXAMPLE = str(Path(__file__).parents[2] / "examples" / "fsdp.py")
@@ -182,7 +182,15 @@ def test_a_members_run_wants_a_label_and_then_a_members_word(tmp_path: Path, cap
         pool.shutdown(wait=False)
         wait_for("the line for a member", lambda: "tapestry admit" in caplog.text)
         (line,) = re.findall(r"tapestry (admit .*)", caplog.text)
-        done(*({"KEY": tmp_path / "ada.key", "COUNTRY": "DE"}.get(word, word) for word in line.split()))
+        words = [{"KEY": tmp_path / "ada.key", "COUNTRY": "DE"}.get(word, word) for word in line.split()]
+
+        def is_admitted() -> bool:
+            """The line is printed a moment before the peer asks for its passport."""
+            result = in_process(*words)
+            assert result.returncode == 0 or "waits for this run" in result.stderr, result.stderr
+            return result.returncode == 0
+
+        wait_for("the admission", is_admitted)
         with joining.result(LIMIT_S) as run:
             assert passport.read(run.state / "passport").payload.jurisdiction == "DE"
     finally:
