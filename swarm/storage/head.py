@@ -21,8 +21,7 @@ from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.chunk_store import Pinned
-from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_by_turns, state_leaf
-from swarm.vector.fallback.outer import checksum
+from swarm.vector.digest import Buffer, checksum, chunk_bytes, leaf_in, leaves_by_turns, root_by_turns, state_leaf
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import pack_ranges

@@ -13,7 +13,8 @@ from functools import partial
 import numpy as np
 from blake3 import blake3
 
-from swarm.vector.grid import Grid, Readable, StateVector
+from swarm.vector.grid import BFLOAT16, Grid, Readable, StateVector
+from swarm.vector.kernels import kernels
 from swarm.vector.turns import map_chunks
 
 DIGEST_BYTES = 32
@@ -94,6 +95,11 @@ async def leaves_by_turns(grid: Grid, vectors: Sequence[Readable]) -> tuple[byte
 def state_digest(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> bytes:
     """The 32-byte digest of base and outer-optimiser state, each of shape (grid.elements,)."""
     return merkle_root(state_leaves(grid, base_N, state_VN))
+
+
+def checksum(values_N: StateVector) -> int:
+    """The sum of the values' bits, modulo 2**32. An outer step returns those of the vectors that it has written."""
+    return int(values_N.sum(dtype=np.uint32)) if values_N.dtype == BFLOAT16 else kernels.checksum(values_N)
 
 
 def chunk_bytes(values_N: StateVector) -> memoryview:

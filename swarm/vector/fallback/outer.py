@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from swarm.vector.digest import checksum
 from swarm.vector.grid import BFLOAT16, Quantised, StateVector, Vector
 from swarm.vector.halved import halved, widened
 from swarm.vector.kernels import kernels
@@ -70,11 +71,6 @@ def adamw(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> l
         np.multiply(base_n, keep, out=d_n)
         np.subtract(d_n, s_n, out=new_base_n)
     return [*map(checksum, after)]
-
-
-def checksum(values_N: StateVector) -> int:
-    """The sum of the values' bits, modulo 2**32. Each rule returns those of the vectors that it has written."""
-    return int(values_N.sum(dtype=np.uint32)) if values_N.dtype == BFLOAT16 else kernels.checksum(values_N)
 
 
 def _tiles(mean_N: Mean, *vectors: StateVector) -> Iterator[Vectors]:

@@ -9,8 +9,8 @@ import numpy.typing as npt
 import pytest
 
 from swarm.vector.blocks import BlockCodec, Int4Block, Int8Block
+from swarm.vector.digest import checksum
 from swarm.vector.fallback import kernels as plain_kernels
-from swarm.vector.fallback.outer import checksum
 from swarm.vector.grid import MAX_MAGNITUDE, Codes, Grid, ScaleBits, Vector
 from swarm.vector.kernels import ARE_COMPILED, kernels
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
