@@ -176,18 +176,45 @@ def save(boxes: Sequence[tuple[str, Tensor, Sequence[int]]]) -> bytearray:
 def load(path: Path) -> dict[str, Tensor]:
     """Maps a file, so that a rank reads only the pages of its boxes. Raises OSError or ValueError."""
     with path.open("rb") as file:
-        return _views(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+        try:
+            return _views(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+        except ValueError as error:
+            raise ValueError(f"{path} is damaged: {error}") from None
 
 
 def _views(content: bytearray | mmap.mmap) -> dict[str, Tensor]:
+    """The format has no checksum, so damage shows only in tensors that do not cover the data exactly once."""
     if (first := 8 + int.from_bytes(content[:8], "little")) > len(content):
-        raise ValueError("the header of a safetensors file is damaged")
-    data = torch.frombuffer(content, dtype=torch.uint8)[first:]
+        raise ValueError("it ends inside its header")
     try:
-        return {
-            name: data[slice(*each["data_offsets"])].view(_DTYPES[each["dtype"]]).view(each["shape"])
-            for name, each in json.loads(content[8:first]).items()
-            if name != "__metadata__"
-        }
-    except (RuntimeError, AttributeError, LookupError, TypeError) as error:
-        raise ValueError(f"a safetensors file is damaged: {error}") from None
+        header = json.loads(content[8:first].decode())
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"its header is no JSON: {error}") from None
+    if not isinstance(header, dict):
+        raise ValueError("its header is no JSON object")
+    extents = sorted((*_extent(name, entry), name) for name, entry in header.items() if name != "__metadata__")
+    data, views, end = torch.frombuffer(content, dtype=torch.uint8)[first:], dict[str, Tensor](), 0
+    if (named_bytes := extents[-1][1] if extents else 0) != len(data):
+        raise ValueError(f"it has {len(data)} bytes of data, and its header names {named_bytes}")
+    for start, stop, name in extents:
+        if start != end:
+            raise ValueError(f"{name} overlaps another tensor, or follows a gap")
+        try:
+            views[name], end = data[start:stop].view(_DTYPES[header[name]["dtype"]]).view(header[name]["shape"]), stop
+        except RuntimeError as error:
+            raise ValueError(f"{name} cannot be mapped: {error}") from None
+    return views
+
+
+def _extent(name: str, entry: Any) -> tuple[int, int]:
+    """A tensor's start and stop in bytes. Slices and `view` would give a meaning to negative numbers."""
+    match entry:
+        case {"dtype": str(word), "shape": list(shape), "data_offsets": [start, stop]} if word in _DTYPES:
+            are_counts = all(type(each) is int and each >= 0 for each in (start, stop, *shape))
+            if are_counts and math.prod(filter(None, shape)) < 2**63:  # an empty tensor has strides too
+                if stop - start != (size_bytes := _DTYPES[word].itemsize * math.prod(shape)):
+                    raise ValueError(f"{name} has {stop - start} bytes, and its shape needs {size_bytes}")
+                return start, stop
+        case _:
+            pass
+    raise ValueError(f"{name} has no valid dtype, shape and data_offsets: {entry!s:.200}")
