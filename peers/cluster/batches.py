@@ -32,7 +32,12 @@ class Batches(Generic[T]):
         return [self._streams, max([-(-self._turn // self._streams) * self._batch_tokens, *self.read_tokens.values()])]
 
     def go_past(self, position: Sequence[int]) -> None:
-        """Leaves out all text before an earlier `position`."""
+        """Leaves out all text before an earlier `position`. Raises ValueError for that of another kind of job."""
+        if len(position) != 2 or position[0] < 1:
+            raise ValueError(
+                f"another kind of job has left its position {list(position)} in the folder: "
+                "give this job new text, and remove position-*.json"
+            )
         streams, tokens = position
         turn = streams * -(-tokens // self._batch_tokens)
         self._streams, self._turn = streams, max(turn, self._turn) if streams == self._streams else turn

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import count
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -29,3 +30,9 @@ def test_no_token_is_read_twice_and_few_are_left_out(jobs: list[tuple[int, int, 
         position = job[0].position
         assert position[1] < max(before, resumed) + tokens * (steps * ranks / streams + 2)
     assert len(set(read)) == len(read)
+
+
+@pytest.mark.parametrize("position", [[7], [0, 7], [1, 2, 3]])
+def test_the_position_of_another_kind_of_job_is_refused(position: list[int]) -> None:
+    with pytest.raises(ValueError, match="remove position-"):
+        Batches(partial(loader, 1, 0), 0, 1, 1).go_past(position)
