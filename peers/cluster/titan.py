@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import Shard
 from torchtitan import train
 from torchtitan.components.loss import IGNORE_INDEX, compute_logprobs
+from torchtitan.models.common.decoder import Decoder
 from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer
 
@@ -43,13 +44,7 @@ class TitanEngine(Engine):
         config, self._trainer = trainer.config, trainer
         if config.model_spec.state_dict_adapter is None:
             raise GatewayError("the model's spec needs a state_dict_adapter, which knows Hugging Face's names")
-        model, tp, shards = trainer.model_config, trainer.parallel_dims.tp, trainer.parallel_dims.dp_shard
-        shards *= trainer.parallel_dims.cp
-        if model.enable_weight_tying and min(tp, shards) > 1 and model.vocab_size % (tp * shards):
-            raise GatewayError(  # FSDP pads the tensor once for each of its names, and steps reach only one copy
-                "torchtitan computes with stale tied embeddings if FSDP and tensor parallelism shard them unevenly: "
-                f"drop tensor parallelism, or choose degrees whose product divides {model.vocab_size}"
-            )
+        model = trainer.model_config
         self._adapter = config.model_spec.state_dict_adapter(model, None)
         if find := getattr(self._adapter, "_caculate_indices_from_placements", None):
             self._adapter._caculate_indices_from_placements = partial(_own_experts, find)
@@ -238,6 +233,16 @@ def _own_experts(find: Callable[..., Any], *, dtensor_placements: Any, **rest: A
     return find(dtensor_placements=[Shard(1) if each.is_replicate() else each for each in dtensor_placements], **rest)
 
 
+def _parallelize_tied(model: Any, parallel_dims: Any, parallelize: Any = Decoder.parallelize) -> None:
+    """Tensor parallelism makes two parameters of tied embeddings, and torchtitan ties them again only after FSDP.
+
+    FSDP would then pad an uneven shard into two buffers, and steps and loads would reach only the head's.
+    """
+    parallelize(model, parallel_dims)
+    if model.enable_weight_tying:
+        model.tok_embeddings.weight = model.lm_head.weight
+
+
 @contextmanager
 def _replaced(owner: object, name: str, value: object) -> Generator[None]:
     before = getattr(owner, name)
@@ -259,7 +264,7 @@ def main() -> None:
         return trainer
 
     try:
-        with _replaced(Trainer.Config, "build", build):
+        with _replaced(Trainer.Config, "build", build), _replaced(Decoder, "parallelize", _parallelize_tied):
             train.main()
     except GatewayError as error:
         sys.exit(str(error))

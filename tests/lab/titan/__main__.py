@@ -27,11 +27,12 @@ CASES = {
     "llama, FSDP": (LLAMA, 2, "--training.local_batch_size 1 --chunked-loss"),
     "llama, FSDP, bfloat16": (LLAMA, 2, "--training.mixed_precision_param bfloat16"),
     "llama, HSDP, uneven, tied": (LLAMA | UNEVEN_TIED, 4, "--parallelism.data_parallel_replicate_degree 2"),
-    "llama, FSDP x TP, uneven, tied": (LLAMA | UNEVEN_TIED | {"vocab_size": 256}, 4, "--tp 2 --chunked-loss"),
+    "llama, FSDP x TP, uneven, tied": (LLAMA | UNEVEN_TIED, 4, "--tp 2 --chunked-loss"),
     "llama, PP": (LLAMA, 2, "--pp 2"),
     "llama, FSDP x interleaved PP": (LLAMA | {"num_hidden_layers": 4}, 4, f"--pp 2 --chunked-loss {INTERLEAVED}"),
     "MoE, FSDP": (MOE, 2, ""),
     "MoE, FSDP x TP, uneven": (MOE | {"vocab_size": 257}, 4, "--tp 2"),
+    "MoE, FSDP x TP, uneven, tied": (MOE | UNEVEN_TIED, 4, "--tp 2"),
     "MoE, PP": (MOE, 2, "--pp 2"),
     "MoE, EP": (MOE, 2, "--ep 2"),
     "MoE, FSDP x EP, uneven, tied": (MOE | UNEVEN_TIED, 4, "--ep 2"),
@@ -115,14 +116,6 @@ def _case(start: Start, folder: Path, config: dict[str, Any], ranks: int, option
     return about | {"untrained": new, "after_3_steps": trained}
 
 
-def _assert_refused(start: Start, folder: Path) -> None:
-    """In this mesh torchtitan's loss after three steps is 0.008 off that of its own weights."""
-    AutoConfig.for_model(**LLAMA | UNEVEN_TIED).save_pretrained(folder / "model")
-    (folder / "text.txt").write_bytes(bytes(TOKENS) * 2)
-    start(4, folder, folder, "--tp", 2).until((folder / "failed").exists)
-    assert "stale tied embeddings" in (folder / "log").read_text()
-
-
 def _restarts(start: Start, root: Path) -> dict[str, Any]:
     """Each job makes five steps with torchtitan's loader, saves a checkpoint after every second one, and is killed."""
     (text := root / "text").mkdir(parents=True)
@@ -148,7 +141,6 @@ def main() -> None:
     options, machine, found = parser.parse_args(), fingerprint(), dict[str, Any]()
     os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1"}
     with tempfile.TemporaryDirectory() as scratch, launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
-        _assert_refused(start, Path(scratch, "refused"))
         restarts = _restarts(start, Path(scratch, "restarts"))
         for number, name in enumerate(options.case or CASES):
             found[name] = _case(start, Path(scratch, str(number)), *CASES[name])
