@@ -2,8 +2,9 @@
 
 The kernel counts both per connection (`TCP_INFO`). Bytes that a peer writes into a buffer, or reads from one, say
 nothing about its link. Rounds of half a second or of a few megabytes are too short to measure. They need no rate,
-because latency decides how long they last. Windows in which a fast peer's processor was the limit do not count either.
-Their rate follows from the chunks that the peer owned, and would let it own still more.
+because latency decides how long they last. Rounds in which a fast peer's processor was the limit do not count either.
+Their rate follows from the chunks that the peer owned, and would let it own still more. Nor do the quiet windows of
+such a round: the peer was waiting for others, and all lanes would be limited to that rate in the next rounds.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ window shows a little more than the link carried, on every link by the same part
 _KEPT_ROUNDS = 3
 _BUSY = 0.7
 """If a peer used or awaited a processor for more than this part of a window, the link was not the limit."""
+_NOISE = 1.15
 _SLOW_BYTES_PER_S = 100_000_000 / 8
 """Up to this rate a busy processor means a slow peer. Its rate counts, so that it owns less, whatever its link."""
 _TCP_INFO_BYTES = 208
@@ -80,6 +82,7 @@ class Meter:
         """
         window = deque([Sample(now_s(), busy_s(), 0, 0)])
         best_up = best_down = 0.0
+        windows = busy_windows = 0
         self._take()
         try:
             while True:
@@ -93,10 +96,13 @@ class Meter:
                     lasted_s = end.at_s - begin.at_s
                     up_rate, down_rate = (end.up - begin.up) / lasted_s, (end.down - begin.down) / lasted_s
                     is_busy = end.busy_s - begin.busy_s > _BUSY * lasted_s
-                    if not is_busy or max(up_rate, down_rate) <= _SLOW_BYTES_PER_S:  # else the processor was the limit
-                        best_up, best_down = max(best_up, up_rate), max(best_down, down_rate)
+                    best_up, best_down = max(best_up, up_rate), max(best_down, down_rate)
+                    windows, busy_windows = windows + 1, busy_windows + is_busy
         finally:
-            if best_up and best_down:
+            if 2 * busy_windows >= windows and round(max(best_up, best_down)) > _SLOW_BYTES_PER_S:
+                if 8 * min(best_up, best_down) > _NOISE * min(self.rates_bps):
+                    self._peaks.clear()  # the link has carried more than they say
+            elif windows:
                 self._peaks.append((best_up, best_down))
 
     def _take(self) -> tuple[int, int]:

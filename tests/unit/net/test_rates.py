@@ -34,13 +34,16 @@ def watched(meter: Meter) -> FakeSocket:
     return made
 
 
-async def measure(meter: Meter, flow: list[tuple[int, int]], *sockets: FakeSocket, busy: float = 0.3) -> None:
+async def measure(
+    meter: Meter, flow: list[tuple[int, int]], *sockets: FakeSocket, busy: float = 0.3, busy_for_s: float = 1e9
+) -> None:
     """Lets bytes flow over all sockets, a pair (up, down) for each tenth of a second, while the meter measures.
 
     `busy` is the part of the time in which the thread works or waits for a processor.
     """
     loop = asyncio.get_running_loop()
-    measuring = asyncio.create_task(meter.measure(loop.time, lambda: busy * loop.time()))
+    until_s = loop.time() + busy_for_s
+    measuring = asyncio.create_task(meter.measure(loop.time, lambda: busy * min(loop.time(), until_s)))
     await asyncio.sleep(0)
     for up, down in flow:
         for connection in sockets:
@@ -155,6 +158,27 @@ def test_what_a_busy_processor_carried_is_a_rate_only_where_it_is_slow(per_tenth
         assert meter.rates_bps == (pytest.approx((80 * per_tenth,) * 2, rel=0.01) if is_counted else (0, 0))
         await measure(meter, [(per_tenth, per_tenth)] * 8, connection, busy=0.5)
         assert meter.rates_bps == pytest.approx((80 * per_tenth,) * 2, rel=0.01)
+
+    run_virtual(main())
+
+
+def test_a_quiet_moment_in_a_busy_round_is_no_rate() -> None:
+    async def main() -> None:
+        meter, flow = Meter(), [(5_000_000, 5_000_000)] * 15 + [(1_500_000, 1_500_000)] * 6
+        await measure(meter, flow, watched(meter), busy=1.0, busy_for_s=1.5)
+        assert meter.rates_bps == (0, 0)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("per_tenth", "rate_bps"), [(2_100_000, 160e6), (5_000_000, 0)])
+def test_a_rate_is_forgotten_when_a_busy_round_has_carried_more(per_tenth: int, rate_bps: float) -> None:
+    async def main() -> None:
+        meter = Meter()
+        connection = watched(meter)
+        await measure(meter, [(2_000_000, 2_000_000)] * 8, connection)
+        await measure(meter, [(per_tenth, per_tenth)] * 8, connection, busy=0.9)
+        assert meter.rates_bps == pytest.approx((rate_bps, rate_bps), rel=0.01)
 
     run_virtual(main())
 
