@@ -122,7 +122,7 @@ def run(
     fragments: int = 1,
     chunks: int = 0,
 ) -> Document:
-    """Measures our engine, then each other one. Our memory is measured in a run with so many `fragments`.
+    """Times all engines, then measures their memory. Our memory is measured in a run with so many `fragments`.
 
     `chunks` are the elements of our chunks in the timed rounds; by default as `found` plans for clusters.
 
@@ -137,11 +137,13 @@ def run(
     check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes())
     machine, results = fingerprint(), list[Result]()
     threads = max(1, (os.cpu_count() or 1) // peers)  # the cores are shared out evenly, the same for every engine
-    for name in (OURS, *dict.fromkeys(baselines)):
+    chunks, timings = chunks or chunk_elements(mb * ELEMENTS_PER_MB, peers), list[tuple[str, Plan, list[Sample], int]]()
+    for name in (OURS, *dict.fromkeys(baselines)):  # back to back, since a shared machine's speed drifts
         engine, sites, elements = ENGINES[name], (Site(),) * peers, mb * ELEMENTS_PER_MB
         plan = Plan(worker=engine.worker, sites=sites, codec=engine.codecs[codec], elements=elements, threads=threads)
-        timed = replace(plan, chunk_elements=chunks or chunk_elements(elements, peers))
-        samples, incomplete = measure(timed, rounds, say)
+        timings.append((name, plan, *measure(replace(plan, chunk_elements=chunks), rounds, say)))
+    for name, plan, samples, incomplete in timings:
+        engine, timed = ENGINES[name], replace(plan, chunk_elements=chunks)
         # Seconds and bytes are always those of whole vectors.
         peak = bytes_per_parameter(replace(plan, worker=engine.memory_worker or plan.worker, fragments=fragments), say)
         results.append(result(name, timed, samples, incomplete, peak))
