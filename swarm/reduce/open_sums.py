@@ -162,6 +162,12 @@ class OpenSums:
         if len(self._spare) < _SPARE and sum_N.size == self._run.grid.chunk_elements:
             self._spare.append(sum_N)
 
+    def close(self) -> None:
+        """Frees the sums now. An attempt is full of reference cycles, so it lives until a full garbage collection."""
+        for chunk in list(self._open_sums):
+            self.discard(chunk)
+        self._spare.clear()
+
     def _space(self, length: int) -> Vector:
         if length == self._run.grid.chunk_elements:
             with suppress(IndexError):

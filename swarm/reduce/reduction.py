@@ -74,6 +74,7 @@ class Sums:
     def close(self) -> None:
         """Called when the attempt has ended and is settled."""
         self.delivery.close()
+        self._open_sums.close()
 
 
 class Reduction:

@@ -146,7 +146,7 @@ class MeanChecks:
         ):
             rms = measured.get(digest)
             if rms is None:
-                rms = await compute(length := run.grid.length(chunk), measure, run.result_codec, data, length)
+                rms = await compute(4 * (length := run.grid.length(chunk)), measure, run.result_codec, data, length)
             await others.after(0 if digest in measured else run.grid.length(chunk))
             least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
             if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING):

@@ -7,6 +7,7 @@ last record. `swarm.sync.client` fetches them.
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 
 import msgspec
 
@@ -179,6 +180,7 @@ class Archive:
     def __init__(self, run: Run, store: Store) -> None:
         self._run = run
         self._store = store
+        self._decode = lru_cache(1)(self._decided)  # a round asks for its predecessor a dozen times
 
     def result(self, value: Value, digest: bytes, chunk: int) -> bytes | None:
         """The encoded result of one chunk; None if it is missing or has another digest than the value names."""
@@ -222,8 +224,9 @@ class Archive:
     def committed(self, round_number: int) -> Decided | None:
         """The decision of a round, from a record that was verified before it was saved; None if there is no record."""
         data = self._store.load_record(round_number)
-        if data is None:
-            return None
+        return None if data is None else self._decode(data)
+
+    def _decided(self, data: bytes) -> Decided:
         encoded = wire.decode(data, Record).value
         value = wire.decode(encoded, Value)
         run = self._run.under(kept_rules(self._run, self._store.load_record, value))

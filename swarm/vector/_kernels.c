@@ -100,8 +100,11 @@ VECTORISED static enum verdict check(const int8_t *restrict codes, size elements
     if (has_bad)
         return BAD_SCALE;
     int8_t lowest = 0;
-    for (size i = 0; i < elements; i++)
-        lowest = codes[i] < lowest ? codes[i] : lowest;
+    for (size start = 0, count; (count = least(PAGE / STREAMS, elements - start)) > 0; start += count) {
+        prefetch(codes + start, count);
+        for (size i = 0; i < count; i++)
+            lowest = codes[start + i] < lowest ? codes[start + i] : lowest;
+    }
     if (lowest < -limit)
         return BAD_CODE;
     int any = 0;

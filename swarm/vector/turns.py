@@ -5,8 +5,8 @@
     Jobs          pieces that use memory which their owner may have to free at any moment
 
 Kernels, hashes and ciphers release the interpreter's lock, so threads run side by side. Small work is done at once,
-because waking a thread would cost more. A pass over a file always takes a thread, since a disk may need seconds for any
-read or write. Work in a thread must not touch tasks, queues or events: it leaves that to `on_loop`.
+because waking a thread would cost more. `map_chunks` always takes threads for a file, since a disk may need seconds for
+any access. Work in a thread must not touch tasks, queues or events: it leaves that to `on_loop`.
 """
 
 import asyncio
@@ -31,7 +31,9 @@ _ELEMENTS = 2**20
 _LEAST_PIECE = 2**12
 """A shorter piece counts as so many elements, because its cost is the Python code around it."""
 THREADED_FROM = 2**19
-"""Elements of a chunk, or bytes of a frame."""
+"""Elements of a chunk."""
+THREADED_FROM_BYTES = 3 * 2**19
+"""Bytes of a frame. Copying, hashing or encrypting so many takes about half a millisecond."""
 _BATCH_ELEMENTS = 2**23
 """A thread's share of a pass at a time. Other work gets its turn in between."""
 _CORES = min(16, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
@@ -47,8 +49,8 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
-_worked_s = [0.0] * (_CORES + 1)
-"""By worker thread. One of them is left while a pass waits for a disk."""
+_worked_s = [(0.0, math.inf)] * (_CORES + 1)
+"""By thread: the time of its past jobs, and the start of its present one. One is left while a pass waits for a disk."""
 
 
 class Job(asyncio.Future[T]):
@@ -85,10 +87,11 @@ def _queue_of(_process: int) -> SimpleQueue[Job[Any]]:
     def serve(number: int) -> None:
         while True:
             job, began_s = jobs.get(), process_s()
+            _worked_s[number] = _worked_s[number][0], began_s
             with suppress(RuntimeError):  # the loop is closed
                 job.get_loop().call_soon_threadsafe(job.run())
             del job
-            _worked_s[number] += process_s() - began_s
+            _worked_s[number] = _worked_s[number][0] + process_s() - began_s, math.inf
 
     for number in range(len(_worked_s)):
         threading.Thread(target=serve, args=[number], name="chunks", daemon=True).start()
@@ -97,7 +100,7 @@ def _queue_of(_process: int) -> SimpleQueue[Job[Any]]:
 
 def busy_s() -> float:
     """Grows as fast as the clock while the event loop's thread is busy, or the workers keep all cores so."""
-    return thread_busy_s() + sum(_worked_s) / _CORES
+    return thread_busy_s() + sum(past_s + max(0.0, process_s() - began_s) for past_s, began_s in _worked_s) / _CORES
 
 
 class Turns:
@@ -114,9 +117,9 @@ class Turns:
             await asyncio.sleep(0)
 
 
-async def compute(size: int, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """Does work on so many elements or bytes: in a thread if they are many, and else at once."""
-    return work(*arguments) if size < THREADED_FROM else await in_thread(work, *arguments)
+async def compute(size_bytes: int, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    """Does work on so many bytes: in a thread if they are many, and else at once."""
+    return work(*arguments) if size_bytes < THREADED_FROM_BYTES else await in_thread(work, *arguments)
 
 
 async def in_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:

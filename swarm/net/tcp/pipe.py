@@ -20,6 +20,7 @@ from functools import cache
 from typing import cast
 
 from swarm.clock import monotonic_s
+from swarm.vector.turns import THREADED_FROM_BYTES
 
 _EVERY_S = 8.0
 _NAME_BYTES = 16
@@ -29,7 +30,9 @@ _AHEAD_BYTES = 64 * 1024
 _WRITE_BUFFER_BYTES = 128 * 1024
 _UNSENT_BYTES = 64 * 1024
 """The most unsent bytes that the kernel holds for a connection. With more, lanes would end at different times while the
-kernel empties its buffers, where `swarm.reduce.flow` cannot even them out."""
+kernel empties its buffers, where `swarm.reduce.flow` cannot even them out. It does so by whole frames, so a lane with
+large frames may leave `_UNSENT_OF_LARGE` of one. That saves dozens of wake-ups a frame."""
+_UNSENT_OF_LARGE, _LARGE_BYTES = 0.5, 2**20
 _TCP_NOTSENT_LOWAT = 25
 _SO_MAX_PACING_RATE = 47
 """Linux's numbers; the socket module of Python 3.11 has neither name."""
@@ -41,7 +44,6 @@ _LEAST_REST_S, _LONGEST_REST_S = 0.008, 0.035
 Without pauses, acknowledgements take 2 % of a link that is busy both ways, and waking this process for every packet
 costs more. After 40 ms the kernel acknowledges by its own clock. `_REST_BYTES` fits into any receive window. A pause
 that filled the window would make a fast link slow, and the slow link would then seem to need pauses."""
-_THREADED_FROM_BYTES = 3 * 2**19
 _MOVERS = ThreadPoolExecutor(2**16, "frames")
 """Grows to two threads a connection at most. With fewer, frames that wait for their peers would hold up the others."""
 _LOOK_EVERY_MS = 100
@@ -122,14 +124,13 @@ class Pipe(asyncio.BufferedProtocol):
         self._s_per_byte = 0.0
         """Seconds per byte of the last long read."""
         self._rest: asyncio.TimerHandle | None = None
-        self._paced_at = _MAX_PACED_BYTES_PER_S
+        self._paced_at, self._unsent_bytes = _MAX_PACED_BYTES_PER_S, 0
         self._restarts = Restarts(self._tcp) if self._tcp is not None and _CAN_BE_PACED else None
         if has_ended or transport.is_closing():
             self._error = ConnectionResetError("the other end has left")
             return
         transport.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
-        if self._tcp is not None and _CAN_BE_PACED:
-            self._tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        self._allow_unsent(_UNSENT_BYTES)
         transport.set_protocol(self)
         transport.resume_reading()  # the protocol before may have paused it
 
@@ -173,10 +174,16 @@ class Pipe(asyncio.BufferedProtocol):
     async def write_alone(self, data: memoryview) -> None:
         """As `write` without `writable`. Nothing else may be written meanwhile, or after it is cancelled."""
         self._prepare_write()
+        self._allow_unsent(int(_UNSENT_OF_LARGE * len(data)) if len(data) >= _LARGE_BYTES else _UNSENT_BYTES)
         if self._is_long(data) and not self._transport.get_write_buffer_size():
             await self._move(data, select.POLLOUT)
         else:
             self._transport.write(data)
+
+    def _allow_unsent(self, size_bytes: int) -> None:
+        if self._tcp is not None and _CAN_BE_PACED and size_bytes != self._unsent_bytes:
+            self._tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
+            self._unsent_bytes = size_bytes
 
     def _prepare_write(self) -> None:
         if self.has_failed:
@@ -228,7 +235,7 @@ class Pipe(asyncio.BufferedProtocol):
                 self._rest = None
 
     def _is_long(self, data: memoryview) -> bool:
-        return len(data) >= _THREADED_FROM_BYTES and self._tcp is not None and not self.has_failed
+        return len(data) >= THREADED_FROM_BYTES and self._tcp is not None and not self.has_failed
 
     async def _read_in_thread(self, target: memoryview) -> None:
         began_s = monotonic_s()

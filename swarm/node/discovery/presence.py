@@ -33,6 +33,8 @@ _LEADER_LOOKS = 4
 """A leader looks so many times as often as other peers."""
 _SAMPLED_RESTS = 2
 """A peer reads a sample so much more rarely than all entries. Entries are renewed after one rest, and last three."""
+_IN_ROUNDS = frozenset({"training", "ready"})
+"""Phases that alternate in every round. They are announced no more often than other peers look."""
 _PATIENCE_S = 2.0
 """A stream waits so long for the DHT. The peer may be connected already."""
 
@@ -76,15 +78,18 @@ class Presence:
         self._look_now = asyncio.Event()
         self.region = self.passport.signed().payload.region
         self._passed_over = 0
-        self._announce_now = asyncio.Event()
+        self._announce_now, self._is_urgent = asyncio.Event(), asyncio.Event()
 
     def enter(self, phase: str) -> None:
         """Announces a new phase soon."""
+        if not {phase, self.mine.phase} <= _IN_ROUNDS:
+            self._is_urgent.set()
         self.mine.phase = phase
         self._announce_now.set()
 
     def tell(self) -> None:
         """Announces changes soon."""
+        self._is_urgent.set()
         self._announce_now.set()
 
     def roles_changed(self) -> None:
@@ -95,13 +100,15 @@ class Presence:
     async def keep_announcing(self) -> None:
         while True:
             self._announce_now.clear()  # changes during this announcement go into the next one
+            self._is_urgent.clear()
             pause_s = max(ANNOUNCE_EVERY_S, rest_s(self.rulebook.run))
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
                 self.say(f"the DHT did not take the announcement ({error}); trying again")
                 pause_s = ANNOUNCE_EVERY_S
-            await set_within(self._announce_now, pause_s)
+            await set_within(self._is_urgent, LOOK_EVERY_S)
+            await set_within(self._announce_now, pause_s - LOOK_EVERY_S)
 
     async def announce(self) -> None:
         """Announces this peer now. Raises TimeoutError or OSError when the DHT does not take it."""

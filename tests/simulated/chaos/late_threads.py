@@ -21,5 +21,6 @@ def late_threads(seed: int, most_s: float = 0.01) -> Generator[None]:
     def do_job(loop: VirtualTimeLoop, job: turns.Job[Any]) -> None:
         loop.call_later(delay_s(), lambda: loop.call_later(delay_s(), job.run()))
 
-    with patch.object(VirtualTimeLoop, "do_job", do_job), patch.multiple(turns, THREADED_FROM=1, _CORES=3):
+    threaded = patch.multiple(turns, THREADED_FROM=1, THREADED_FROM_BYTES=1, _CORES=3)
+    with patch.object(VirtualTimeLoop, "do_job", do_job), threaded:
         yield

@@ -10,7 +10,7 @@ from swarm.vector import turns
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
 
-LARGE = turns.THREADED_FROM
+LARGE = turns.THREADED_FROM_BYTES
 BATCHES = Grid(2**30, 2**23)
 
 
