@@ -487,7 +487,7 @@ def consortium() -> Rows:
 
 def lengths() -> Rows:
     name = "faults/lengths.json"
-    made = _read(name)
+    made = _read(name)["models"][0]
     yield (
         "phase",
         "rounds",
@@ -501,6 +501,15 @@ def lengths() -> Rows:
         counts = (one["rounds"], one["failed_attempts"], one["refused"], f"{one['scaled']} of {one['means']}")
         yield one["name"], *counts, f"{one['longest']:.2f}", f"x {one['refused_from']}"
     yield f"{made['parameters'] / 1e6:.1f} M parameters, {made['steps']:,} inner steps. Source: {_origin(name)}."
+
+
+def agreements() -> Rows:
+    models = _read(name := "faults/lengths.json")["models"]
+    yield "mean", *(f"{one['parameters'] / 1e6:.1f} M: {what}" for one in models for what in ("agreement", "refused"))
+    for fault in models[0]["faults"]:
+        cells = "{range[0]:.2f} to {range[1]:.2f}", "{refused:,} of {means:,}"
+        yield fault, *(cell.format_map(one["faults"][fault]) for one in models for cell in cells)
+    yield f"Source: {_origin(name)}."
 
 
 def train() -> Rows:

@@ -53,7 +53,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         lr_decay=RateDecay(tokens=options.tokens or 0),
         outer=PRETRAINED,
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
-        aggregation=Mean(guarded=True),
+        aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens"),
         quorum=Quorum(kind="committee"),
     )

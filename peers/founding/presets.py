@@ -66,7 +66,7 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
         with_recipe(replace(draft, training=training), options),
         outer=PRETRAINED if draft.model.checkpoint_digest else FROM_SCRATCH,
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
-        aggregation=Mean(guarded=True),
+        aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens"),
         deadlines=MEASURED_DEADLINES,
         quorum=Quorum(kind="committee"),

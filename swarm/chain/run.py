@@ -165,6 +165,11 @@ class Run:
         """Whether owners limit the influence of one peer on a mean."""
         return isinstance(self.charter.aggregation, Mean) and self.charter.aggregation.guarded
 
+    @property
+    def checks_means(self) -> bool:
+        """Whether means come with their inner products (`swarm.reduce.inspector`)."""
+        return isinstance(self.charter.aggregation, Mean) and self.charter.aggregation.checked
+
     @cached_property
     def secure(self) -> SecureSum | None:
         """The charter's rule for secure sums; None where owners see single updates."""

@@ -4,8 +4,8 @@ A volunteer signs its own passport, so its signature proves little. Its seat may
 instead of a signed join of a kilobyte. That is the leader's word, and the volunteer checks it before it sends an
 update.
 
-An owner signs the length of each mean together with its limits. If that length is outside them, the statement proves
-the fault to anybody, without the mean's bytes. Rosters carry such statements, and records bar their authors.
+An owner signs the length of each mean, its limits, and its agreement with the updates. If either figure is out of
+range, the statement proves the fault without the mean's bytes. Rosters carry such proofs, and records bar the authors.
 """
 
 import math
@@ -35,6 +35,10 @@ BARRED_ROUNDS = 256
 """Rounds for which a refused owner owns no chunks: 21 hours at 300 s a round."""
 MOST_REFUSED = 8
 """Statements in one join or roster."""
+LEAST_AGREEMENT, MOST_AGREEMENT = 0.55, 1.6
+"""A halved mean has 2, a doubled one 0.5, noise 0 and a negated one -1 (`make lab NAME=lengths`)."""
+_SCALED_FROM = 0.3
+"""A mean above this share of `most_rms` may have been scaled down to its limit, which raises its agreement."""
 _MOST_STATEMENT_BYTES = 512
 _SEAT = struct.Struct("<32sBQffffdB")
 """Public key, flags, tokens, bits a second up and down, deadline, tokens a second, held-out loss and its age."""
@@ -98,8 +102,9 @@ def read_refused(refused: tuple[wire.Sealed, ...], run_id: str) -> list[wire.Mea
 
 
 def is_proof(made: wire.MeanMade) -> bool:
-    """Whether a statement's length is outside its own limits. NaN is."""
-    return not made.least_rms <= made.rms <= made.most_rms
+    """Whether a statement's length is outside its own limits, or its agreement is no honest one. NaN is wrong."""
+    most = math.inf if made.rms > _SCALED_FROM * made.most_rms else MOST_AGREEMENT
+    return not (made.least_rms <= made.rms <= made.most_rms and LEAST_AGREEMENT <= made.agreement <= most)
 
 
 def rounds_left(made: wire.MeanMade, round_number: int) -> int:

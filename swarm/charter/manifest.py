@@ -187,6 +187,8 @@ class Mean(_Part, frozen=True, kw_only=True, tag="mean", tag_field="kind"):
 
     guarded: bool = False
     """Whether owners limit each update to a multiple of the median length, and leave out contradicting ones."""
+    checked: bool = False
+    """Whether owners sign the inner product of each update with their mean, and receivers check them. Needs guards."""
 
 
 class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="kind"):

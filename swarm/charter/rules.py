@@ -333,6 +333,12 @@ def _check_quorum(charter: manifest.Charter) -> None:
 
 def _check_aggregation(charter: manifest.Charter) -> None:
     rule = charter.aggregation
+    if isinstance(rule, manifest.Mean) and rule.checked:
+        if not rule.guarded:
+            raise CharterError("aggregation.checked needs aggregation.guarded")
+        # Larger blocks can quantise an honest mean so badly that it fails the check.
+        if (most := manifest.BLOCK_ELEMENTS.get(charter.reduce.codec)) and charter.reduce.block_elements > most:
+            raise CharterError(f"aggregation.checked needs reduce.block_elements of {most} at most")
     if not isinstance(rule, manifest.SecureSum):
         return
     check_number("aggregation.bits", rule.bits, 2, MAX_SECURE_BITS)

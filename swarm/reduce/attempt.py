@@ -19,7 +19,7 @@ from swarm.net.tasks import Signal
 from swarm.net.wire import ChunkResult
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.flow import Pace
-from swarm.reduce.inspector import Inspector, WrongMeanError
+from swarm.reduce.inspector import PRODUCT_BYTES, Inspector, WrongMeanError
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
@@ -88,7 +88,9 @@ class ChunkResults:
             data = self._store.copy(result.data)
         except StateError:  # other peers need the result. This one learns of its full disk when it saves them
             data = memoryview(bytes(result.data))
-        on_loop(self._insert, ChunkResult(result.chunk, result.contributors, data, result.made), digest)
+        on_loop(
+            self._insert, ChunkResult(result.chunk, result.contributors, data, result.made, result.products), digest
+        )
         return digest
 
     def _insert(self, result: ChunkResult, digest: bytes) -> None:
@@ -195,6 +197,8 @@ class Attempt:
 
         def check_and_keep() -> None:
             digest, rms = (b"", math.nan) if self.inspector is None else self.inspector.check(result, peer)
+            if self.inspector is not None:
+                self.inspector.compare(result, self.seat, self.delivery)
             self.results.adopt(result, digest, rms)
 
         try:
@@ -213,7 +217,7 @@ class Attempt:
     @property
     def part_limit_bytes(self) -> int:
         """Size of the longest frame that carries a chunk."""
-        return self.run.most_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES
+        return self.run.most_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES + PRODUCT_BYTES * len(self.roster.seats)
 
 
 class Arrivals:

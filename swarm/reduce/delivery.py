@@ -123,6 +123,14 @@ class Delivery:
         self._means.pop(chunk, None)
         return self._rounded.put_loss(chunk, self._own(chunk), self._run.codec)
 
+    def as_received(self, chunk: int) -> Vector | None:
+        """This peer's part as its owner has decoded it; None if there is no update to read."""
+        if self.is_over or self.contribution is None:
+            return None
+        x_n, codec = self._own(chunk), self._run.codec
+        codec.decode_into(codec.encode(x_n), received_n := scratch(x_n.size), is_checked=True)
+        return received_n
+
     def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
         """Encodes a mean that has this peer's own part in it unquantised. The loss goes into this peer's residual."""
         if chunk not in self._means:

@@ -11,7 +11,7 @@ Shape letter: n elements of the chunk.
 """
 
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -48,6 +48,7 @@ _Key = PeerId | int
 class _Given:
     """One update, or a group's mean."""
 
+    peers: Collection[PeerId]
     values: Vector | bytes
     """Encoded, except this peer's own."""
     weight: int
@@ -86,14 +87,17 @@ class Merged:
 class GuardedSum:
     """The updates of one chunk."""
 
-    def __init__(self, codec: Codec, judge: Judge, weight: int, sum_n: Vector) -> None:
+    def __init__(
+        self, codec: Codec, judge: Judge, weight: int, sum_n: Vector, votes: Mapping[PeerId, int] | None = None
+    ) -> None:
         """`weight` is that of all updates of the round, also of those in other groups.
 
-        `sum_n` may hold anything at first.
+        `sum_n` may hold anything at first. `votes` weigh peers in medians, by default equally. Claimed tokens must not:
+        one peer with a large claim would be the median, and all honest updates would be cut down to its length.
         """
         self._codec = codec
         self._judge = judge
-        self._weight = weight
+        self._weight, self._votes = weight, votes or {}
         self.sum_n = sum_n
         self._length_per_rms = math.sqrt(sum_n.size)
         self._given: dict[_Key, _Given] = {}
@@ -113,7 +117,7 @@ class GuardedSum:
         norm = math.sqrt(squares(x_n := self._decoded(data)))
         self._note_length(peer, norm, most_rms)
         found = None if may_be_noise else pattern(x_n)
-        self._take(peer, _Given(bytes(data), weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
+        self._take(peer, _Given([peer], bytes(data), weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
 
     def add_own(
         self, peer: PeerId, x_n: Vector, weight: int, *, may_be_noise: bool = False, most_rms: float = math.inf
@@ -123,12 +127,12 @@ class GuardedSum:
         self._own = peer
         self._note_length(peer, norm, most_rms)
         found = None if may_be_noise else pattern(x_n)
-        self._take(peer, _Given(x_n, weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
+        self._take(peer, _Given([peer], x_n, weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
 
     def add_mean(self, data: Buffer, weight: int, length: float, peers: Collection[PeerId] = ()) -> None:
         """Adds the encoded mean of a group of `peers`. Its bytes were checked."""
         norm = math.sqrt(squares(self._decoded(data)))
-        self._take(len(self._given), _Given(bytes(data), weight, norm, length, self._peak(peers, length)))
+        self._take(len(self._given), _Given(peers, bytes(data), weight, norm, length, self._peak(peers, length)))
 
     def merge(self, *, has_statistics: bool = False) -> Merged:
         """The mean of all updates that count, in the memory of `sum_n`.
@@ -144,9 +148,17 @@ class GuardedSum:
         np.divide(self.sum_n, np.float32(weight), out=self.sum_n)
         length = sum(given.weight * given.factor * given.length for given in counted.values()) / weight
         own = None if self._own is None else counted.get(self._own)
-        own_factor = own.factor if own is not None and (own.length or _median_length(counted.values())) else 0.0
+        own_factor = own.factor if own is not None and (own.length or self._median_length(counted.values())) else 0.0
         left_out = frozenset(key for key in self._given.keys() - counted.keys() if isinstance(key, str))
         return Merged(self.sum_n, length, own_factor, left_out)
+
+    def products(self, along_n: Vector) -> dict[PeerId, tuple[float, float]]:
+        """After `merge`, each counted peer's factor and its update's inner product, as in `wire.ChunkResult`."""
+        found: dict[PeerId, tuple[float, float]] = {}
+        for key, factor in self._summed.items():
+            product = float(np.dot(self._decoded(self._given[key].values), along_n))
+            found |= dict.fromkeys(self._given[key].peers, (factor if isinstance(key, str) else -factor, product))
+        return found
 
     def _note_length(self, peer: PeerId, norm: float, most_rms: float) -> None:
         if norm > most_rms * self._length_per_rms:
@@ -173,8 +185,8 @@ class GuardedSum:
     def _bounded(self, allowed: Iterable[_Key]) -> dict[_Key, _Given]:
         """Scales down allowed updates that are too long. Then `sum_n` is the sum of exactly the allowed ones."""
         given = {key: self._given[key] for key in allowed}
-        median, peak = _median_length(given.values()), self._peak_if_idle(given.values())
-        usual_weight = _median([(one.weight, one.weight) for one in given.values()])
+        median, peak = self._median_length(given.values()), self._peak_if_idle(given.values())
+        usual_weight = self._median([(one, one.weight) for one in given.values()])
         counted: dict[_Key, _Given] = {}
         for key, one in given.items():
             faster = max(1.0, one.weight / usual_weight) if isinstance(key, str) else 1.0
@@ -198,9 +210,9 @@ class GuardedSum:
 
     def _peak_if_idle(self, given: Collection[_Given]) -> float:
         """The median peak if most peers left this chunk idle, or else 0."""
-        median = _median_length(given)
+        median = self._median_length(given)
         presumed = 0.0 if median else self._judge.peaks.presumed_rms * self._length_per_rms
-        peak = _median([(one.weight, one.peak or presumed) for one in given])
+        peak = self._median([(one, one.peak or presumed) for one in given])
         return peak if median < _IDLE * peak else 0.0
 
     def _show_judge(self, counted: dict[_Key, _Given]) -> None:
@@ -235,7 +247,7 @@ class GuardedSum:
         ranked = sorted((one.pattern for one in counted if one.pattern), key=lambda each: each.untouched)
         if not ranked or self._peak_if_idle(counted):
             return set(patterns)
-        median, usual = _median_length(counted), ranked[len(ranked) // 2]
+        median, usual = self._median_length(counted), ranked[len(ranked) // 2]
         # A new owner knows no peaks yet, but sees that idle peers give the same weight decay.
         short = [one.pattern for one in counted if one.pattern and one.length <= MOST_LENGTHS * median]
         may_be_decay = any(map(Pattern.is_twin_of, short, short[1:]))
@@ -282,16 +294,15 @@ class GuardedSum:
         else:
             add_weighted(self.sum_n, given.values, np.float32(times))
 
+    def _median_length(self, given: Iterable[_Given]) -> float:
+        return self._median([(one, one.length) for one in given])
 
-def _median_length(given: Iterable[_Given]) -> float:
-    return _median([(one.weight, one.length) for one in given])
-
-
-def _median(weighted: list[tuple[int, float]]) -> float:
-    """The lower weighted median: the shorter one of two equally weighted lengths."""
-    half, passed = sum(weight for weight, _ in weighted) / 2, 0
-    for weight, length in sorted(weighted, key=lambda each: each[1]):
-        passed += weight
-        if passed >= half:
-            return length
-    return 0.0
+    def _median(self, figures: list[tuple[_Given, float]]) -> float:
+        """The lower median by votes: the smaller figure of two equal peers."""
+        ranked = sorted((figure, sum(self._votes.get(peer, 1) for peer in one.peers) or 1) for one, figure in figures)
+        half, passed = sum(votes for _, votes in ranked) / 2, 0
+        for figure, votes in ranked:
+            passed += votes
+            if passed >= half:
+                return figure
+        return 0.0

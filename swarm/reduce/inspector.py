@@ -5,6 +5,12 @@
 
 Quantising makes no vector twice as long. So no updates, however wrong, can make an honest owner fail the check.
 Secure sums have no such check, since their owners cannot read a mean.
+
+A length says nothing about the direction. So under `aggregation.checked` the owner also signs the inner product of each
+update with the encoded mean. If that is the updates' mean, the weighted mean of these products is its square. Their
+ratio is the `agreement`. Every receiver computes it, and every sender compares its own product.
+
+Shape letters: n elements of a chunk, C contributors.
 """
 
 import math
@@ -15,7 +21,7 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
-from swarm.chain.lengths import Limits
+from swarm.chain.lengths import ZERO_RMS, Limits
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run, quantised
 from swarm.chain.seat import is_proof, read_made
@@ -23,11 +29,13 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.delivery import Rounding
+from swarm.reduce.delivery import Delivery, Rounding
+from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.codec_base import Codec
+from swarm.vector.digest import chunk_digest
 from swarm.vector.grid import Buffer, Vector, squares
 from swarm.vector.kernels import kernels
 from swarm.vector.turns import on_loop, scratch
@@ -36,6 +44,14 @@ QUANTISED = 2.0
 """Quantising makes a vector at most this many times as long."""
 _ZEROED = 64.0
 """Quantising makes a vector at most this many times as short."""
+_CANCELLED = 1e-4
+"""A mean below this share of its updates' length is mostly rounding, and agrees with nothing."""
+_MOST_LOSS, _MOST_LOSS_ALONG = 0.5, 0.15
+"""An auxiliary peer's earlier loss is in no update. It may be this share of a checked mean, and this much along it."""
+_SAME_PRODUCT = 1e-3
+"""Two machines' inner products differ by less than this share of the product of the lengths."""
+_FLOAT = np.dtype("<f4")
+PRODUCT_BYTES = 2 * _FLOAT.itemsize
 
 Mean = TypeVar("Mean", wire.ChunkResult, wire.Sum)
 
@@ -86,7 +102,10 @@ def fault_of(chunk: int, rms: float, least_rms: float, most_rms: float) -> str:
 
 def stated_fault(made: wire.MeanMade) -> str:
     """Describes the fault that a statement proves; empty if it proves none."""
-    return fault_of(made.chunk, made.rms, made.least_rms, made.most_rms)
+    if not is_proof(made):
+        return ""
+    foreign = f"for chunk {made.chunk} is not the mean of the updates: their agreement is {made.agreement:.2f}, not 1"
+    return fault_of(made.chunk, made.rms, made.least_rms, made.most_rms) or foreign
 
 
 @dataclass(eq=False)
@@ -100,10 +119,14 @@ class Inspector:
     identity: Identity
     on_refused: Callable[[wire.Sealed, str], None]
     """Called with the statement and the fault of each wrong mean, also of this peer's own."""
+    on_disputed: Callable[[wire.Sealed], None] = lambda sealed: None
+    """Called with the statement of each result whose product with this peer's update is not the stated one."""
 
     def __post_init__(self) -> None:
         self.measured: dict[bytes, float] = {}
         """The lengths of results by digest, so that the vote need not decode them again."""
+        self.leaders_faults: dict[bytes, str] = {}
+        """The leader's own wrong results, by digest. It might propose them all the same."""
         self.own_fault = ""
         """The first wrong result of this peer itself, in words."""
 
@@ -116,13 +139,25 @@ class Inspector:
         rms, most = rms_of(mean_n), self.limits.most_rms(chunk, bitmap)
         if not math.isfinite(rms) or rms > max(most, QUANTISED * taken.length_of_updates / math.sqrt(mean_n.size)):
             return taken
+        if self.run.checks_means and rms < _CANCELLED * taken.length_of_updates / math.sqrt(mean_n.size):
+            mean_n[:] = rms = 0.0
         if rounding is not None and taken.counted:
-            rounding.add_loss(chunk, mean_n, share)
+            rounding.add_loss(chunk, lost_n := np.zeros_like(mean_n), share)
+            if not self.run.checks_means or _is_minor(lost_n, mean_n + lost_n):
+                mean_n += lost_n
             rms = rms_of(mean_n)
         if rms > most:
             np.multiply(mean_n, np.float32(most / rms), out=mean_n)
         is_zero = min(rms, most) < _ZEROED * self.limits.least_rms(chunk, bitmap)
         return ClosedSum(frozenset(), np.zeros_like(mean_n)) if is_zero else taken
+
+    def with_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
+        """This peer's own mean with its inner products, where the charter wants them."""
+        if not self.run.checks_means or updates is None or (along_n := self._over_square(mean)) is None:
+            return mean
+        found, peers = updates.products(along_n), self.roster.peers
+        rows = [found[peers[seat]] for seat in self.roster.contributors(mean.contributors)]
+        return msgspec.structs.replace(mean, products=np.array(rows, _FLOAT).tobytes())
 
     def signed(self, mean: Mean) -> Mean:
         """This peer's own mean with its statement. A wrong one is signed too: that is how others learn of the fault."""
@@ -138,7 +173,7 @@ class Inspector:
         """Checks another owner's mean, which `sender` may have passed on. Returns its digest and length.
 
         Raises:
-            WrongMeanError: its length is wrong. Its maker has been reported.
+            WrongMeanError: its length or its agreement is wrong. Its maker has been reported.
             ProtocolError: no owner of the chunk has signed these bytes for this roster.
         """
         if mean.made is None:
@@ -151,9 +186,51 @@ class Inspector:
         if not (maker == sender if own.is_sum else self._may_own(maker, mean.chunk)):
             raise ProtocolError("a mean that another peer than an owner of its chunk has signed")
         if fault := stated_fault(own):
+            if maker == self.roster.ballot.leader:
+                self.leaders_faults[own.digest] = fault
             on_loop(self.on_refused, mean.made, fault)
             raise WrongMeanError(f"the mean of {maker} {fault}")
         return own.digest, own.rms
+
+    def compare(self, result: wire.ChunkResult, seat: int, delivery: Delivery) -> None:
+        """Compares this peer's own product in a checked result. The result counts anyway: this peer may be at fault."""
+        if not result.products or result.made is None or result.made.author == self.identity.peer_id:
+            return
+        seats = self.roster.contributors(result.contributors)
+        if seat not in seats or len(result.products) != PRODUCT_BYTES * len(seats):
+            return
+        factor, stated = np.frombuffer(result.products, _FLOAT, 2, PRODUCT_BYTES * seats.index(seat)).tolist()
+        if factor == 0 or (factor < 0 and self.plan.depth > 1):
+            return  # only the group's owner knows its sum
+        if (along_n := self._over_square(result)) is None or (x_n := delivery.as_received(result.chunk)) is None:
+            return
+        most = _SAME_PRODUCT * (1 + math.sqrt(squares(x_n) * squares(along_n)))
+        if not abs(float(np.dot(x_n, along_n)) - stated) <= most:
+            on_loop(self.on_disputed, result.made)
+
+    def _over_square(self, mean: Mean) -> Vector | None:
+        """The decoded mean, divided by its square; None if it has no direction."""
+        codec = self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec
+        try:
+            mean_n = codec.decode(mean.data, self.run.grid.length(mean.chunk))
+        except ProtocolError:
+            return None
+        # Half, because a receiver may measure the length a little differently.
+        if not ZERO_RMS / 2 < (rms := rms_of(mean_n)) < math.inf:
+            return None
+        return np.divide(mean_n, np.float32(rms * rms * mean_n.size), out=mean_n)
+
+    def _agreement(self, mean: Mean) -> float:
+        """The same bits on every CPU; NaN without a factor and a product for each contributor."""
+        weights = [self.roster.weights[seat] for seat in self.roster.contributors(mean.contributors)]
+        if not any(weights) or len(mean.products) != PRODUCT_BYTES * len(weights):
+            return math.nan
+        if not np.isfinite(rows_C2 := np.frombuffer(mean.products, _FLOAT).reshape(-1, 2)).all():
+            return math.nan
+        factors_C = np.abs(rows_C2[:, 0], dtype=np.float64)
+        if factors_C.max() != 1:  # guards lengthen no update, and leave the median one as it is
+            return math.nan
+        return math.fsum((factors_C * rows_C2[:, 1] * weights).tolist()) / sum(weights)
 
     def _statement(self, mean: Mean) -> wire.MeanMade:
         run, chunk, bitmap, is_sum = self.run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)
@@ -171,6 +248,8 @@ class Inspector:
             rms=rms,
             least_rms=self.limits.least_rms(chunk, bitmap),
             most_rms=QUANTISED * self.limits.most_rms(chunk, bitmap),
+            products=mean.products and chunk_digest(mean.products),
+            agreement=self._agreement(mean) if run.checks_means and rms > ZERO_RMS else 1.0,
         )
 
     def _may_own(self, peer: PeerId, chunk: int) -> bool:
@@ -183,5 +262,11 @@ class Inspector:
         return plan.owner(plan.root, chunk, plan.root.seats - {seat}) == seat
 
 
-def _subject(made: wire.MeanMade) -> tuple[int, bytes, int, bool, bytes]:
-    return made.round, made.roster, made.chunk, made.is_sum, made.digest
+def _is_minor(lost_n: Vector, with_loss_n: Vector) -> bool:
+    whole = squares(with_loss_n)
+    along = abs(float(np.dot(lost_n, with_loss_n)))
+    return squares(lost_n) <= _MOST_LOSS**2 * whole and along <= _MOST_LOSS_ALONG * whole
+
+
+def _subject(made: wire.MeanMade) -> tuple[int, bytes, int, bool, bytes, bytes]:
+    return made.round, made.roster, made.chunk, made.is_sum, made.digest, made.products

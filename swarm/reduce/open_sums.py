@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterable, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 
@@ -14,6 +15,7 @@ from swarm.chain.lengths import Limits
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run, quantised
 from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
@@ -36,6 +38,8 @@ class ClosedSum:
     """As in `wire.Sum`."""
     length_of_updates: float = math.inf
     """The same for results too, if guards have measured it. No mean is longer."""
+    updates: GuardedSum | None = None
+    """The single updates, which guards keep."""
 
 
 @dataclass
@@ -235,12 +239,22 @@ class GuardedOpenSums(OpenSums):
         weight = sum(self._roster.weights[one] for one in counted)
         own = self._roster.weights[seat] * self._own_factors.get(chunk, 0.0)
         own_share = weight / own if seat in counted and own else 0.0
-        return ClosedSum(counted, merged.values_n, own_share, merged.length if goes_up else 0.0, merged.length)
+        return ClosedSum(counted, merged.values_n, own_share, merged.length if goes_up else 0.0, merged.length, guarded)
 
     def discard(self, chunk: int) -> None:
         super().discard(chunk)
         self._own_factors.pop(chunk, None)
         self._open.pop(chunk, None)
+
+    @cached_property
+    def _votes(self) -> dict[PeerId, int]:
+        """The weights that equal claims would give. The cap keeps a member with many peers from being the median."""
+        seats = [seat for seat, weight in zip(self._roster.seats, self._roster.weights, strict=True) if weight]
+        try:
+            votes = self._run.weights([1] * len(seats), [seat.member for seat in seats])
+        except ValueError:  # too many peers for integers under the cap
+            return {}
+        return dict(zip((seat.peer for seat in seats), votes, strict=True))
 
     def _most_rms(self, seat: int) -> float:
         return math.inf if self._limits is None else self._limits.most_update_rms(seat)
@@ -251,5 +265,5 @@ class GuardedOpenSums(OpenSums):
     def _sum(self, chunk: int) -> GuardedSum:
         if chunk not in self._open:
             sum_n = self._space(self._run.grid.length(chunk))
-            self._open[chunk] = GuardedSum(self._run.codec, self._judge, self._weight, sum_n)
+            self._open[chunk] = GuardedSum(self._run.codec, self._judge, self._weight, sum_n, self._votes)
         return self._open[chunk]

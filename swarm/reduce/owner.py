@@ -311,7 +311,7 @@ class Owner:
         taken, data = self._make(chunk, taken, attempt.run.result_codec, rounding)
         self._open_sums.recycle(taken.values_n)
         result = wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data))
-        result = self._signed(result)
+        result = self._signed(result, taken)
         stated = b"" if result.made is None else wire.decode(result.made.payload, wire.MeanMade).digest
         digest = attempt.results.put(result, stated)  # the bytes were hashed for the statement
         if attempt.seat in taken.counted:
@@ -333,12 +333,14 @@ class Owner:
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
         self._open_sums.recycle(taken.values_n)
-        self._send_up(chunk, taken.counted, data, length)
+        self._send_up(chunk, taken.counted, data, length, taken)
 
-    def _send_up(self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0) -> None:
+    def _send_up(
+        self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0, taken: ClosedSum | None = None
+    ) -> None:
         """Keeps the sum for the chunk's owner above, and tells the lane to that owner."""
         passed = wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length)
-        on_loop(self._keep, self._signed(passed))
+        on_loop(self._keep, self._signed(passed, taken))
 
     def _keep(self, passed: wire.Sum) -> None:
         if passed.chunk not in self._attempt.results:
@@ -371,8 +373,9 @@ class Owner:
         weight = sum(weights[seat] for seat in taken.counted)
         return weight / sum(weights) if weight and self._scope(chunk)[1] is not self._attempt.plan.root else 1.0
 
-    def _signed(self, mean: Mean) -> Mean:
-        return mean if self._attempt.inspector is None else self._attempt.inspector.signed(mean)
+    def _signed(self, mean: Mean, taken: ClosedSum | None) -> Mean:
+        inspector = self._attempt.inspector
+        return mean if inspector is None else inspector.signed(inspector.with_products(mean, taken and taken.updates))
 
 
 def _is_confessed(passed: wire.Sum) -> bool:

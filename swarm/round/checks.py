@@ -1,4 +1,4 @@
-"""Checks what a round has computed: the lengths of owners' means, and this machine's state for flipped bits.
+"""Checks what a round has computed: owners' means, and this machine's state for flipped bits.
 
 `MeanChecks` keeps chunks away from owners whose means were refused. A voter may have fetched results by their digests,
 without the signatures of their owners. So it measures them itself.
@@ -10,6 +10,7 @@ without the signatures of their owners. So it measures them itself.
 
 A statement with a false length, or for other bytes, proves nothing by itself. It keeps its author from chunks only
 under a leader that has refused the mean. That gives leaders no new power: they may leave any peer out.
+Only its sender can see a false inner product, so a leader believes that when most proven peers dispute one owner.
 
 `HardwareCheck` finds flipped bits before they stop a run, names the machine, and repairs its state.
 
@@ -24,7 +25,7 @@ from collections.abc import Sequence, Set
 from dataclasses import replace
 
 from swarm import events
-from swarm.chain.committee import Service, barred, helpers
+from swarm.chain.committee import PROVEN_ROUNDS, Service, barred, helpers
 from swarm.chain.lengths import Lengths, Limits, agree
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster, result_digest
@@ -62,6 +63,11 @@ class Suspects:
         self._said: dict[PeerId, int] = {}
         """The last round for which each of them was named."""
         self._barred: frozenset[PeerId] = frozenset()
+        self._disputed: dict[PeerId, wire.Sealed] = {}
+        """Statements with another product for this peer's update than it has found."""
+        self._proven: frozenset[PeerId] = frozenset()
+        self._accusers: dict[PeerId, set[PeerId]] = {}
+        """By owner, the proven peers whose joins of this round dispute it."""
 
     def refuse(self, sealed: wire.Sealed, fault: str) -> None:
         """Takes a verified statement whose mean is wrong, and names its author once for each round."""
@@ -81,10 +87,28 @@ class Suspects:
             if is_proof(made) and sealed.author in known and sealed.author not in self._barred:
                 self.refuse(sealed, stated_fault(made))
 
+    def dispute(self, sealed: wire.Sealed) -> None:
+        """Takes a verified statement that misstates this peer's update."""
+        if sealed.author not in self._disputed and len(self._disputed) < MOST_REFUSED:
+            self._disputed[sealed.author] = sealed
+            self._sink(events.Note(text=warnings.misstated(sealed.author), is_warning=True))
+
+    def count_disputes(self, refused: tuple[wire.Sealed, ...], accuser: PeerId, known: Set[PeerId]) -> None:
+        """Takes a join's statements after `hear`, as a leader. Its own dispute counts as one more."""
+        for sealed in refused if accuser in self._proven else ():
+            if (owner := sealed.author) in known and not (owner in self._kept or owner in self._barred):
+                (accusers := self._accusers.setdefault(owner, set())).add(accuser)
+                if (count := len(accusers) + (owner in self._disputed)) > max(1, len(self._proven - {owner}) / 2):
+                    self.refuse(sealed, f"is disputed by {count} senders, whose updates it misstates")
+
     @property
     def statements(self) -> tuple[wire.Sealed, ...]:
-        """For this peer's next join or roster, the newest last."""
+        """For this peer's next roster, the newest last."""
         return tuple(sealed for sealed, _ in self._kept.values())[-MOST_REFUSED:]
+
+    @property
+    def for_join(self) -> tuple[wire.Sealed, ...]:
+        return (*self._disputed.values(), *self.statements)[-MOST_REFUSED:]
 
     def follow(self, round_number: int, service: Service) -> None:
         """Takes the service on record after a round. Names the newly barred peers, and forgets their statements."""
@@ -92,6 +116,10 @@ class Suspects:
         self._barred = frozenset(now)
         for peer in sorted(now.keys() - before):
             self._sink(events.OwnerBarred(round=round_number, peer=peer, rounds=now[peer]))
+        self._proven, self._accusers = frozenset(peer for peer, rounds in service if rounds >= PROVEN_ROUNDS), {}
+        for peer, sealed in [*self._disputed.items()]:
+            if peer in now or not rounds_left(wire.decode(sealed.payload, wire.MeanMade), round_number + 1):
+                del self._disputed[peer]
         for peer, (_, made) in [*self._kept.items()]:
             if peer in now or not rounds_left(made, round_number + 1):
                 self._forget(peer)
@@ -126,7 +154,8 @@ class MeanChecks:
             if plan.owner(plan.root, 0, plan.root.seats - {seat}) == seat:
                 self._peer.warn(warnings.cannot_replace(peer))
         limits = Limits(self._replica.run, roster, self.on_record())
-        self._last = Inspector(self._replica.run, roster, plan, limits, self._peer.identity, self.suspects.refuse)
+        reports = self.suspects.refuse, self.suspects.dispute
+        self._last = Inspector(self._replica.run, roster, plan, limits, self._peer.identity, *reports)
         return self._last
 
     async def summary(self, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
@@ -138,7 +167,7 @@ class MeanChecks:
 
     async def _measure(self, run: Run, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
         inspector = self._last if self._last is not None and self._last.roster.digest == roster.digest else None
-        measured = {} if inspector is None else inspector.measured
+        measured, faults = ({}, {}) if inspector is None else (inspector.measured, inspector.leaders_faults)
         limits = Limits(run, roster, self.on_record()) if inspector is None else inspector.limits
         lengths_rms, at_limit, others = list[float](), 0, Turns()
         for chunk, (bitmap, digest, data) in enumerate(
@@ -149,7 +178,7 @@ class MeanChecks:
                 rms = await compute(4 * (length := run.grid.length(chunk)), measure, run.result_codec, data, length)
             await others.after(0 if digest in measured else run.grid.length(chunk))
             least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
-            if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING):
+            if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING) or faults.get(digest):
                 reason = f"it has led the round, and its proposed result {fault}"
                 self._peer.sink(events.OwnerRefused(round=value.round, peer=roster.ballot.leader, reason=reason))
                 raise ProtocolError(f"a value whose result {fault}")

@@ -77,7 +77,7 @@ class Follower:
             raise AttemptError("this peer has promised a later attempt")
         await ctx.aggregator.weigh(self._offer)
         self._join = sealed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
-        request = wire.JoinRound(self._join, ctx.means.suspects.statements)
+        request = wire.JoinRound(self._join, ctx.means.suspects.for_join)
         try:
             self._stream = await ctx.peer.caller.open(leader, request, SHORT_CALL_S)
         except StreamLostError as error:

@@ -37,6 +37,8 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             if refused:
                 known = ctx.peer.announced().keys() | dict(ctx.electorate.origin.service).keys()
                 ctx.means.suspects.hear(refused, known)
+                if ctx.run.checks_means:
+                    ctx.means.suspects.count_disputes(refused, stream.remote, known)
             if (answer := await _seat(ctx, stream, sealed)) is not None:
                 await stream.send(answer)
         case wire.OpenReduce(round_number, ballot):

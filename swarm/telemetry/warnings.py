@@ -53,6 +53,13 @@ def cannot_replace(peer: str) -> str:
     )
 
 
+def misstated(owner: str) -> str:
+    return (
+        f"…{owner[-8:]} has averaged another update than this peer has sent: one of the two machines computes wrongly. "
+        "It is replaced if most peers find the same. If this warning names several peers, test this machine's memory"
+    )
+
+
 def scaled_down(round_number: int, scaled: int, chunks: int) -> str:
     return (
         f"round {round_number}: {scaled} of {chunks} means were scaled down to their limit. Most updates are far "

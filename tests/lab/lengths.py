@@ -1,8 +1,9 @@
-"""The limits on owners' means, on real pseudo-gradients: `python -m tests.lab.lengths`.
+"""The checks of owners' means, on real pseudo-gradients: `python -m tests.lab.lengths`.
 
-A tiny transformer with pythia's vocabulary learns German fortunes from scratch, through the story of
-`tests/simulated/lengths.py`. The peer with rare tokens reads Chinese. Fails if an honest run loses an attempt, or if a
-mean is refused. Needs `apt-get`, the Hugging Face hub and 4 GB of memory.
+Two tiny transformers learn fortunes from scratch, through the story of `tests/simulated/lengths.py`: one with pythia's
+vocabulary, and one with bytes. Peers read German or Russian, and the one with rare tokens Chinese. Fails if an honest
+run loses an attempt or a mean, or if a negated, noisy or halved mean would pass. Needs `apt-get`, the Hugging Face hub
+and 4 GB of memory.
 
 Shape letters: N elements of the model, T tokens.
 """
@@ -12,12 +13,13 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.harness import fingerprint, to_json
+from benchmarks.harness import commit, fingerprint, to_json
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from peers.founding.presets import FROM_SCRATCH
@@ -25,24 +27,31 @@ from peers.models.model import load_vector
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
 from tests.lab.languages.updates import MODEL, fortunes
-from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Crew, Phase, Story
+from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Crew, Phase, Story, spoilt_copies
+from tests.summary import write_summary
 
-_SIZES = {"hidden_size": 16, "intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
-_CHUNK_ELEMENTS, _WARMUP_STEPS, _CROWD, _TEXTS = 32_768, 500, 50, 2000
+_SIZES = {"intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
+_MODELS = ({"hidden_size": 16}, 16_384), ({"hidden_size": 128, "vocab_size": 256}, 4096)
+"""With the elements of their chunks."""
+_WARMUP_STEPS, _CROWD, _TEXTS = 500, 50, 2000
+_MUST_FAIL = "negated", "noise", "halved"
 
 
 class Transformer:
     """One model for all peers, and an AdamW for each."""
 
-    def __init__(self, cache: Path) -> None:
+    def __init__(self, cache: Path, sizes: dict[str, int]) -> None:
         torch.manual_seed(0)
-        self._model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(MODEL, **_SIZES), dtype=torch.float32)
+        self._model = AutoModelForCausalLM.from_config(
+            AutoConfig.from_pretrained(MODEL, **_SIZES, **sizes), dtype=torch.float32
+        )
         self._named = named_parameters(self._model)
         self.base_N = np.empty(self._model.num_parameters(), np.float32)
         gather(self._named, self.base_N)
         tokenizer = AutoTokenizer.from_pretrained(MODEL)
-        texts = ("\n".join(fortunes(language, cache)[:_TEXTS]) for language in ("de", "zh"))
-        self._german_T, self._chinese_T = (torch.tensor(tokenizer(text).input_ids) for text in texts)
+        texts = ("\n".join(fortunes(language, cache)[:_TEXTS]) for language in ("de", "ru", "zh"))
+        encode = str.encode if "vocab_size" in sizes else tokenizer.encode
+        self._texts = [torch.tensor(list(encode(text))) for text in texts]
         self._inners: dict[int, torch.optim.AdamW] = {}
         self.losses: list[float] = []
 
@@ -50,7 +59,7 @@ class Transformer:
         if number not in self._inners:
             parameters = self._model.parameters()
             self._inners[number] = torch.optim.AdamW(parameters, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
-        inner, text_T = self._inners[number], self._chinese_T if number == FOREIGNER else self._german_T
+        inner, text_T = self._inners[number], self._texts[2 if number == FOREIGNER else number % 2]
         load_vector(self._model, weights_N)
         for rate in rates:
             start = int(torch.randint(len(text_T) - STEP_TOKENS, ()))
@@ -65,33 +74,38 @@ class Transformer:
         gather(self._named, weights_N)
 
 
+def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
+    async def play() -> list[Phase]:
+        crew = Crew(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH)
+        return await Story(crew, _CROWD, lambda phase: print(phase, flush=True)).play()
+
+    with memoised(), spoilt_copies() as found:
+        phases = run_virtual(play())
+    return {
+        "parameters": learner.base_N.size,
+        "steps": len(learner.losses),
+        "first_and_last_loss": [round(float(np.mean(part)), 2) for part in (learner.losses[:8], learner.losses[-50:])],
+        "phases": phases,
+        "faults": {
+            name: {"means": len(rows), "refused": sum(row[1] for row in rows), "range": [min(rows)[0], max(rows)[0]]}
+            for name, rows in found.items()
+        },
+    }
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps the text")
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, learner = fingerprint(), Transformer(given.cache.resolve())
-
-    async def play() -> list[Phase]:
-        crew = Crew(learner, _CHUNK_ELEMENTS, _WARMUP_STEPS, outer=FROM_SCRATCH)
-        return await Story(crew, _CROWD, lambda phase: print(phase, flush=True)).play()
-
-    with memoised():
-        phases = run_virtual(play())
-    if given.out:
-        document = {
-            "machine": machine,
-            "command": "python -m tests.lab.lengths",
-            "parameters": learner.base_N.size,
-            "steps": len(learner.losses),
-            "first_and_last_loss": [
-                round(float(np.mean(part)), 2) for part in (learner.losses[:8], learner.losses[-50:])
-            ],
-            "phases": phases,
-        }
-        given.out.write_text(to_json(document) + "\n")
-    return int(any(phase.refused or phase.failed_attempts for phase in phases))
+    machine, _ = fingerprint(), commit()  # the code may change meanwhile
+    models = [measure(Transformer(given.cache.resolve(), sizes), elements) for sizes, elements in _MODELS]
+    write_summary(given.out, machine, "python -m tests.lab.lengths", {"models": models})
+    print(to_json([model["faults"] for model in models]))
+    faults = [model["faults"][name] for model in models for name in _MUST_FAIL]
+    is_hindered = any(phase.refused or phase.failed_attempts for model in models for phase in model["phases"])
+    return int(is_hindered or any(each["refused"] < each["means"] for each in faults))
 
 
 if __name__ == "__main__":

@@ -21,10 +21,13 @@ from peers.founding.pacing import BESIDE, with_codec
 from peers.training.learning_rate import share_by_tokens
 from swarm import events
 from swarm.chain.run import Run
+from swarm.chain.seat import is_proof
 from swarm.charter import restart as restarts
-from swarm.charter.manifest import Charter, Outer, Recipe
+from swarm.charter.manifest import Charter, Mean, Outer, Recipe
 from swarm.charter.needs import stated
+from swarm.net import wire
 from swarm.node.training.interface import Update
+from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.inspector import QUANTISED, Inspector, rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.storage.head import Head
@@ -67,7 +70,9 @@ class Walker:
 def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int, outer: Outer) -> Charter:
     """The settings of `tapestry found` for home links, with so small a model."""
     made = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
-    made = replace(with_codec(clocked(made, ROUND_S, is_guarded=True), "int2"), outer=outer)
+    made = replace(
+        with_codec(clocked(made, ROUND_S), "int2"), outer=outer, aggregation=Mean(guarded=True, checked=True)
+    )
     outer_VN = Run(made).rule.zero_state(base_N.size)
     digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
     training = replace(
@@ -168,7 +173,7 @@ class Phase:
     """Peers in one round."""
     failed_attempts: int = 0
     refused: int = 0
-    """Reports of wrong means, and of updates that were left out as too long."""
+    """Reports of wrong or disputed means, and of updates that were left out as too long."""
     means: int = 0
     scaled: int = 0
     """Means that their owners scaled down."""
@@ -176,6 +181,38 @@ class Phase:
     """The longest mean, as a share of its limit."""
     refused_from: float = 0.0
     """A fault that multiplies the median busy mean by more than this is refused."""
+
+
+FAULTS: dict[str, Callable[[Vector, Vector], Vector]] = {
+    "honest": lambda mean_n, noise_n: mean_n,
+    "negated": lambda mean_n, noise_n: -mean_n,
+    "noise": lambda mean_n, noise_n: noise_n,
+    "halved": lambda mean_n, noise_n: mean_n / 2,
+    "doubled": lambda mean_n, noise_n: mean_n * 2,
+    "plus noise of its length": lambda mean_n, noise_n: mean_n + noise_n,
+    "plus noise of half its length": lambda mean_n, noise_n: mean_n + noise_n / 2,
+    "half mean, half noise": lambda mean_n, noise_n: (mean_n + noise_n) / 2,
+}
+
+
+@contextmanager
+def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
+    """Beside each result, owners make one with each fault. Yields their agreements, and whether each is refused."""
+    found, random, real = {name: [] for name in FAULTS}, np.random.default_rng(0), Inspector.with_products
+
+    def with_products(inspector: Inspector, mean: Any, updates: GuardedSum | None) -> Any:
+        if (honest := real(inspector, mean, updates)).products and isinstance(mean, wire.ChunkResult):
+            mean_n, codec = updates.sum_n, inspector.run.result_codec
+            noise_n = random.standard_normal(mean_n.size, np.float32) * np.float32(rms_of(mean_n))
+            for name, spoil in FAULTS.items():
+                data = memoryview(codec.encode(spoil(mean_n, noise_n)))
+                assert name != "honest" or data == mean.data
+                made = inspector._statement(real(inspector, replace(mean, data=data), updates))
+                found[name].append((made.agreement, is_proof(made)))
+        return honest
+
+    with patch.object(Inspector, "with_products", with_products):
+        yield found
 
 
 @dataclass
@@ -243,7 +280,8 @@ class Story:
         seen = [event for peer in sim.peers.values() for event in peer.seen]
         phase.failed_attempts = len(sim.peers[0].of(events.RoundAborted))
         phase.refused = sum(isinstance(event, events.OwnerRefused) for event in seen)
-        phase.refused += sum(isinstance(event, events.Note) and "too long for" in event.text for event in seen)
+        notes = [event.text for event in seen if isinstance(event, events.Note)]
+        phase.refused += sum("too long for" in text or "averaged another update" in text for text in notes)
         phase.means, phase.scaled = len(self._shares), sum(share > 1 for share in self._shares)
         phase.longest = round(max(self._shares), 3)
         phase.refused_from = round(QUANTISED / median(sorted(self._shares)[len(self._shares) * 3 // 4 :]))

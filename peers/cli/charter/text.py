@@ -192,6 +192,7 @@ def _round_rule(charter: Charter) -> str:
 def _aggregation(rule: Aggregation) -> str:
     if isinstance(rule, Mean):
         guards = "; they shorten long updates, and leave out a peer that contradicts all others or sends noise"
+        guards += "; receivers check each mean against the updates" * rule.checked
         return "owners of chunks read the single updates of their region" + guards * rule.guarded
     who = "all members of a round" if rule.across_regions else "the members of each region"
     return (

@@ -139,6 +139,8 @@ class Sum(Frame, frozen=True):
     """Mean length of the updates, if the charter has guards."""
     made: Sealed | None = None
     """Its owner's `MeanMade`, unless sums are masked."""
+    products: bytes = b""
+    """As in `ChunkResult`."""
 
 
 class ChunkResult(Frame, frozen=True):
@@ -149,6 +151,10 @@ class ChunkResult(Frame, frozen=True):
     data: memoryview
     made: Sealed | None = None
     """Its owner's `MeanMade`, unless sums are masked. Left out for a result that was asked for by its digest."""
+    products: bytes = b""
+    """Under `aggregation.checked`, two little-endian float32 for each contributor: the guards' factor for its update,
+    and the update's inner product with this mean, divided by the mean's square. For a peer that came within a group's
+    sum, both are that sum's, and the factor has a minus sign."""
 
 
 class KeptIs(Frame, frozen=True):

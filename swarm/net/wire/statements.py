@@ -157,6 +157,10 @@ class MeanMade(Frame, frozen=True):
     least_rms: float
     most_rms: float
     """Its limits, as they follow from the last record and the roster."""
+    products: bytes = b""
+    """The digest of the frame's `products`, if it has any."""
+    agreement: float = 1.0
+    """Their weighted mean, which is near 1 for the true mean of the updates."""
 
 
 class PartsKept(Frame, frozen=True):

@@ -231,6 +231,22 @@ def test_a_fast_peer_among_many_slow_ones_may_have_a_longer_update(length: float
     assert np.linalg.norm(found - expected) < 0.05 * np.linalg.norm(expected)
 
 
+def test_a_large_claim_does_not_make_a_peer_the_median() -> None:
+    said: list[str] = []
+    updates = merging(Judge(said.append), 25)
+    for number in range(10):
+        updates.add_part(PeerId(f"p{number}"), CODEC.encode(part(number, 1 if number else 0.01)), 1 if number else 16)
+    assert updates.merge().length == pytest.approx((9 + 16 * 0.01) / 25) and not said
+
+
+def test_many_peers_of_a_capped_member_are_not_the_median() -> None:
+    votes = {PeerId(f"p{number}"): 5 if number < 2 else 1 for number in range(7)}
+    updates = GuardedSum(CODEC, Judge(), 15, np.empty(LENGTH, np.float32), votes)
+    for number, (peer, weight) in enumerate(votes.items()):
+        updates.add_part(peer, CODEC.encode(part(number, 1 if number < 2 else 1000)), weight)
+    assert updates.merge().length < 2
+
+
 def test_an_update_near_the_limit_is_reported_once_in_an_attempt() -> None:
     said: list[str] = []
     judge = Judge(said.append)

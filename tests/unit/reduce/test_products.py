@@ -1,0 +1,109 @@
+"""The inner products of a checked mean: no updates make an honest owner fail, and no bytes break a receiver."""
+
+from contextlib import suppress
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from peers.founding.pacing import with_codec
+from swarm.chain.run import Run
+from swarm.charter.manifest import Mean
+from swarm.charter.needs import stated
+from swarm.charter.rules import check_charter
+from swarm.errors import CharterError, ProtocolError
+from swarm.net import wire
+from swarm.reduce.delivery import Contribution, Delivery, Rounding
+from swarm.reduce.inspector import WrongMeanError
+from swarm.reduce.judge import Judge
+from swarm.reduce.open_sums import GuardedOpenSums
+from swarm.vector.grid import Vector
+from tests.long import example_count
+from tests.unit.reduce.test_inspector import IDS, ROSTER, RUN, inspector
+
+CHECKED = stated(replace(RUN.charter, aggregation=Mean(guarded=True, checked=True)))
+LENGTH = RUN.grid.length(0)
+USUAL_Pn = 0.01 * np.random.default_rng(0).standard_normal((4, LENGTH), np.float32)
+
+
+def made(run: Run, parts_Pn: Vector, rounding: Rounding | None = None, times: float = 1.0) -> wire.ChunkResult:
+    """The result of an owner whose only fault is to multiply it."""
+    sums, owner, codec = GuardedOpenSums(run, ROSTER, Judge()), inspector(1, run), run.result_codec
+    for seat, x_n in enumerate(parts_Pn):
+        sums.add_part(0, seat, run.codec.encode(x_n))
+    taken = owner.bounded(0, sums.take(0, 1, goes_up=False), rounding and rounding.begin(1))
+    data = rounding.encode(0, taken.values_n, codec) if rounding else codec.encode(times * taken.values_n)
+    if rounding:
+        rounding.digests[0] = b"committed"
+        rounding.settle([b"committed"])
+    result = wire.ChunkResult(0, ROSTER.bitmap(taken.counted), memoryview(data))
+    return owner.signed(owner.with_products(result, taken.updates))
+
+
+def disputes(run: Run, result: wire.ChunkResult, x_n: Vector) -> bool:
+    sender, seen = inspector(0, run), []
+    sender.on_disputed = seen.append
+    sender.compare(result, 0, Delivery(run, Contribution(x_n, None)))
+    return bool(seen)
+
+
+def odd_parts(random: np.random.Generator) -> Vector:
+    """Spikes above a floor, as quantisers like least. The parts may be equal, cancel, or exceed the limit."""
+    shape = random.integers(1, 5), LENGTH
+    floor_Pn = random.choice([0, 0.072, random.random()]) * random.random(shape) ** random.choice([0, 1, 5])
+    parts_Pn = np.where(np.arange(LENGTH) % random.integers(1, 130) == 0, 1, floor_Pn) * random.choice([-1, 1], shape)
+    if random.random() < 0.5:
+        parts_Pn = parts_Pn[0] * random.choice([1, 1, -1, -1 + 1e-6, 0, 1e-3], (shape[0], 1))
+    return (parts_Pn * random.choice([1, 0.1, 0.1, 0.03, 0.03, 0.01, 1e-14, 1e-30])).astype(np.float32)
+
+
+@pytest.mark.parametrize("is_auxiliary", [False, True])
+@pytest.mark.parametrize("codec", ["float32", "int8", "int4", "int3", "int2"])
+def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) -> None:
+    run, random = Run(with_codec(CHECKED, codec, codec)), np.random.default_rng(0)
+    rounding = Rounding(run.fragments) if is_auxiliary else None
+    for _ in range(example_count(150)):
+        result = made(run, parts_Pn := odd_parts(random), rounding)
+        inspector(0, run).check(result, IDS[1])
+        assert not disputes(run, result, parts_Pn[0])
+
+
+@pytest.mark.parametrize("times", [-1.0, 0.5, 2.0])
+def test_a_scaled_mean_within_the_limits_is_refused(times: float) -> None:
+    inspector(0).check(made(Run(replace(CHECKED, aggregation=Mean(guarded=True))), USUAL_Pn, times=times), IDS[1])
+    with pytest.raises(WrongMeanError, match=f"their agreement is {1 / times:.2f}"):
+        inspector(0, Run(CHECKED)).check(made(Run(CHECKED), USUAL_Pn, times=times), IDS[1])
+
+
+def test_a_sender_finds_that_its_owner_has_read_another_update() -> None:
+    assert disputes(Run(CHECKED), made(Run(CHECKED), -USUAL_Pn), USUAL_Pn[0])
+
+
+def test_a_peer_that_passes_a_result_on_cannot_change_its_products() -> None:
+    run, seen = Run(CHECKED), []
+    for products in (b"", bytes(32)):
+        with pytest.raises(ProtocolError, match="not the one that its owner has signed"):
+            inspector(0, run, seen=seen).check(replace(made(run, USUAL_Pn), products=products), IDS[2])
+    assert not seen
+
+
+def test_any_signed_bytes_are_refused_or_read_without_an_error() -> None:
+    run, random, passed = Run(CHECKED), np.random.default_rng(0), 0
+    good, count = made(run, USUAL_Pn), example_count(300)
+    for _ in range(count):
+        odd = random.choice([0, 1, 1, -1, np.nan, np.inf, -np.inf, 3e38], 8).astype("<f4").tobytes()
+        products = odd if random.random() < 0.5 else random.bytes(random.choice([0, 7, 24, 32, 33]))
+        result = inspector(1, run).signed(replace(good, products=products))
+        disputes(run, result, USUAL_Pn[0])
+        with suppress(WrongMeanError):
+            inspector(0, run).check(result, IDS[1])
+            passed += 1
+    assert passed < count / 20
+
+
+def test_the_charter_needs_guards_and_usual_blocks() -> None:
+    check_charter(usual := with_codec(CHECKED, "int4"))
+    with pytest.raises(CharterError, match=r"needs aggregation\.guarded"):
+        check_charter(replace(usual, aggregation=Mean(checked=True)))
+    with pytest.raises(CharterError, match="block_elements of 64 at most"):
+        check_charter(replace(usual, reduce=replace(usual.reduce, block_elements=128)))
