@@ -59,6 +59,8 @@ class MemoryNetwork:
         """Errors of tasks that served streams. A handler that raises is a bug."""
         self.releases: dict[PeerId, str] = {}
         """Releases that peers read; the first one if not listed."""
+        self.households: dict[PeerId, int] = {}
+        """Peers with the same number have one IP address."""
         self.handlers: dict[PeerId, StreamHandler] = {}
         self._ends: dict[PeerId, dict[End, None]] = {}
         """Open streams in order of opening, so that a seed means the same run every time."""
@@ -238,6 +240,12 @@ class End:
         self._last_arrival_s = 0.0
         self._closed = False
         self._changed = Signal()
+
+    def find_host(self) -> str:
+        """The other end's IP address, as this one sees it."""
+        if (there := self._network.households.get(self.remote)) is None:
+            return ""
+        return "::1" if there == self._network.households.get(self.local) else f"2001:db8:{there:x}::1"
 
     async def send(self, frame: bytes) -> None:
         network = self._network

@@ -55,7 +55,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
         aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens"),
-        quorum=Quorum(kind="committee"),
+        quorum=Quorum(kind="committee", spread=True),
     )
     training = replace(training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")

@@ -69,7 +69,7 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
         aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens"),
         deadlines=MEASURED_DEADLINES,
-        quorum=Quorum(kind="committee"),
+        quorum=Quorum(kind="committee", spread=True),
     )
     if has_clusters:
         charter = clusters.with_rounds(charter, options)

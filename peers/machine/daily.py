@@ -15,6 +15,7 @@ from peers.machine.needs import needs_of, round_traffic
 from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
+from swarm.chain.committee import LARGE_ROSTER, MOST_VOTERS, VOTERS
 from swarm.chain.run import Run
 from swarm.chain.seat import SEAT_BYTES, has_short_seats
 from swarm.charter.manifest import Charter
@@ -37,7 +38,7 @@ PAGE_BYTES = 4096
 """A file takes whole pages, and every sync writes its last page again."""
 UPKEEP_BYTES_PER_S = {False: 1300, True: 4400}
 """libp2p's own traffic, such as tests of reachability, by whether a peer is dialable. Measured among seven peers."""
-_JOIN_BYTES, _CHUNK_BYTES, _VOTERS = 1300, 36, 3
+_JOIN_BYTES, _CHUNK_BYTES = 1300, 36
 """A signed join with its vote, and a chunk's digest, in a record."""
 _DIALABLE_SHARE = 0.2
 _RELAYED_FRAMES = 10
@@ -190,14 +191,18 @@ class PeerInRun:
         relayed = _RELAYED_FRAMES * (seats - dialable) ** 2 / seats / dialable
         return frames + 3 * clocks + self._partners() - called + relayed + self._leading_share() * as_leader
 
+    def _voters(self) -> int:
+        return MOST_VOTERS if self.charter.quorum.spread and self.company.seats >= LARGE_ROSTER else VOTERS
+
     def _leading_share(self) -> float:
         """The part of the rounds that it leads. A newcomer is in a committee only if that lacks dialable peers."""
         company = self.company
         if self.charter.quorum.kind != "committee":
             return 1 / company.dialable
-        has_place = company.auxiliary < _VOTERS or not self.choices.has_trainer
-        votes = (self.votes and has_place) or company.dialable < _VOTERS or company.seats <= _VOTERS
-        return votes / min(_VOTERS, company.dialable)
+        voters = self._voters()
+        has_place = company.auxiliary < VOTERS or not self.choices.has_trainer
+        votes = (self.votes and has_place) or company.dialable <= voters // 2 + 1 or company.seats <= voters
+        return votes / min(voters, company.dialable)
 
     def _partners(self) -> float:
         """Exchanges of heads and receipts in a round. Every peer calls dialable ones."""
@@ -210,7 +215,7 @@ class PeerInRun:
 
     def _record_bytes(self) -> float:
         seats = self.company.seats
-        signed = min(seats, _VOTERS + self.company.auxiliary) if has_short_seats(self._run) else seats
+        signed = min(seats, self._voters() + self.company.auxiliary) if has_short_seats(self._run) else seats
         return signed * _JOIN_BYTES + (seats - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
 
     def _saved_bytes(self, round_s: float, rung: Rung) -> float:

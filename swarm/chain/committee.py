@@ -9,10 +9,14 @@ has no such three, its first dialable peer votes alone. Two voters would make th
 
 Within each class, peers that run at certain hours only come last. Otherwise the longer service comes first. Service
 counts the rounds that a peer has helped in, and every record carries it. Identities are free, and service is not.
+
+Under `quorum.spread` an address without a voter comes before all of that, since a power cut takes a whole household.
+A large roster then has five voters, three of them dialable, if they run all day at five addresses. Volunteers get no
+vote while the member's own peers can fill a committee.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from swarm.chain.roster import Roster
 from swarm.chain.seat import Seat, convicted, peers_in
@@ -23,7 +27,8 @@ from swarm.net import wire
 
 Service = tuple[tuple[PeerId, int], ...]
 """Rounds of service, sorted by peer; negative for a barred owner."""
-VOTERS, _DIALABLE_VOTERS = 3, 2
+VOTERS, MOST_VOTERS = 3, 5
+LARGE_ROSTER = 10
 PROVEN_ROUNDS = 2
 """The service from which a volunteer owns chunks. Guards leave noise out of most chunks by its second round."""
 
@@ -38,10 +43,27 @@ def committee(roster: Roster, service: Service) -> list[Seat]:
 
     ranked = sorted(roster.seats, key=rank)
     staying = [seat for seat in ranked if not seat.leaves]
-    dialable = [seat for seat in staying if seat.dialable][:_DIALABLE_VOTERS]
-    if len(staying) >= VOTERS and len(dialable) == _DIALABLE_VOTERS:
-        return [*dialable, next(seat for seat in staying if seat not in dialable)]
+    for pool in [seat for seat in staying if seat.member != OPEN_MEMBER], staying:
+        if len(roster.sites) >= LARGE_ROSTER:
+            five = _chosen([seat for seat in pool if not seat.is_part_time], MOST_VOTERS, roster.sites)
+            if len({roster.sites[seat.peer] for seat in five}) == MOST_VOTERS:
+                return five
+        if three := _chosen(pool, VOTERS, roster.sites):
+            return three
     return [next(seat for seat in (*staying, *ranked) if seat.dialable)]
+
+
+def _chosen(ranked: Sequence[Seat], count: int, sites: Mapping[PeerId, int]) -> list[Seat]:
+    """So many seats, most of them dialable, at as many sites as possible; none if there are too few."""
+    chosen, taken = dict[PeerId, Seat](), Counter[int | None]()
+    for place in range(count):
+        left = [seat for seat in ranked if seat.peer not in chosen and (seat.dialable or place > count // 2)]
+        if not left:
+            return []
+        best = min(left, key=lambda seat: taken[sites.get(seat.peer)])
+        chosen[best.peer] = best
+        taken[sites.get(best.peer)] += 1
+    return list(chosen.values())
 
 
 def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]) -> Service:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
 from swarm.chain.committee import Service, committee, service_after
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, sites_of
 from swarm.chain.run import Run
 from swarm.chain.seat import Seat, Voices, has_short_seats, may_be_short, pack, voices
 from swarm.charter.admission import Admitted
@@ -198,6 +198,7 @@ def roster_for(
     ballot: wire.Ballot,
     joins: Sequence[tuple[wire.Sealed, Seat]],
     refused: tuple[wire.Sealed, ...] = (),
+    same_address: tuple[tuple[int, ...], ...] = (),
 ) -> wire.Roster:
     """The roster of these verified joins, for the leader to sign.
 
@@ -207,10 +208,13 @@ def roster_for(
     short: dict[PeerId, Seat] = {}
     if has_short_seats(run):
         seats = tuple(sorted((seat for _, seat in joins), key=lambda seat: seat.peer))
-        voters = _voters(electorate, Roster(round_number, ballot, seats, (), refused=refused))
+        sites = sites_of(run, seats, same_address)
+        voters = _voters(electorate, Roster(round_number, ballot, seats, (), refused=refused, sites=sites))
         short = {seat.peer: seat for seat in seats if may_be_short(seat) and seat.peer not in voters}
     signed = tuple(sealed for sealed, seat in joins if seat.peer not in short)
-    return wire.Roster(run.id, round_number, ballot, signed, run.rules.in_force, pack(short.values()), refused)
+    return wire.Roster(
+        run.id, round_number, ballot, signed, run.rules.in_force, pack(short.values()), refused, same_address
+    )
 
 
 def check_voters_signed(electorate: Electorate, roster: Roster) -> None:

@@ -1,7 +1,7 @@
 """The roster of an attempt: a leader's sealed list of joins and short seats, checked, in one order at every peer."""
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from statistics import median_high
@@ -62,6 +62,8 @@ class Roster:
     refused: tuple[wire.Sealed, ...] = ()
     """Verified statements of owners whose means were refused (`swarm.chain.seat`)."""
     format: RecordFormat = field(default_factory=RecordFormat)
+    sites: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
+    """Under `quorum.spread`, a number for every peer. Peers behind one IP address have the same one."""
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
@@ -319,7 +321,17 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     weights, capped = _weights(run, ordered, counted)
     read_refused(roster.refused, run.id)
     digest = hashlib.sha256(sealed.payload).digest()
-    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused, record_format)
+    sites = sites_of(run, ordered, roster.same_address)
+    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused, record_format, sites)
+
+
+def sites_of(run: Run, seats: Sequence[Seat], same_address: Sequence[Sequence[int]]) -> dict[PeerId, int]:
+    """Raises ProtocolError unless the groups name seats, each at most once."""
+    seats = seats if run.charter.quorum.spread else ()
+    first = {number: group[0] for group in same_address for number in group if 0 <= number < len(seats)}
+    if len(first) != sum(max(2, len(group)) for group in same_address):
+        raise ProtocolError("a roster whose groups by address are not groups of its seats")
+    return {seat.peer: first.get(number, number) for number, seat in enumerate(seats)}
 
 
 def _weights(run: Run, seats: tuple[Seat, ...], counted: Sequence[Seat]) -> tuple[tuple[int, ...], tuple[str, ...]]:

@@ -246,6 +246,8 @@ class Quorum(_Part, frozen=True, kw_only=True):
     `committee`: three peers of the last roster vote, or one (`swarm.chain.committee`)."""
     island: bool = True
     """Whether a peer without a quorum trains on locally until it is back. `training.late` decides about those steps."""
+    spread: bool = False
+    """Whether a committee's voters are spread over IP addresses, and large rosters have five."""
 
 
 class NoFloor(_Part, frozen=True, kw_only=True, tag="none", tag_field="kind"):

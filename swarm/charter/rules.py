@@ -323,6 +323,8 @@ def check_electors_members(
 def _check_quorum(charter: manifest.Charter) -> None:
     if charter.quorum.kind == "committee" and (len(charter.members) > 1 or charter.genesis.witnesses):
         raise CharterError('quorum.kind "committee" is for one member, without witnesses: take "majority"')
+    if charter.quorum.spread and charter.quorum.kind != "committee":
+        raise CharterError('quorum.spread needs quorum.kind = "committee"')
     if charter.quorum.kind != "available":
         return
     if charter.admission.kind != "open":

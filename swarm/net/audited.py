@@ -172,6 +172,11 @@ class AuditedStream:
         self._relay_region: str | None = getattr(stream, "relay_region", None)  # None without a relay
 
     @property
+    def host(self) -> str:
+        """The IP address from which the other end has opened this stream; empty if that is not known."""
+        return getattr(self._stream, "find_host", str)()
+
+    @property
     def remote(self) -> PeerId:
         return self._stream.remote
 

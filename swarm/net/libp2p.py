@@ -78,6 +78,8 @@ class LibP2PStream:
     def __init__(self, remote: PeerId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Takes the connection over: the reader and the writer must not be used any more."""
         self.remote = remote
+        self.find_host: Callable[[], str] = str
+        """Called only for joins, since parsing an address takes longer than most requests."""
         self._writer = writer  # kept, because a writer that is dropped closes its transport
         self._pipe = take_over(reader, writer)
 
@@ -306,12 +308,14 @@ class LibP2PTransport:
         except (*_GONE, StreamLostError, TimeoutError, ProtocolError) as error:
             raise StreamLostError(f"{peer} does not dial back: {_line(error)}") from None
 
+    def _host_of(self, peer: PeerId, info: StreamInfo) -> str:
+        """The IP address of an incoming stream; empty over a relay or a tunnel, whose host is the wrong one."""
+        is_indirect = "p2p-circuit" in (seen := str(info.addr)) or peer in self.tunnels.open
+        return "" if is_indirect else self.port.remote_host(Multiaddr(seen)) or ""
+
     async def _dial_back(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answers a dial-back question, unless it came over a relay or a tunnel, whose host is the wrong one."""
         with _accepted(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError, TimeoutError):
-            host = self.port.remote_host(Multiaddr(str(info.addr)))
-            is_indirect = "p2p-circuit" in str(info.addr) or stream.remote in self.tunnels.open
-            if host is None or is_indirect or self._dialling_back >= _MAX_DIALLING_BACK:
+            if not (host := self._host_of(stream.remote, info)) or self._dialling_back >= _MAX_DIALLING_BACK:
                 return
             self._dialling_back += 1
             try:
@@ -331,6 +335,7 @@ class LibP2PTransport:
         async def accept(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with _accepted(info, reader, writer) as stream:
                 self._heard(stream.remote, info)
+                stream.find_host = partial(self._host_of, stream.remote, info)
                 await handler(stream)
 
         self.lanes.serve(handler)

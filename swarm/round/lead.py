@@ -29,7 +29,7 @@ from swarm.round.forming import Forming
 from swarm.round.handover import NOT_NEEDED, is_record_needed, rest
 from swarm.round.joining import sealed_join, to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
-from swarm.round.seats import LOOK_S_PER_GUEST, Guest
+from swarm.round.seats import LOOK_S_PER_GUEST, Guest, same_address
 from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, hold, reduce, vote
 from swarm.round.witnesses import ask_vote
 from swarm.storage.head import unchanged
@@ -131,9 +131,11 @@ class Leader:
         ctx = self._ctx
         _, own_seat = read_join(self._own_join, ctx.run)
         joins = ((self._own_join, own_seat), *((guest.sealed, guest.seat) for guest in self._forming.guests))
-        sealed = ctx.peer.seal(
-            roster_for(ctx.run, ctx.electorate, ctx.round, self._ballot, joins, ctx.means.suspects.statements)
-        )
+        refused, groups = ctx.means.suspects.statements, ()
+        if ctx.run.charter.quorum.spread:
+            hosts, own = {guest.peer: guest.host for guest in self._forming.guests}, ctx.peer.announced().get(ctx.me)
+            groups = same_address(hosts, ctx.me, own.addresses if own else ())
+        sealed = ctx.peer.seal(roster_for(ctx.run, ctx.electorate, ctx.round, self._ballot, joins, refused, groups))
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         empty = records.Value(
             run_id=ctx.run.id,

@@ -4,7 +4,9 @@ A guest keeps its stream open through roster, proposal and vote, so either side 
 """
 
 import asyncio
-from collections.abc import Set
+import ipaddress
+import re
+from collections.abc import Iterable, Mapping, Set
 
 from swarm.chain.seat import Seat
 from swarm.charter.epochs import RulesId
@@ -21,6 +23,28 @@ _SAID = wire.CastVote | wire.CastQuality | wire.NoQuality
 """Frames that a guest may send."""
 _SEND_LIMIT_S = 60.0
 """A stream is given up if one frame has not gone out for this long."""
+
+
+def same_address(hosts: Mapping[PeerId, str], leader: PeerId, announced: Iterable[str]) -> tuple[tuple[int, ...], ...]:
+    """Groups a roster's seats by the IP addresses of a leader's guests; a guest without a known one is in no group.
+
+    A home has a whole /64 of IPv6. If the leader is on the internet, guests from private addresses are at its site.
+    """
+
+    def network(host: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+        host = host.partition("%")[0].removeprefix("::ffff:" if "." in host else "")
+        return ipaddress.ip_network((host, 64 if ":" in host else 32), strict=False)
+
+    own = {network(found[1]) for address in announced if (found := re.match(r"/ip[46]/([^/]+)", address))}
+    is_public, groups = any(each.is_global for each in own), dict[object, list[int]]()
+    for number, peer in enumerate(sorted({*hosts, leader})):
+        site: object = peer
+        if host := hosts.get(peer):
+            site = found = network(host)
+            if found in own or host == "::1" or found.is_loopback or (is_public and found.is_private):
+                site = leader
+        groups.setdefault(site, []).append(number)
+    return tuple(tuple(group) for group in groups.values() if len(group) > 1)
 
 
 class Guest:
@@ -43,6 +67,10 @@ class Guest:
     @property
     def peer(self) -> PeerId:
         return self.seat.peer
+
+    @property
+    def host(self) -> str:
+        return self._stream.host
 
     async def attend(self, on_change: Signal, beat_s: float = 0.0) -> None:
         """Sends the leader's frames and heartbeats to the guest and receives its votes, until the stream ends.

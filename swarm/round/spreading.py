@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 import blake3
 
 from swarm import events
-from swarm.chain.committee import VOTERS
+from swarm.chain.committee import MOST_VOTERS, VOTERS
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import OPEN_MEMBER
@@ -206,7 +206,8 @@ class Broadcast:
 
     def _few_voters(self) -> frozenset[PeerId]:
         """A committee, which gets every frame from the leader: its votes must not hang on strangers."""
-        return self._replica.electorate.peers if len(self._replica.electorate.peers) <= VOTERS else frozenset()
+        most = MOST_VOTERS if self._replica.run.charter.quorum.spread else VOTERS
+        return self._replica.electorate.peers if len(self._replica.electorate.peers) <= most else frozenset()
 
     def _forwarders(self, guests: Sequence[Guest], voters: frozenset[PeerId]) -> list[PeerId]:
         """The dialable guests, those first that have earned the most trust. Identities are free, and service is not."""

@@ -139,6 +139,8 @@ class Roster(Frame, frozen=True):
     """Further seats, of volunteers, on the leader's word (`swarm.chain.seat`)."""
     refused: tuple[Sealed, ...] = ()
     """`MeanMade` of owners whose means were refused. They own no chunks under this roster if others can."""
+    same_address: tuple[tuple[int, ...], ...] = ()
+    """Under `quorum.spread`, groups of seats that have reached the leader from one IP address."""
 
 
 class MeanMade(Frame, frozen=True):

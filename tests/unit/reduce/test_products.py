@@ -70,7 +70,8 @@ def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) ->
 
 @pytest.mark.parametrize("times", [-1.0, 0.5, 2.0])
 def test_a_scaled_mean_within_the_limits_is_refused(times: float) -> None:
-    inspector(0).check(made(Run(replace(CHECKED, aggregation=Mean(guarded=True))), USUAL_Pn, times=times), IDS[1])
+    unchecked = Run(replace(CHECKED, aggregation=Mean(guarded=True)))
+    inspector(0, unchecked).check(made(unchecked, USUAL_Pn, times=times), IDS[1])
     with pytest.raises(WrongMeanError, match=f"their agreement is {1 / times:.2f}"):
         inspector(0, Run(CHECKED)).check(made(Run(CHECKED), USUAL_Pn, times=times), IDS[1])
 
