@@ -236,7 +236,8 @@ class Aggregator:
         recipients = {
             roster.peers[seat]: roster.seats[seat].region for seat in near if roster.peers[seat] != self._peer.me
         }
-        await self._peer.gate.weigh(offer.x_N, self._replica.run.grid)
+        rms, offer.rms = offer.rms, None  # later attempts measure again: an owner may have refused the update
+        await self._peer.gate.weigh(offer.x_N, self._replica.run.grid, rms)
         judged = self._peer.gate.check_update(
             round_number=roster.round,
             update_N=offer.x_N,

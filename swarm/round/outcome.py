@@ -35,6 +35,8 @@ class Offer:
     """Whether the gate kept the update out of a plain mean for its numbers, which no later attempt changes."""
     is_damaged: bool = False
     """Whether a bit had flipped in the base that the trainer took its weights from."""
+    rms: float | None = None
+    """The largest of a chunk, if adding the residual has measured it. It saves the gate's first pass."""
 
 
 @dataclass(frozen=True)

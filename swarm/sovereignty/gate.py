@@ -125,12 +125,12 @@ class Gate:
         """Notes the trainer's isolation, as its launcher reported it. Until then it counts as not isolated."""
         self._isolation = level
 
-    async def weigh(self, update_N: Readable, grid: Grid) -> None:
+    async def weigh(self, update_N: Readable, grid: Grid, rms: float | None = None) -> None:
         """Measures an update for the judgement that follows at once, and lets the event loop go on meanwhile.
 
-        An update that was not weighed is measured when it is judged.
+        An update that was not weighed is measured when it is judged. `rms` is from the node's own last pass over it.
         """
-        self._weighed = update_N, await rms_by_turns(update_N, grid)
+        self._weighed = update_N, await rms_by_turns(update_N, grid) if rms is None else rms
 
     def check_update(
         self,

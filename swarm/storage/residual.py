@@ -20,7 +20,7 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer, Fragments, Readable, Vector, Writable
 from swarm.vector.stored import INT8_CODEC, Int8Chunks, int8_slot_bytes
-from swarm.vector.turns import Turns, map_chunks
+from swarm.vector.turns import Turns, largest_root, map_chunks
 
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")
@@ -52,9 +52,9 @@ class Residual:
     def is_empty(self) -> bool:
         return not any(self._kept)
 
-    async def add_to(self, fragment: int, x_F: Writable, scale: float = 1.0) -> None:
-        """x = scale * x + residual"""
-        await self._apply(fragment, x_F, scale, 1.0)
+    async def add_to(self, fragment: int, x_F: Writable, scale: float = 1.0) -> float | None:
+        """x = scale * x + residual. Returns the `largest_rms` of x, if the pass has measured all of it."""
+        return await self._apply(fragment, x_F, scale, 1.0)
 
     async def take_from(self, fragment: int, x_F: Writable) -> None:
         """x -= residual"""
@@ -93,23 +93,25 @@ class Residual:
         await self.add_to(fragment, x_F)
         return x_F
 
-    async def _apply(self, fragment: int, x_F: Writable, scale: float, factor: float) -> None:
+    async def _apply(self, fragment: int, x_F: Writable, scale: float, factor: float) -> float | None:
         """One pass, which writes only the chunks that change: x may lie in a file."""
         kept = self._pin(fragment)
 
-        def apply(chunk: int) -> None:
+        def apply(chunk: int) -> float | None:
             bounds = kept.grid.bounds(chunk)
             x_n = x_F[bounds]
             measured = x_n[: self._fragments.in_front(self.statistics, fragment, chunk)].copy()
             if scale != 1:
                 x_n *= scale
-            kept.add_to(chunk, x_n, factor)
+            squares = kept.add_to(chunk, x_n, factor)
             x_n[: measured.size] = measured
             x_F[bounds] = x_n  # costs nothing for an array, whose slice is a view
+            return None if squares is None or measured.size else squares / x_n.size
 
         try:
             changed = [chunk for chunk in range(kept.grid.chunks) if scale != 1 or chunk in kept]
-            await map_chunks(kept.grid, apply, changed, x_F)
+            found = [each for each in await map_chunks(kept.grid, apply, changed, x_F) if each is not None]
+            return largest_root(found) if len(found) == kept.grid.chunks else None
         finally:
             kept.release()
 

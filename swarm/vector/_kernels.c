@@ -127,12 +127,6 @@ VECTORISED static void dequantise(const int8_t *restrict codes, size elements, s
     FOR_BLOCKS(decode_block(codes + start, count, scale_of(bits_K[k]) * weight, 0, out + start));
 }
 
-VECTORISED static void accumulate(const int8_t *restrict codes, size elements, size block,
-                                  const uint16_t *restrict bits_K, float weight, float *restrict sum)
-{
-    FOR_BLOCKS(decode_block(codes + start, count, scale_of(bits_K[k]) * weight, 1, sum + start));
-}
-
 /* Of up to 128 codes. They are widened first, since compilers have a multiply-add only for 16 bits. */
 INLINED int32_t squares_of(const int8_t *restrict codes, size count)
 {
@@ -200,6 +194,24 @@ VECTORISED static float squared_norm(const float *restrict values, size elements
     for (int lane = 0; lane < LANES; lane++)
         sum += lanes[lane];
     return sum;
+}
+
+INLINED void square_block(const float *restrict values, size count, float *restrict lanes)
+{
+    for (size start = 0; start < count; start += LANES)
+        for (size lane = 0; lane < least(LANES, count - start); lane++)
+            lanes[lane] += values[start + lane] * values[start + lane];
+}
+
+VECTORISED static float accumulate(const int8_t *restrict codes, size elements, size block,
+                                   const uint16_t *restrict bits_K, float weight, float *restrict sum)
+{
+    float lanes[LANES] = {0}, total = 0.0f;
+    FOR_BLOCKS((decode_block(codes + start, count, scale_of(bits_K[k]) * weight, 1, sum + start),
+                square_block(sum + start, count, lanes)));
+    for (int lane = 0; lane < LANES; lane++)
+        total += lanes[lane];
+    return total;
 }
 
 INLINED void round_block(const float *restrict values, size count, float step, float limit,
@@ -343,28 +355,29 @@ static PyObject *call_checksum(PyObject *Py_UNUSED(module), PyObject *args) { re
 
 static PyObject *call_squared_norm(PyObject *Py_UNUSED(module), PyObject *args) { return call_sum(args, 0); }
 
-typedef void Decode(const int8_t *restrict, size, size, const uint16_t *restrict, float, float *restrict);
-
-static PyObject *call_decode(PyObject *args, Decode *decode)
+static PyObject *call_decode(PyObject *args, int adds)
 {
     Arguments a = {.count = 3};
-    float weight;
+    float weight, total = 0.0f;
     if (!PyArg_ParseTuple(args, "y*ny*fw*", &a.views[0], &a.block, &a.views[1], &weight, &a.views[2]))
         return NULL;
     const size elements = a.views[0].len;
     const int fits = holds_scales(&a, 1, elements) && holds(&a, 2, elements, sizeof(float));
     if (fits) {
         Py_BEGIN_ALLOW_THREADS
-        decode(a.views[0].buf, elements, a.block, a.views[1].buf, weight, a.views[2].buf);
+        if (adds)
+            total = accumulate(a.views[0].buf, elements, a.block, a.views[1].buf, weight, a.views[2].buf);
+        else
+            dequantise(a.views[0].buf, elements, a.block, a.views[1].buf, weight, a.views[2].buf);
         Py_END_ALLOW_THREADS
     }
     release(&a);
-    return fits ? Py_NewRef(Py_None) : NULL;
+    return !fits ? NULL : adds ? PyFloat_FromDouble(total) : Py_NewRef(Py_None);
 }
 
-static PyObject *call_dequantise(PyObject *Py_UNUSED(module), PyObject *args) { return call_decode(args, dequantise); }
+static PyObject *call_dequantise(PyObject *Py_UNUSED(module), PyObject *args) { return call_decode(args, 0); }
 
-static PyObject *call_accumulate(PyObject *Py_UNUSED(module), PyObject *args) { return call_decode(args, accumulate); }
+static PyObject *call_accumulate(PyObject *Py_UNUSED(module), PyObject *args) { return call_decode(args, 1); }
 
 static PyObject *call_round_randomly(PyObject *Py_UNUSED(module), PyObject *args)
 {
@@ -411,7 +424,7 @@ static PyMethodDef METHODS[] = {
      "encode_twice(values_N, block, limit, bits_K, codes_N, factor, lost_bits_K, lost_codes_N) -> largest"},
     {"check", call_check, METH_VARARGS, "check(codes_N, block, bits_K, max_bits, limit) -> what is wrong"},
     {"dequantise", call_dequantise, METH_VARARGS, "dequantise(codes_N, block, bits_K, weight, out_N)"},
-    {"accumulate", call_accumulate, METH_VARARGS, "accumulate(codes_N, block, bits_K, weight, sum_N)"},
+    {"accumulate", call_accumulate, METH_VARARGS, "accumulate(codes_N, block, bits_K, weight, sum_N) -> its squared norm"},
     {"squares", call_squares, METH_VARARGS, "squares(codes_N, block, bits_K) -> the sum of the squared values"},
     {"checksum", call_checksum, METH_VARARGS, "checksum(values_N) -> the sum of their bits, modulo 2**32"},
     {"squared_norm", call_squared_norm, METH_VARARGS, "squared_norm(values_N) -> the sum of their squares"},

@@ -111,6 +111,11 @@ class BlockCodec(Codec):
             return True
         return kernels.squares(codes_N, self._block, bits_K) <= max_rms * max_rms * elements
 
+    def add_and_square(self, data: Buffer, weight: float, sum_N: Vector) -> float:
+        """As `accumulate`, for bytes that were checked. The same pass finds the squared norm of the sum."""
+        bits_K, codes_N = self._parts(data, sum_N.size)
+        return kernels.accumulate(codes_N, self._block, bits_K, weight, sum_N)
+
     def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
         bits_K, codes_N = self._parts(data, sum_N.size)
         kernel = kernels.dequantise if is_first else kernels.accumulate

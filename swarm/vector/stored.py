@@ -151,10 +151,9 @@ class Int8Chunks:
         """Keeps a chunk as another vector of the same store has it. Nothing is copied."""
         self._version.take(chunk, other._version)
 
-    def add_to(self, chunk: int, values_n: Vector, factor: float = 1.0) -> None:
-        """values += factor * chunk"""
-        if chunk in self:
-            INT8_CODEC.accumulate(self.codes(chunk), values_n.size, factor, values_n, is_checked=True)
+    def add_to(self, chunk: int, values_n: Vector, factor: float = 1.0) -> float | None:
+        """values += factor * chunk. Returns their squared norm, unless there was nothing to add."""
+        return INT8_CODEC.add_and_square(self.codes(chunk), factor, values_n) if chunk in self else None
 
     def get(self, chunk: int) -> Vector:
         """A chunk as a new array."""

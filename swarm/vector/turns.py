@@ -237,17 +237,17 @@ async def clear(vector_N: Writable) -> None:
 
 def largest_rms(update_N: Readable, grid: Grid) -> float:
     """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
-    return _largest_root([_mean_square(update_N, grid, chunk) for chunk in range(grid.chunks)])
+    return largest_root([_mean_square(update_N, grid, chunk) for chunk in range(grid.chunks)])
 
 
 async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
     """As `largest_rms`, while other tasks run."""
-    return _largest_root(await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N))
+    return largest_root(await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N))
 
 
 def _mean_square(x_N: Readable, grid: Grid, chunk: int) -> float:
     return kernels.squared_norm(np.ascontiguousarray(x_N[grid.bounds(chunk)], np.float32)) / grid.length(chunk)
 
 
-def _largest_root(squares: list[float]) -> float:
+def largest_root(squares: list[float]) -> float:
     return math.sqrt(np.max(squares))  # Python's `max` would overlook a NaN

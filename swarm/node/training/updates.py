@@ -133,10 +133,10 @@ class UpdateTracker:
             self._sink(events.Note(text=f"{text}. Look at its device and its script", is_warning=True))
         tokens = (0 if is_void else update.tokens) + self._carried[fragment]
         async with self._adding:
-            await self._residual.add_to(fragment, x_F, self._scale)
+            rms = await self._residual.add_to(fragment, x_F, self._scale)
         if (is_spent := round_number == self.spent_round) and self.run.fragments.count > 1:
             self._steps = Steps.DROPPED  # the repeated batches have moved the other fragments too
-        return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent)
+        return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent, rms=rms)
 
     async def _take_late(self) -> None:
         """Adds an update to the residual if it came when its round was over."""

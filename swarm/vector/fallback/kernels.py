@@ -106,13 +106,14 @@ def dequantise(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, out
         _rows(out_N[tile], block).mul_(scales_K1[blocks])
 
 
-def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum_N: Vector) -> None:
-    """Adds code * (scale * weight)."""
+def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum_N: Vector) -> float:
+    """Adds code * (scale * weight). Returns the `squared_norm` of the sum."""
     scales_K1 = torch.from_numpy(from_bfloat16(bits_K) * np.float32(weight)).unsqueeze(1)
     for tile, blocks in _tiles(sum_N.size, block):
         decoded_n = codes_N[tile].astype(np.float32)
         _rows(decoded_n, block).mul_(scales_K1[blocks])
         np.add(sum_N[tile], decoded_n, out=sum_N[tile])  # torch's addcmul rounds once or twice, depending on the CPU
+    return squared_norm(sum_N)
 
 
 def squares(codes_N: Codes, block: int, bits_K: ScaleBits) -> float:

@@ -62,6 +62,16 @@ def test_both_write_the_same(elements: int, block: int, limit: int) -> None:
     assert bits_of(lost[~halfway]) == bits_of(plain_lost[~halfway])
 
 
+@pytest.mark.parametrize("last", [1.0, np.nan, np.inf, 1e30])
+@pytest.mark.parametrize(("elements", "block"), SIZES)
+def test_adding_measures_the_sum(elements: int, block: int, last: float) -> None:
+    bits, codes, _ = quantised(plain_kernels, values_of(elements), block, 127)
+    for by in BOTH:
+        (total := values_of(elements))[-1:] = last
+        found = by.accumulate(codes, block, bits, 3.0, total)
+        assert found == pytest.approx(plain_kernels.squared_norm(total), rel=1e-4, nan_ok=True)
+
+
 @pytest.mark.parametrize("weight", [1.0, 3.0, 2.0**20 - 1])
 @pytest.mark.parametrize(("elements", "block"), SIZES)
 def test_both_read_the_same(elements: int, block: int, weight: float) -> None:
