@@ -26,6 +26,7 @@ from benchmarks.allreduce.run import ENGINES
 from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, say, to_json
 from benchmarks.workers.control import started
 from benchmarks.workers.interface import Plan, RoundFigures, Seat, Site, Worker
+from peers.founding.clusters import chunk_elements as planned_chunks
 from peers.founding.pacing import usual_chunk_elements
 from swarm.charter.manifest import Reduce
 from swarm.identity.key import Identity
@@ -44,7 +45,7 @@ NATIVE = "native loops"
 WORKERS = {NATIVE: "tests.lab.round_floor:NativeLoops"}
 WORKERS |= {name: ENGINES[name].worker for name in ("tapestry", "hivemind")}
 CHUNK = Reduce().chunk_elements
-MODELS = {"135 M": 135_000_000, "1 B": 1_000_000_000}
+LARGER = {"1 B on PCs": usual_chunk_elements(10**9), "four clusters": planned_chunks(MB * ELEMENTS_PER_MB, PEERS)}
 TAG_BYTES = 16
 ROUNDS_OF_0_9 = f"""
 import sys
@@ -86,8 +87,7 @@ class NativeLoops(Worker):
     async def round(self) -> RoundFigures:
         began_s = time.monotonic()
         for update_N, residual in zip(self._update_CN, self._residuals, strict=True):
-            self._codec.accumulate(residual.data, CHUNK, 1.0, update_N, is_checked=True)
-            kernels.squared_norm(update_N)
+            self._codec.add_and_square(residual.data, 1.0, update_N)
         for chunk in range(len(self._update_CN)):
             self._reduce(chunk)
         for result, base_N, next_N in zip(self._results, self._base_CN, self._next_CN, strict=True):
@@ -167,8 +167,8 @@ def seconds_by_turns(rounds: int) -> dict[str, list[float]]:
     with ExitStack() as stack:
         engines = {name: stack.enter_context(engine(name)) for name in WORKERS}
         engines["tapestry 0.9"] = stack.enter_context(release_0_9())
-        for model, parameters in MODELS.items():
-            larger = engine("tapestry", usual_chunk_elements(parameters))
+        for model, elements in LARGER.items():
+            larger = engine("tapestry", elements)
             engines[f"tapestry, chunks of {model}"] = stack.enter_context(larger)
         for index in range(1, WARM_UP_ROUNDS + rounds + 1):
             say(f"round {index} of {WARM_UP_ROUNDS + rounds}")
