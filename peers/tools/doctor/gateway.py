@@ -24,8 +24,8 @@ _CORES_BESIDE_NODE = 2
 """For the gateway's own process, and the libp2p daemon."""
 _BUFFERED_CHUNKS = 24
 """Open sums, frames and the threads' scratch memory, in chunks of float32."""
-_IN_FILES_FACTOR = 2.5
-"""For a round's CPU time, if the page cache cannot hold the files. From one run of `make lab NAME=nodes`."""
+_IN_FILES_FACTOR = 2.2
+"""For a round's CPU time, if the page cache cannot hold the files. `make lab NAME=nodes` checks it."""
 _PROBE_NS = 2.5
 """The time of `slowness` for an element on the machine of `node_cpu_seconds`."""
 
