@@ -73,7 +73,7 @@ def with_rounds(charter: Charter, options: RunOptions) -> Charter:
 def chunk_elements(round_elements: int, peers: float) -> int:
     """The largest chunks of which each peer can own a few: signatures, frames and ledger lines are per chunk."""
     elements, least_chunks = Reduce().chunk_elements, max(CHUNKS_A_FRAGMENT, _CHUNKS_AN_OWNER * peers)
-    while elements < MOST_CHUNK_ELEMENTS and -(-round_elements // (2 * elements)) >= least_chunks:
+    while elements < MOST_CHUNK_ELEMENTS and round_elements >= 2 * elements * least_chunks:
         elements *= 2
     return elements
 

@@ -32,8 +32,8 @@ _LEAST_PIECE = 2**12
 """A shorter piece counts as so many elements, because its cost is the Python code around it."""
 THREADED_FROM = 2**19
 """Elements of a chunk."""
-THREADED_FROM_BYTES = 3 * 2**20
-"""Bytes of a frame. Copying, hashing or encrypting so many takes about a millisecond."""
+THREADED_FROM_BYTES = 3 * 2**19
+"""Bytes of a frame. Copying, hashing or encrypting so many takes about half a millisecond."""
 _BATCH_ELEMENTS = 2**23
 """A thread's share of a pass at a time. Other work gets its turn in between."""
 _CORES = min(16, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)

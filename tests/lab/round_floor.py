@@ -26,7 +26,6 @@ from benchmarks.allreduce.run import ENGINES
 from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, say, to_json
 from benchmarks.workers.control import started
 from benchmarks.workers.interface import Plan, RoundFigures, Seat, Site, Worker
-from peers.founding.clusters import chunk_elements as planned_chunks
 from peers.founding.pacing import usual_chunk_elements
 from swarm.charter.manifest import Reduce
 from swarm.identity.key import Identity
@@ -45,7 +44,7 @@ NATIVE = "native loops"
 WORKERS = {NATIVE: "tests.lab.round_floor:NativeLoops"}
 WORKERS |= {name: ENGINES[name].worker for name in ("tapestry", "hivemind")}
 CHUNK = Reduce().chunk_elements
-LARGER = {"1 B on PCs": usual_chunk_elements(10**9), "four clusters": planned_chunks(MB * ELEMENTS_PER_MB, PEERS)}
+LARGER = {"1 B on PCs": usual_chunk_elements(10**9), "twice that size": 2**21}
 TAG_BYTES = 16
 ROUNDS_OF_0_9 = f"""
 import sys
