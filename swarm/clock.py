@@ -58,10 +58,13 @@ def pause_s(seconds: float) -> None:
     time.sleep(seconds)
 
 
+_SCHEDSTAT = Path("/proc/thread-self/schedstat")
+
+
 def thread_busy_s() -> float:
     """Seconds for which this thread has used a processor or, if the system tells, waited for one."""
     try:
-        ran_ns, waited_ns, _ = Path("/proc/thread-self/schedstat").read_text().split()
+        ran_ns, waited_ns, _ = _SCHEDSTAT.read_bytes().split()
     except FileNotFoundError:
         return time.thread_time()
     return (int(ran_ns) + int(waited_ns)) / 1e9

@@ -9,10 +9,12 @@ import struct
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+from base58 import b58decode, b58encode
 from multiaddr import Multiaddr
 
 from swarm import growing
@@ -41,9 +43,13 @@ _Call = Callable[..., Awaitable[Any]]
 
 with without_torch():
     from hivemind.p2p import P2P
+    from hivemind.p2p.p2p_daemon_bindings import datastructures
     from hivemind.p2p.p2p_daemon_bindings.datastructures import StreamInfo
     from hivemind.p2p.p2p_daemon_bindings.utils import P2PDaemonError
     from hivemind.utils.multiaddr import Multiaddr as HivemindMultiaddr
+
+# hivemind spells out a peer's id for every stream and call, which takes longer than most of them.
+datastructures.base58 = SimpleNamespace(b58encode=lru_cache(wire.MAX_PEERS)(b58encode), b58decode=b58decode)
 
 
 _FIRST_PROTOCOL = "/tapestry/1"

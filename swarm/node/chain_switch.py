@@ -89,12 +89,15 @@ class ChainSwitch:
     async def keep_comparing(self) -> None:
         """Asks a few peers for their heads, to find restarts that either side has missed, and chains that have
         parted."""
-        ctx = self.ctx
+        ctx, seen = self.ctx, None
         for look in itertools.count():
             # A lost bootstrap node returns with an empty DHT: only its former peers can tell it.
             peers = {*ctx.peer.announced(), *(ctx.peer.seeds if ctx.electorate.term else ())} - {ctx.me}
             if self.may_part:  # peers that were cut off are not in the electorate
                 peers -= ctx.electorate.peers
+            roster = ctx.aggregator.reduction and ctx.aggregator.reduction.roster
+            if roster and roster is not seen and not ctx.run.charter.training.round_seconds:
+                peers, seen = peers - roster.index.keys(), roster  # seconds ago they joined on this very head
             if ctx.open.island.is_said:  # the first that answers again says how far the swarm has got
                 peers |= ctx.electorate.peers & ctx.open.island.silent
             await asyncio.gather(*map(self._compare, few_of(sorted(peers), _COMPARED_AT_ONCE, f"{ctx.me}/{look}")))
