@@ -298,11 +298,12 @@ class GuardedSum:
         return self._median([(one, one.length) for one in given])
 
     def _median(self, figures: list[tuple[_Given, float]]) -> float:
-        """The lower median by votes: the smaller figure of two equal peers."""
-        ranked = sorted((figure, sum(self._votes.get(peer, 1) for peer in one.peers) or 1) for one, figure in figures)
-        half, passed = sum(votes for _, votes in ranked) / 2, 0
-        for figure, votes in ranked:
-            passed += votes
-            if passed >= half:
+        """The median by votes. Weight only breaks a tie, so that one laptop does not limit the one GPU beside it."""
+        ranked = sorted(
+            (figure, sum(self._votes.get(peer, 1) for peer in one.peers) or 1, one.weight) for one, figure in figures
+        )
+        half, passed = (sum(each[1] for each in ranked) / 2, sum(each[2] for each in ranked) / 2), (0, 0)
+        for figure, votes, weight in ranked:
+            if (passed := (passed[0] + votes, passed[1] + weight)) >= half:
                 return figure
         return 0.0

@@ -239,6 +239,11 @@ def test_a_large_claim_does_not_make_a_peer_the_median() -> None:
     assert updates.merge().length == pytest.approx((9 + 16 * 0.01) / 25) and not said
 
 
+def test_one_slow_peer_does_not_limit_one_fast_peer() -> None:
+    parts = [part(0, 30), part(1)]
+    assert np.allclose(merged(parts, [16, 1]), np.average(parts, axis=0, weights=[16, 1]), atol=1e-5)
+
+
 def test_many_peers_of_a_capped_member_are_not_the_median() -> None:
     votes = {PeerId(f"p{number}"): 5 if number < 2 else 1 for number in range(7)}
     updates = GuardedSum(CODEC, Judge(), 15, np.empty(LENGTH, np.float32), votes)
