@@ -141,6 +141,10 @@ def home(
     night_share: Annotated[
         float, typer.Option(min=0, max=1, help="Share of the PCs that run only at night; one stays.")
     ] = 0.8,
+    rough: Annotated[
+        bool,
+        typer.Option("--rough", help="Add lossy links, households, broken PCs, a long outage and a second server."),
+    ] = False,
     out: Annotated[
         Path | None, typer.Option(file_okay=False, help="Write home.json and the plot home.png into this folder.")
     ] = None,
@@ -164,9 +168,10 @@ def home(
         server_mbit=server_mbit,
         nat_share=nat_share,
         night_share=night_share,
+        rough=rough,
     )
     played = charters.chosen(charter, parameters, rules, setup)
-    setup = replace(setup, servers=servers or charters.servers(played, peers))
+    setup = replace(setup, servers=servers or max(charters.servers(played, peers), 2 if rough else 1))
     save(out)
     document = play(played, setup, say)
     show(document, report.lines(document), as_json=json)

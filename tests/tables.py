@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.home.report import FIGURES, shown
+from benchmarks.home.report import FIGURES, ROUGH_FIGURES, shown
 from benchmarks.report import changes_percent, with_quartiles
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
@@ -283,15 +283,19 @@ def wan() -> Rows:
     yield from (f"- {_origin(name)}" for name in names)
 
 
-def home() -> Rows:
-    names = [f"home/{path.parent.name}/home.json" for path in sorted(RESULTS.glob("home/*/home.json"))]
+def rough_home() -> Rows:
+    return home("home/rough", ROUGH_FIGURES)
+
+
+def home(folder: str = "home", figures: dict[str, Any] = FIGURES) -> Rows:
+    names = [f"{folder}/{path.parent.name}/home.json" for path in sorted(RESULTS.glob(f"{folder}/*/home.json"))]
     if not names:
         raise FileNotFoundError
     runs = [_read(name) for name in names]
     plots = (f"[{Path(name).parent.name}](../benchmarks/results/{Path(name).with_suffix('.png')})" for name in names)
     yield "figure", "bar", *plots
     yield "simulated hours", "", *(f"{24 * one['setup']['days']:.1f}" for one in runs)
-    for field, (title, _) in FIGURES.items():
+    for field, (title, _) in figures.items():
         if all(field not in one for one in runs):
             continue
         bars = [next((bar for bar in one["bars"] if bar["name"] == field), {}) for one in runs]

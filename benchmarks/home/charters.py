@@ -40,6 +40,8 @@ def identity(host: int, seed: int) -> Identity:
 
 def chosen(path: Path | None, parameters: str | None, rules: str, setup: day.Setup) -> Charter:
     """The charter that the command's options name. Raises TapestryError."""
+    if setup.rough and setup.holds_state:
+        raise UsageError(f"--rough needs PCs that download the state: take --peers {day.MOST_DOWNLOADING} or fewer")
     if path is not None:
         if parameters is not None or rules != "today":
             raise UsageError("--charter has its own model and rules: leave out --parameters and --rules")

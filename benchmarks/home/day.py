@@ -16,6 +16,12 @@ More than 100 PCs would download for hours. They all hold the first state instea
     0:00   the servers start; the PCs follow within a minute
     1:00   from now on, 5 % of the PCs lose power in every hour, each for some minutes
     1:10   the first server loses power for an hour, as it does every day at 12:00
+
+A rough run has the first timetable, with unequal links, households, a new address for each every day, and these events:
+
+    0:50   the first server dies until 5:00, so the night PCs come without it
+    2:00   two PCs break, and the links of two more begin to lose packets; another PC has never done any work
+    4:20   the household of the two oldest PCs loses power for 40 minutes
 """
 
 import math
@@ -36,6 +42,14 @@ _FASTEST = 10.0
 _KEEPS_PORTS = 0.7
 """Assumed share of the routers that allow hole punching. Two peers behind NAT both need such a router."""
 
+Fault = Literal["", "noise", "repeats", "idle"]
+_FAULTS: dict[int, Fault] = {3: "noise", 4: "repeats", 5: "idle"}
+"""By the number of a PC."""
+_HOUSEMATE, _LOSSES = 1, {6: 0.01, 7: 0.001}
+"""By the last digit of that number. A housemate lives with the PC before it."""
+_DEAD_SERVER_S, _TROUBLE_S, _POWER_CUT_S = (50 * MINUTE_S, 5 * HOUR_S), 2 * HOUR_S, (260 * MINUTE_S, 5 * HOUR_S)
+_NODE_CORES = 2
+
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """The options of a simulation."""
@@ -50,6 +64,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     night_share: float
     servers: int = 1
     """The founder's auxiliary peers."""
+    rough: bool = False
 
     @property
     def holds_state(self) -> bool:
@@ -78,12 +93,23 @@ class Host:
     speed: float = 0.0
     """In the gaming GPUs that `tapestry found` plans for."""
     stays: tuple[Stay, ...] = ()
+    cores: int = 0
+    """For its node's work on parts and means; 0 if that takes no time."""
+    household: int | None = None
+    """PCs with the same number share power, address and link. None for a machine that is alone."""
+    new_addresses_s: tuple[float, ...] = ()
+    loss: float = 0.0
+    """Share of the packets that its link loses."""
+    fault: Fault = ""
+    trouble_from_s: float = 0.0
+    """When loss and fault begin."""
 
 
 def outages(setup: Setup) -> list[tuple[float, float]]:
-    """Start and end of each hour without the first server."""
+    """Start and end of each time without the first server."""
     starts_s = ((70 if setup.holds_state else 160) * MINUTE_S, *(day_s + 12 * HOUR_S for day_s in _days_s(setup)))
-    return [(start_s, start_s + HOUR_S) for start_s in starts_s if start_s < setup.days * DAY_S]
+    first, *daily = ((start_s, start_s + HOUR_S) for start_s in starts_s)
+    return [span for span in (_DEAD_SERVER_S if setup.rough else first, *daily) if span[0] < setup.days * DAY_S]
 
 
 def hosts(setup: Setup) -> list[Host]:
@@ -99,7 +125,7 @@ def hosts(setup: Setup) -> list[Host]:
     else:
         stays = [*_steady_stays(setup, steady, draw), *(_nights(setup, draw) for _ in range(steady, setup.peers))]
     server_bps = setup.server_mbit * 1e6
-    return [
+    machines = [
         *(
             Host(kind="server", up_bps=server_bps, down_bps=server_bps, stays=_between(0.0, cuts))
             for cuts in (outages(setup), *[()] * (setup.servers - 1))
@@ -117,6 +143,31 @@ def hosts(setup: Setup) -> list[Host]:
             for number in range(setup.peers)
         ),
     ]
+    return _roughened(setup, machines) if setup.rough else machines
+
+
+def _roughened(setup: Setup, machines: list[Host]) -> list[Host]:
+    draw, pcs = random.Random(f"rough {setup.seed}"), machines[setup.servers :]
+    first, *later = pcs[0].stays
+    before, after = _between(first.from_s, [_POWER_CUT_S])
+    pcs[0] = replace(pcs[0], stays=(before, replace(after, to_s=first.to_s), *later))
+    for number, pc in enumerate(pcs):
+        factor, moves_s, fault = 2 ** draw.uniform(-1, 1), draw.uniform(0, DAY_S), _FAULTS.get(number, "")
+        if number % 10 == _HOUSEMATE and pcs[number - 1].kind == pc.kind:
+            mate = pcs[number - 1] = replace(pcs[number - 1], household=number)
+            stays = replace(mate.stays[0], from_s=min(pc.stays[0].from_s, _TROUBLE_S)), *mate.stays[1:]
+            pcs[number] = replace(mate, is_dialable=pc.is_dialable, speed=pc.speed, stays=stays)
+            continue
+        pcs[number] = replace(
+            pc,
+            up_bps=pc.up_bps * factor,
+            down_bps=pc.down_bps * factor,
+            new_addresses_s=tuple(day_s + moves_s for day_s in _days_s(setup)),
+            loss=_LOSSES.get(number % 10, 0.0),
+            fault=fault,
+            trouble_from_s=_TROUBLE_S if pc.kind == "steady" and fault != "idle" else 0.0,
+        )
+    return [replace(host, cores=_NODE_CORES) for host in (*machines[: setup.servers], *pcs)]
 
 
 def mean_swarm(machines: Iterable[Host], end_s: float) -> tuple[float, float]:

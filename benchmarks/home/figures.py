@@ -8,6 +8,7 @@ from statistics import median
 import msgspec
 
 from benchmarks import harness as computers
+from benchmarks.home.conduct import Case, Conduct
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, expected_swarm, mean_swarm, outages
 from benchmarks.home.links import DHT
 from benchmarks.home.log import Round, Session
@@ -31,6 +32,9 @@ _SAMPLES = 300
 _DAYS_WITH_STATE = 0.1
 """The decay is judged after a day, or after so long if no PC has to download. That includes the server's outage."""
 _MOST_HABIT_DAYS = 90
+_ROUGH_PAUSE_S, _NAMED_S, _UNEARNED_SHARE, _ARRIVAL_S = 15 * MINUTE_S, 2 * HOUR_S, 0.02, 90 * MINUTE_S
+_ALSO_ROUGH = ("forks", "counted_share", "errors", "decay_day")
+"""The other bars of a plain run are for equal links."""
 
 
 class Level(msgspec.Struct, frozen=True):
@@ -112,6 +116,13 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     planned_days: float | None = None
     planned_tokens: int | None = None
     decay_day: float | None = None
+    honest_named: int | None = None
+    broken_named_s: float | None = None
+    broken_unnamed: int | None = None
+    unearned_credit_share: float | None = None
+    outage_arrival_s: float | None = None
+    late_arrivals: int | None = None
+    cases: tuple[Case, ...] = ()
     errors: list[str]
     bars: list[Bar]
     samples: list[Sample]
@@ -124,11 +135,12 @@ def document(
     end_s, rounds, server, pcs = setup.days * DAY_S, log.rounds(), machines[0], machines[setup.servers :]
     round_s = max(_USUAL_ROUND_S, charter.training.round_seconds)
     sessions = [session for session in log.sessions if session.is_pc]
-    nightly = [session for session in sessions if machines[session.host].link.host.kind == "night"]
-    single = [session for session in sessions if machines[session.host].link.host.kind == "steady"]
+    honest = [session for session in sessions if not machines[session.host].link.host.fault]
+    nightly = [session for session in honest if machines[session.host].link.host.kind == "night"]
+    single = [session for session in honest if machines[session.host].link.host.kind == "steady"]
     seated_s = sum((session.to_s or end_s) - session.seated_s for session in sessions if session.seated_s)
     compute_share = _share(sum(session.computing_s for session in sessions), seated_s)
-    tokens = sum(session.tokens - _open_tokens(session, log.head, round_s) for session in sessions)
+    tokens = sum(session.tokens - _open_tokens(session, log.head, round_s) for session in honest)
     counted_share = _share(sum(one.tokens for one in rounds), tokens)
     pauses = list(pairwise([*([one.at_s for one in rounds] or [0.0]), end_s]))
     without = [b - a for a, b in pauses for from_s, to_s in outages(setup) if a < to_s <= end_s and b > from_s]
@@ -166,7 +178,7 @@ def document(
         can_tell = full_rounds >= _FULL_ROUNDS or end_s / round_s >= _FULL_ROUNDS + _OPEN_ROUNDS
         bars.append(_bar("full_rounds", full_rounds if can_tell else None, ge, _FULL_ROUNDS))
 
-    return Document(
+    plain = Document(
         machine=computer,
         cpu_s=round(cpu_s, 1),
         setup=setup,
@@ -204,6 +216,35 @@ def document(
         errors=log.errors,
         bars=bars,
         samples=_samples(rounds),
+    )
+    return plain if world.conduct is None else with_rough_bars(plain, world.conduct, nightly)
+
+
+def with_rough_bars(plain: Document, conduct: Conduct, nightly: Sequence[Session]) -> Document:
+    """A PC that was never named, or never counted, adds its whole wait, and meets no bar."""
+    end_s, broken = plain.setup.days * DAY_S, conduct.broken.values()
+    named_s = max((round((case.named_s or end_s) - (case.broken_s or 0)) for case in broken), default=None)
+    unnamed = sum(case.named_s is None for case in broken)
+    can_tell = (named_s or 0) > _NAMED_S or len(broken) - unnamed == conduct.faulty_pcs
+    unearned = _share(conduct.unearned_credit, conduct.credit)
+    arrivals = [one for one in nightly if any(from_s <= one.from_s < to_s for from_s, to_s in outages(plain.setup))]
+    return msgspec.structs.replace(
+        plain,
+        honest_named=len(conduct.honest_named),
+        broken_named_s=named_s,
+        broken_unnamed=unnamed,
+        unearned_credit_share=unearned,
+        outage_arrival_s=_longest_wait_s(arrivals, end_s),
+        late_arrivals=sum(all_count_within([one], _ARRIVAL_S, end_s) is False for one in arrivals),
+        cases=(*broken, *conduct.honest_named.values()),
+        bars=[
+            *(bar for bar in plain.bars if bar.name in _ALSO_ROUGH),
+            _bar("longest_pause_s", plain.longest_pause_s, le, _ROUGH_PAUSE_S),
+            _bar("honest_named", len(conduct.honest_named), le, 0),
+            _bar("broken_named_s", named_s if can_tell else None, le, _NAMED_S),
+            _bar("unearned_credit_share", unearned if broken else None, le, _UNEARNED_SHARE),
+            Bar("outage_arrival_s", _ARRIVAL_S, all_count_within(arrivals, _ARRIVAL_S, end_s)),
+        ],
     )
 
 

@@ -3,13 +3,15 @@
 import asyncio
 import heapq
 import itertools
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable
 
 from benchmarks.home.day import Host
 from swarm.clock import monotonic_s
 
-DHT, RELAYED = b"DHT", b"RelayData"
+DHT, RELAYED, TEXT = b"DHT", b"RelayData", b"Text"
+REDUCED = (b"Part", b"Sum", b"ChunkResult")
 _GOODPUT = 0.94
 """The part of a link that headers and acknowledgements leave."""
 _QUEUE_S = 0.05
@@ -17,9 +19,22 @@ _QUEUE_S = 0.05
 _SOON_S = 1e-6
 _WINDOW_BYTES, _KEPT_ROUNDS = 4_000_000, 3
 """As in `swarm.net.tcp.rates`."""
-_OF_THE_MODEL = (b"Part", b"Sum", b"ChunkResult", b"StateChunk")
+_NOT_COORDINATION = (*REDUCED, b"StateChunk", TEXT, RELAYED)
+_CORE_BPS = 470e6
+"""Parts and means that one core encodes, checks or sums. `peers.founding.recipe` has 24 ns for a parameter that another
+peer owns. In that time a node sends and receives it as int2 and as int3, which makes 1.3 bytes."""
+_SEGMENT_BITS = 8 * 1448
+_LANE_CONNECTIONS = 1
 
 Done = Callable[[], None]
+
+
+def congestion_limit_bps(loss: float, round_trip_s: float, *, is_lane: bool) -> float:
+    """The most that a stream carries over a path that loses packets. This is the whole model of congestion control.
+
+    Every machine has CUBIC, which under such loss follows the formula for Reno (Mathis et al., 1997).
+    """
+    return (_LANE_CONNECTIONS if is_lane else 1) * _SEGMENT_BITS / round_trip_s * math.sqrt(1.5 / loss)
 
 
 class Direction:
@@ -42,6 +57,14 @@ class Direction:
         self._advance()
         heapq.heappush(self._transfers, (self._each_bytes + size_bytes, next(self._numbers), done))
         self._plan()
+
+    async def carry(self, size_bytes: float) -> None:
+        through = asyncio.Event()
+        self.begin(size_bytes, through.set)
+        try:
+            await through.wait()
+        finally:
+            self.drop(through.set)
 
     def drop(self, done: Done) -> None:
         """Ends a transfer early."""
@@ -104,6 +127,7 @@ class HostLink:
     def __init__(self, host: Host) -> None:
         self.host = host
         self.up, self.down = Direction(host.up_bps), Direction(host.down_bps)
+        self.processor = Direction(host.cores * _CORE_BPS) if host.cores else None
         self.sent_bytes = defaultdict[bytes, float](float)
         """By the kind of frame."""
         self.frames = 0.0
@@ -113,8 +137,8 @@ class HostLink:
 
     @property
     def coordination_bytes(self) -> float:
-        """All bytes that this machine has sent, except chunks of the model and other peers' relayed frames."""
-        return sum(size for kind, size in self.sent_bytes.items() if kind not in (*_OF_THE_MODEL, RELAYED))
+        """All bytes that this machine has sent, except chunks of the model, text and other peers' relayed frames."""
+        return sum(size for kind, size in self.sent_bytes.items() if kind not in _NOT_COORDINATION)
 
     async def measure(self) -> None:
         """Measures until cancelled. Like a real meter it sees the rates in use, which may be below the link's."""

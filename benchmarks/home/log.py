@@ -48,7 +48,7 @@ class Round:
     """When its roster was closed."""
     counted: int
     tokens: float
-    """An update counts by the share of the chunks that hold it."""
+    """An update counts by the share of the chunks that hold it. PCs with a fault are left out."""
     claims: tuple[int, ...]
     """The tokens that its seats state, which the rate's schedule follows."""
     dialable: int
@@ -99,11 +99,12 @@ class Log:
             return
         chunks = len(value.contributors)
         owned = Counter(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks)) if plan else Counter()
+        honest = [seat for seat in held if not self.links[roster.peers[seat]].host.fault]
         self._rounds[decided.digest] = Round(
             at_s=now_s,
             roster_s=roster_s or now_s,
             counted=len(held),
-            tokens=sum(roster.seats[seat].tokens * count / chunks for seat, count in held.items()),
+            tokens=sum(roster.seats[seat].tokens * held[seat] / chunks for seat in honest),
             claims=tuple(seat.tokens for seat in roster.seats if seat.contributes and seat.tokens),
             dialable=sum(seat.dialable for seat in roster.seats),
             owner_share=max(owned.values(), default=0) / chunks,

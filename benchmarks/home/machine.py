@@ -3,18 +3,20 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 
 from benchmarks.home import charters
+from benchmarks.home.conduct import Conduct
 from benchmarks.home.day import Stay
 from benchmarks.home.disk import Disk
 from benchmarks.home.log import Log
 from benchmarks.home.network import HomeDHT, HomeNetwork
-from benchmarks.home.trainer import StandIn
+from benchmarks.home.trainer import CommonGoal, StandIn, Updates
 from benchmarks.home.usage import Account, Usage
+from peers.data.shards.writing import SHARD_TOKENS
 from swarm import events
 from swarm.charter import passport
 from swarm.clock import monotonic_s
+from swarm.corpora.shares import MIXED
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
 from swarm.node.engine import Engine
@@ -29,6 +31,9 @@ _NODE_START_S, _TRAINER_START_S = 10.0, 45.0
 """Assumed: the network's start-up, and the trainer's imports and model."""
 _SEEDS = 16
 """Peers that a starting peer has connections to."""
+_SHARD_BYTES, _SHARDS_AHEAD, _LOOK_EVERY_S = 2 * SHARD_TOKENS, 2 * MIXED, 60.0
+_FIRST_SHARDS = 2
+"""A trainer starts when it has the held-out text and one more shard."""
 
 See = Callable[[int, events.AnyEvent], None]
 """Takes each event, after the number of its machine."""
@@ -43,6 +48,8 @@ class World:
     see: See
     holds_state: bool
     """Whether all machines have the first state. Otherwise only the genesis peer has."""
+    conduct: Conduct | None = None
+    """Only in a rough run, whose PCs download text and train a model."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """All disks hold one copy of the same bytes."""
     chunks: ChunkStores = field(default_factory=ChunkStores)
@@ -64,6 +71,8 @@ class Machine:
         self.disk = Disk(world.network.scale, world.records, self._saved)
         self.disk.chunks = world.chunks
         self._engine: Engine | None = None
+        self._shards = 0
+        self._has_text = asyncio.Event()
         if self.link.host.kind != "server":
             world.usage.accounts[identity.peer_id] = Account(self.link, self.disk)
 
@@ -71,6 +80,8 @@ class Machine:
         """Goes through all its stays."""
         if self._world.holds_state or self._identity.peer_id in self._run.charter.genesis.peers:
             await self.disk.save_snapshot(0, (self._world.network.scale.base_N, *outer_zeros(self._run)))
+        for at_s in self.link.host.new_addresses_s:
+            asyncio.get_running_loop().call_at(at_s, self._world.network.change_address, self._identity.peer_id)
         for stay in self.link.host.stays:
             await asyncio.sleep(stay.from_s - monotonic_s())
             await self._stay(stay)
@@ -82,9 +93,9 @@ class Machine:
         engine = self._engine = self._make_engine()
         speed = self.link.host.speed
         self.disk.count_downloads(engine._partials)  # pyright: ignore[reportPrivateUsage]
-        trainer = StandIn(self._world.network.scale, speed, session, self._stepped) if speed else None
+        trainer = StandIn(self._world.network.scale, speed, session, self._updates(), self._stepped) if speed else None
         rounds = self._watched(asyncio.create_task(self._take_part(engine, trainer)))
-        steps = self._watched(asyncio.create_task(all_of() if trainer is None else trainer.run()))
+        steps = self._watched(asyncio.create_task(all_of() if trainer is None else self._train(trainer)))
         try:
             await asyncio.sleep(stay.to_s - monotonic_s())
             steps.cancel()
@@ -104,6 +115,28 @@ class Machine:
             if engine.ctx is not None:
                 engine.ctx.close()
 
+    def _updates(self) -> Updates:
+        if self._world.conduct is None:
+            return CommonGoal(self._run.fragments, self._number)
+        from benchmarks.home.learning import Learner  # it loads torch
+
+        return Learner(self._run, self._world.conduct, self._number, self.link.host)
+
+    async def _train(self, trainer: StandIn) -> None:
+        await (trainer.run() if self._world.conduct is None else all_of(trainer.run(), self._fetch_text()))
+
+    async def _fetch_text(self) -> None:
+        """Stays as far ahead of the trainer as `ShardSupply` does."""
+        sessions = [session for session in self._world.log.sessions if session.host == self._number]
+        while True:
+            while self._shards < sum(session.tokens for session in sessions) / SHARD_TOKENS + _SHARDS_AHEAD:
+                await self._world.network.fetch_text(self._identity.peer_id, _SHARD_BYTES)
+                self.disk.written_bytes += _SHARD_BYTES
+                self._shards += 1
+                if self._shards >= _FIRST_SHARDS:
+                    self._has_text.set()
+            await asyncio.sleep(_LOOK_EVERY_S)
+
     async def _take_part(self, engine: Engine, trainer: StandIn | None) -> None:
         genesis, first_server = self._run.charter.genesis.peers, next(iter(self._world.network.links))
         if trainer is None and first_server not in genesis:
@@ -116,6 +149,8 @@ class Machine:
         for task in engine.keeping:
             self._watched(task)
         if trainer is not None:
+            if self._world.conduct is not None:
+                await self._has_text.wait()
             await asyncio.sleep(_TRAINER_START_S)
             self.disk.start_trainer()
         await engine.come_up()
@@ -143,11 +178,16 @@ class Machine:
             ledger=Ledger(None, monotonic_s),
             gate=Gate(region=admitted.payload.region, label=Label.OPEN, min_contributors=self._run.least_members),
             store=self.disk,
-            sink=partial(self._world.see, self._number),
+            sink=self._heard,
             wall_clock=lambda: charters.CREATED_S + monotonic_s(),
             is_dialable=host.is_dialable,
             is_part_time=host.kind == "night",
         )
+
+    def _heard(self, event: events.AnyEvent) -> None:
+        self._world.see(self._number, event)
+        if self._world.conduct is not None:
+            self._world.conduct.heard(event)
 
     def _watched(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         def ended(_: object) -> None:
@@ -164,4 +204,6 @@ class Machine:
         plan = reduction.plan if reduction and reduction.roster.round == round_number else None
         if decided.value.round > self._world.log.head:
             self._world.usage.saw(decided.roster)
+            if self._world.conduct is not None:
+                self._world.conduct.saw(decided)
         self._world.log.saw(decided, plan, self._engine.ctx and self._engine.ctx.open.roster_s)

@@ -8,12 +8,13 @@ import asyncio
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 
-from benchmarks.home.links import DHT, RELAYED, Direction, HostLink
+from benchmarks.home.links import DHT, REDUCED, RELAYED, TEXT, Direction, HostLink, congestion_limit_bps
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import End, Link, MemoryDHT, MemoryNetwork, MemoryTransport
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.tasks import all_of
 from swarm.net.transport import Some, StreamLostError
 from swarm.reduce.plan import MAX_RATE_BPS
 
@@ -27,6 +28,10 @@ _BUFFER_BYTES = 256 * 1024
 _DIAL_LIMIT_S = 15.0
 _KEEPALIVE_S = 60.0
 """Assumed time after which a connection to a silent machine breaks."""
+_FOUND_AGAIN_S = 60.0
+"""For so long others dial a machine at its old address."""
+_LOSSY_LATENCY_S = 0.045
+"""A lossy link adds this each way, which makes a usual round trip 150 ms."""
 _COPIES = 20
 _ADDRESS_BYTES = 300
 """Addresses or relays in a real announcement."""
@@ -46,6 +51,9 @@ class HomeNetwork(MemoryNetwork):
         self.addresses: dict[PeerId, set[PeerId]] = {}
         """For peers that read only a part of the DHT, the peers that they have found there. They reach no others."""
         self._alive: list[PeerId] | None = None
+        self._found_again_s: dict[PeerId, float] = {}
+        self.households = {peer: link.host.household for peer, link in links.items() if link.host.household}
+        self._shared = {household: HostLink(links[peer].host) for peer, household in self.households.items()}
 
     def plug_in(self, peer: PeerId) -> "HomeTransport":
         """The transport of a new process, which has measured nothing."""
@@ -61,6 +69,40 @@ class HomeNetwork(MemoryNetwork):
         self.kill(peer)
         self._alive = None
 
+    def change_address(self, peer: PeerId) -> None:
+        """The machine's streams fall silent. It can dial at once, but others need a while to find it."""
+        self._found_again_s[peer] = monotonic_s() + _FOUND_AGAIN_S
+        for end in [end for ends in self._ends.values() for end in ends]:
+            if isinstance(end, HomeEnd) and peer in (end.local, end.remote, end.relay):
+                end.cut(_KEEPALIVE_S)
+
+    def path(self, source: PeerId, target: PeerId, *, is_lane: bool) -> tuple[list[Direction], float]:
+        """All that limits one direction of a new connection, and its latency."""
+        near, far = self.links[source], self.links[target]
+        way, latency_s = [near.up, far.down], self.latency_s()
+        if near.host.household:
+            way.append(self._shared[near.host.household].up)
+        if far.host.household:
+            way.append(self._shared[far.host.household].down)
+        if losses := [
+            host.loss for host in (near.host, far.host) if host.loss and monotonic_s() >= host.trouble_from_s
+        ]:
+            latency_s += len(losses) * _LOSSY_LATENCY_S
+            way.append(Direction(congestion_limit_bps(sum(losses), 2 * latency_s, is_lane=is_lane)))
+        return way, latency_s
+
+    async def fetch_text(self, peer: PeerId, size_bytes: int) -> None:
+        """Takes the time and the bandwidth of a download from a server. Waits while all servers are off."""
+        while True:
+            if servers := [each for each in self.dialable() if self.links[each].host.kind == "server"]:
+                way, _ = self.path(server := self.random.choice(servers), peer, is_lane=True)
+                await all_of(*(direction.carry(size_bytes) for direction in way))
+                self.links[server].sent_bytes[TEXT] += size_bytes
+                self.links[peer].received_bytes += size_bytes
+                if self.is_alive(server):
+                    return
+            await asyncio.sleep(_DIAL_LIMIT_S)
+
     def dialable(self) -> list[PeerId]:
         if self._alive is None:
             self._alive = [peer for peer in self._dialable if self.is_alive(peer)]
@@ -74,6 +116,9 @@ class HomeNetwork(MemoryNetwork):
     async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> End:
         if not self.is_alive(target) and self.links[target].host.is_dialable:
             await asyncio.sleep(_DIAL_LIMIT_S)  # a machine that is off refuses nothing
+        if monotonic_s() < self._found_again_s.get(target, 0.0):
+            await asyncio.sleep(_DIAL_LIMIT_S)
+            raise StreamLostError(f"{target} does not answer at its old address")
         found = self.addresses.get(source)
         if found is not None and target not in found and target != self._dialable[0]:  # the invite names that one
             raise StreamLostError(f"{target} has no known address")
@@ -88,7 +133,7 @@ class HomeNetwork(MemoryNetwork):
                 relay = self.random.choice(relays)
                 for peer in (source, relay, target):
                     self.links[peer].frames += _CIRCUIT_FRAMES
-        return HomeEnd(self, source, target, relay), HomeEnd(self, target, source, relay)
+        return HomeEnd(self, source, target, relay, is_bulk), HomeEnd(self, target, source, relay, is_bulk)
 
 
 class HomeTransport(MemoryTransport):
@@ -109,17 +154,20 @@ class HomeTransport(MemoryTransport):
 class HomeEnd(End):
     """Sends one frame at a time, through all links of its way at once. The slowest of them sets the pace."""
 
-    def __init__(self, network: HomeNetwork, local: PeerId, remote: PeerId, relay: PeerId | None) -> None:
+    def __init__(
+        self, network: HomeNetwork, local: PeerId, remote: PeerId, relay: PeerId | None, is_bulk: bool
+    ) -> None:
         super().__init__(network, local, remote, False, 0)
         self.relay = relay
         self._scale = network.scale
         self._link, self._far = network.links[local], network.links[remote]
         self._via = None if relay is None else network.links[relay]
-        self._way: list[Direction] = [self._link.up, network.links[remote].down]
-        self._latency_s = network.latency_s()
-        if self._via is not None:
-            self._way += self._via.down, self._via.up
-            self._latency_s += network.latency_s()
+        self._way, self._latency_s = network.path(local, relay or remote, is_lane=is_bulk and relay is None)
+        if relay is not None:
+            onward, latency_s = network.path(relay, remote, is_lane=False)
+            self._way += onward
+            self._latency_s += latency_s
+        self._processors = [link.processor for link in (self._link, self._far) if link.processor]
         self._queue = deque[tuple[bytes, float]]()
         self._queued_bytes = self._began_s = 0.0
         self._links_left = 0
@@ -158,10 +206,11 @@ class HomeEnd(End):
     def _send_next(self) -> None:
         now_s = monotonic_s()
         while self._queue:
-            size_bytes = self._queue[0][1]
+            frame, size_bytes = self._queue[0]
             if size_bytes > _SHORT_BYTES:
-                self._links_left, self._began_s = len(self._way), now_s
-                for direction in self._way:
+                way = self._way + self._processors if kind_of(frame) in REDUCED else self._way
+                self._links_left, self._began_s = len(way), now_s
+                for direction in way:
                     direction.begin(size_bytes, self._link_done)
                 return
             self._deliver(max([direction.short(now_s, size_bytes) for direction in self._way]))
@@ -188,7 +237,7 @@ class HomeEnd(End):
     def _drop_queue(self) -> None:
         if not self._queue:
             return
-        for direction in self._way:
+        for direction in self._way + self._processors:
             direction.drop(self._link_done)
         self._queue.clear()
         self._queued_bytes = 0.0

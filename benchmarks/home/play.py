@@ -5,6 +5,7 @@ machine.py   one machine with its real engine         network.py   links, NATs, 
 log.py       notes from records and trainers          figures.py   the result, and its bars
 disk.py      one machine's files                      usage.py     a PC's growth, writes and traffic
 patches.py   changes to the engines                   report.py    the table and the plot
+learning.py  the rough run's real updates             conduct.py   its blame and credit
 """
 
 import asyncio
@@ -12,6 +13,7 @@ from collections.abc import Sequence
 
 from benchmarks.harness import Say, fingerprint
 from benchmarks.home import charters, day
+from benchmarks.home.conduct import Conduct
 from benchmarks.home.figures import Document, document
 from benchmarks.home.links import HostLink
 from benchmarks.home.log import Log
@@ -36,17 +38,26 @@ def play(
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
     computer, began_s = fingerprint(), thread_cpu_s()
     ours = charters.with_our_keys(charter, setup.seed, setup.servers)
-    scale = Scale(ours, setup.peers, _chunks_a_round(charter, setup))
+    scale = Scale(ours, setup.peers, _chunks_a_round(charter, setup), _least_elements(setup))
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
     links = {
         identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts or day.hosts(setup), strict=True)
     }
-    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state)
+    conduct = Conduct(scale.run, links) if setup.rough else None
+    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state, conduct)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
     return document(charter, setup, world, machines, computer, thread_cpu_s() - began_s)
+
+
+def _least_elements(setup: day.Setup) -> int:
+    if not setup.rough:
+        return 1
+    from benchmarks.home.learning import PARAMETERS  # it loads torch
+
+    return PARAMETERS
 
 
 def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:

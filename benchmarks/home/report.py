@@ -51,10 +51,21 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "written_bytes_per_day": ("a PC's disk writes, a day", in_bytes),
 }
 """Title and format of each field."""
+ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
+    **{name: FIGURES[name] for name in ("forks", "longest_pause_s")},
+    "counted_share": ("honest tokens that count", _percent),
+    "honest_named": ("honest PCs that were named", str),
+    "broken_named_s": ("longest time a broken PC went unnamed", _minutes),
+    "broken_unnamed": ("broken PCs that were never named", str),
+    "unearned_credit_share": ("credit that is unearned", _percent),
+    "outage_arrival_s": ("longest wait with a server dead", _minutes),
+    "late_arrivals": ("arriving PCs that missed that bar", str),
+    **{name: FIGURES[name] for name in ("errors", "decay_day", "rounds", "on_time_share", "server_bytes_per_day")},
+}
 
 
 def shown(name: str, value: object) -> str:
-    return "-" if value is None else FIGURES[name][1](value)
+    return "-" if value is None else (FIGURES | ROUGH_FIGURES)[name][1](value)
 
 
 def title(document: Document) -> str:
@@ -63,12 +74,13 @@ def title(document: Document) -> str:
     return (
         f"{document.parameters:,} parameters, {pace}; {setup.peers} PCs at {setup.up_mbit:g}/{setup.down_mbit:g} "
         f"Mbit/s, {100 * setup.nat_share:.0f} % behind NAT; {counted(setup.servers, 'server')}"
+        f"{'; rough' * setup.rough}"
     )
 
 
 def lines(document: Document) -> list[str | Table]:
     rows, bars = list[tuple[str, ...]](), {bar.name: bar for bar in document.bars}
-    for name, (text, _) in FIGURES.items():
+    for name, (text, _) in (ROUGH_FIGURES if document.setup.rough else FIGURES).items():
         judged = (shown(name, bars[name].limit), VERDICTS[bars[name].met]) if name in bars else ()
         rows.append((text, shown(name, getattr(document, name)), *judged))
     notes: list[str] = []
@@ -76,11 +88,18 @@ def lines(document: Document) -> list[str | Table]:
         pcs = f"{on.pcs.mean:,g} on average, {on.pcs.peak:,g} at the peak"
         notes.append(f"PCs on at once: {pcs}; in gaming GPUs, {on.gpus.mean:,g} and {on.gpus.peak:,g}")
     notes += [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
+    for case in document.cases:
+        if case.broken_s is not None:
+            named = "never named" if case.named_s is None else f"named after {_minutes(case.named_s - case.broken_s)}"
+            notes.append(f"broken machine {case.host} ({case.fault}): {named}")
     if document.setup.holds_state:
         notes.append(f"above {MOST_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
     elif any(bar.met is None for bar in document.bars):
-        notes.append("a bar is not judged if its event is missing or not over: --days 0.2 has every kind of event")
-    if document.setup.days < 1:
+        days = 0.25 if document.setup.rough else 0.2
+        notes.append(f"a bar is not judged if its event is missing or not over: --days {days} has every kind of event")
+    if document.setup.days < 1 and document.setup.rough:
+        notes.append("the bars are set for a whole day, and that of the decay needs one")
+    elif document.setup.days < 1:
         notes.append(f"the bars of the disk{' and of the decay' * (not document.setup.holds_state)} need a whole day")
     figures = table(("figure", "value", "bar", "verdict"), rows)
     return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", figures, *notes]
@@ -94,7 +113,7 @@ def plot(document: Document) -> bytes:
 def _draw(figure: Any, document: Document) -> None:
     setup = document.setup
     times_T = np.linspace(0, setup.days * DAY_S, 2000)
-    on_T = sum((stay.from_s <= times_T) & (times_T < stay.to_s) for pc in hosts(setup)[1:] for stay in pc.stays)
+    on_T = sum((stay.from_s <= times_T) & (times_T < stay.to_s) for pc in hosts(setup) if pc.speed for stay in pc.stays)
     hours = [sample.at_s / HOUR_S for sample in document.samples]
     dots = {"color": _COUNTED, "marker": ".", "markersize": 4, "linestyle": ""}
     pcs, pauses = figure.subplots(2, 1, sharex=True, height_ratios=(2, 1))

@@ -26,11 +26,14 @@ _WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord", b"PassedIs")
 class Scale:
     """A real run and its small copy."""
 
-    def __init__(self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND) -> None:
+    def __init__(
+        self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND, least_elements: int = 1
+    ) -> None:
         self.real = real = Run(charter)
         fragments = real.fragments.count
         width = math.lcm(charter.reduce.block_elements, *BLOCK_ELEMENTS.values())
         chunks = max(fragments, min(real.grid.chunks, chunks_a_round * fragments))
+        width *= math.ceil(least_elements / (chunks * width))
         self.times = real.grid.elements / (chunks * width)
         """Real elements for each simulated one."""
         self.base_N = np.random.default_rng(0).standard_normal(chunks * width, np.float32) * np.float32(0.02)

@@ -1,9 +1,10 @@
-"""A trainer without a model, with the timing of `SwarmOptimizer` behind `NodeEnd`: it hears its node between steps."""
+"""A simulated trainer, with the timing of `SwarmOptimizer` behind `NodeEnd`: it hears its node between steps."""
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Protocol
 
 import numpy as np
 
@@ -15,7 +16,7 @@ from swarm.net.tasks import Signal
 from swarm.node.training.interface import Update
 from swarm.node.training.round_length import another_fits
 from swarm.storage.head import Head
-from swarm.vector.grid import Readable
+from swarm.vector.grid import Fragments, Readable, Vector
 
 _COPY_BYTES_PER_S = 1e9
 """Assumed rate at which a trainer takes an update off its GPU, or a base onto it. The GPU makes no step meanwhile."""
@@ -25,12 +26,40 @@ _LOOKS_A_ROUND = 50
 _PULL, _NOISE = np.float32(0.02), np.float32(3e-4)
 
 
+class Updates(Protocol):
+    """Gives a trainer's updates their values."""
+
+    def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
+        """The update of a round's fragment after so many steps, and the steps that the PC claims for it."""
+        ...
+
+    def drop_steps(self) -> None: ...
+
+
+class CommonGoal:
+    """`Updates` without a model. All peers agree on a direction, because the guards would leave out mere noise."""
+
+    def __init__(self, fragments: Fragments, host: int) -> None:
+        self._fragments = fragments
+        self._random = np.random.default_rng(host)
+
+    def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
+        places = self._fragments.places(self._fragments.of_round(round_number))
+        base_F = np.concatenate([base_N[there] for there, _ in places])
+        goal_F = np.random.default_rng(round_number).standard_normal(base_F.size, np.float32) * _PULL
+        update_F = (base_F - goal_F) * _PULL + self._random.standard_normal(goal_F.size, np.float32) * _NOISE
+        return np.asarray(update_F, np.float32), steps
+
+    def drop_steps(self) -> None:
+        """It keeps none."""
+
+
 @dataclass
 class _Order:
     """A base, and the update that is wanted from it."""
 
     round: int
-    base_F: np.ndarray
+    base_N: Vector
     since_s: float
     seconds: float | None
     keeps: bool
@@ -41,15 +70,16 @@ class _Order:
 class StandIn:
     """`swarm.node.training.interface.Trainer` of one PC. `run` is its process."""
 
-    def __init__(self, scale: Scale, speed: float, session: Session, progress: Callable[[int, float], None]) -> None:
-        self._scale = scale
+    def __init__(
+        self, scale: Scale, speed: float, session: Session, updates: Updates, progress: Callable[[int, float], None]
+    ) -> None:
+        self._updates = updates
         self._session = session
         self._progress = progress
         self._training = training = scale.real.charter.training
         self._step_tokens = training.batch_size * training.sequence_length
         self._step_s = max(_SHORTEST_STEP_S, step_seconds(scale.real.charter) / speed)
         self._copy_s = scale.fragment_bytes / _COPY_BYTES_PER_S
-        self._random = np.random.default_rng(session.host)
         self._inbox = deque[_Order | None]()
         """None asks the trainer to let go of its base."""
         self._newest: _Order | None = None
@@ -61,10 +91,8 @@ class StandIn:
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
     ) -> asyncio.Future[Update]:
-        fragments, update = self._scale.run.fragments, asyncio.get_running_loop().create_future()
-        places = fragments.places(fragments.of_round(head.round + 1))
-        base_F = np.concatenate([head.base_N[there] for there, _ in places])
-        self._newest = _Order(head.round + 1, base_F, monotonic_s(), seconds, keeps, update)
+        update = asyncio.get_running_loop().create_future()
+        self._newest = _Order(head.round + 1, head.base_N[:].copy(), monotonic_s(), seconds, keeps, update)
         self._inbox.append(self._newest)
         self._changed.fire()
         return update
@@ -113,6 +141,7 @@ class StandIn:
         self._round = order.round
         if not order.keeps:
             self._steps = self._session.open_tokens = 0
+            self._updates.drop_steps()
 
     def _is_due(self, order: _Order) -> bool:
         if order.seconds == 0.0 or (self._steps and order.is_called):
@@ -133,13 +162,9 @@ class StandIn:
 
     async def _hand_over(self, order: _Order) -> None:
         await asyncio.sleep(self._copy_s)
-        # All peers agree on a direction, as real ones do. The guards would leave out a peer that sends only noise.
-        goal_F = np.random.default_rng(order.round).standard_normal(order.base_F.size, np.float32) * _PULL
-        update_F = (order.base_F - goal_F) * _PULL + self._random.standard_normal(goal_F.size, np.float32) * _NOISE
-        tokens, self._steps = self._steps * self._step_tokens, 0
+        update_F, claimed = self._updates.make(order.round, order.base_N, self._steps)
+        tokens, self._steps = claimed * self._step_tokens, 0
         self._session.open_tokens, self._session.handed_over = 0, (order.round, tokens)
         self._awaited, self._is_waiting = None, self._training.waits
         if not order.update.done():
-            order.update.set_result(
-                Update(np.asarray(update_F, np.float32), tokens, self._step_tokens / self._step_s, self._step_s)
-            )
+            order.update.set_result(Update(update_F, tokens, self._step_tokens / self._step_s, self._step_s))

@@ -1,0 +1,121 @@
+"""Real updates for the rough run: each PC trains a tiny transformer on Python's manual, and some do it wrongly.
+
+The model's weights are the simulation's vector, so guards and codecs get real gradients under Muon and AdamW. The
+sequences that a PC claims follow from its number and the round, so anyone can compute their gradients.
+
+Shapes: N elements of the vector, F of a fragment, S steps, B sequences, L tokens, D the model's width, H heads.
+"""
+
+import math
+from pydoc_data.topics import topics
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from benchmarks.home.conduct import Conduct
+from benchmarks.home.day import Host
+from peers.training.muon import Muon
+from swarm.chain.run import Run
+from swarm.clock import monotonic_s
+from swarm.vector.grid import Vector
+
+_VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4
+_LAYER = (3 * _WIDTH, _WIDTH), (_WIDTH, _WIDTH), (_HIDDEN, _WIDTH), (_WIDTH, _HIDDEN)
+_SHAPES = (_VOCABULARY, _WIDTH), *_LAYER, *_LAYER, (_VOCABULARY, _WIDTH)
+_SIZES = [rows * columns for rows, columns in _SHAPES]
+PARAMETERS = sum(_SIZES)
+_REAL_STEPS, _MOST_STEPS = 8, 16
+"""A step here stands for so many real ones, or for more if an update would take too many."""
+_IDLE_CLAIMS = 16
+"""An idle PC claims this many times the tokens of its GPU: the most that a guarded run weighs."""
+_TEXT = np.frombuffer(" ".join(" ".join(topics.values()).upper().split()).encode(), np.uint8) % _VOCABULARY
+_APART_LL = torch.arange(_LENGTH) - torch.arange(_LENGTH)[:, None]
+_ALIBI_HLL = (_APART_LL * 0.4 ** torch.arange(_HEADS)[:, None, None]).masked_fill(_APART_LL > 0, -math.inf)
+
+
+def batches(host: int, round_number: int, real_steps: int) -> Tensor:
+    """The text that a PC claims for a round, [S, B, L + 1]."""
+    steps = min(_MOST_STEPS, math.ceil(real_steps / _REAL_STEPS))
+    starts_SB1 = np.random.default_rng((host, round_number)).integers(_TEXT.size - _LENGTH, size=(steps, _BATCH, 1))
+    return torch.as_tensor(_TEXT[starts_SB1 + np.arange(_LENGTH + 1)]).long()
+
+
+def loss(weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
+    def normed(x_BLD: Tensor, matrix: Tensor) -> Tensor:
+        return functional.layer_norm(x_BLD, (_WIDTH,)) @ matrix.T
+
+    embedding, *hidden, head = _matrices(weights_N)
+    x_BLD = functional.embedding(tokens_BL[:, :-1], embedding)
+    for qkv, out, up, down in (hidden[:4], hidden[4:]):
+        q, k, v = normed(x_BLD, qkv).view(len(x_BLD), _LENGTH, 3, _HEADS, -1).permute(2, 0, 3, 1, 4)
+        x_BLD = x_BLD + functional.scaled_dot_product_attention(q, k, v, _ALIBI_HLL).transpose(1, 2).flatten(2) @ out.T
+        x_BLD = x_BLD + normed(x_BLD, up).relu() @ down.T
+    return functional.cross_entropy(normed(x_BLD, head).flatten(0, 1), tokens_BL[:, 1:].flatten())
+
+
+def gradient(weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
+    weights_N = weights_N.detach().requires_grad_()
+    return torch.autograd.grad(loss(weights_N, tokens_BL), weights_N)[0]
+
+
+def _matrices(vector_N: Tensor) -> list[Tensor]:
+    return [part.view(shape) for part, shape in zip(torch.split(vector_N[:PARAMETERS], _SIZES), _SHAPES, strict=True)]
+
+
+class Learner:
+    """The `trainer.Updates` of one PC's process."""
+
+    def __init__(self, run: Run, conduct: Conduct, number: int, host: Host) -> None:
+        torch.set_num_threads(1)  # more threads only wait for each other at this size
+        self._run, self._conduct, self._number, self._host = run, conduct, number, host
+        self._weights_N, self._gradient_N = torch.zeros(run.grid.elements), torch.zeros(run.grid.elements)
+        self._unsent_N = np.zeros(run.grid.elements, np.float32)
+        self._sent: dict[int, Vector] = {}
+        """The last update of each fragment."""
+        self._noise = torch.Generator().manual_seed(number)
+        embedding, *hidden, head = matrices = _matrices(self._weights_N)
+        for matrix, its_gradient in zip(matrices, _matrices(self._gradient_N), strict=True):
+            matrix.grad = its_gradient
+        recipe, decay = run.charter.training.recipe, run.charter.training.inner_weight_decay
+        self._optimizers: list[Any] = [
+            Muon(hidden, lr=0.0, weight_decay=decay, dtype=torch.float32, momentum=recipe.muon_momentum),
+            torch.optim.AdamW((embedding, head), 0.0, (recipe.beta1, recipe.beta2), weight_decay=decay, fused=True),
+        ]
+
+    def drop_steps(self) -> None:
+        self._unsent_N[:] = 0
+
+    def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
+        fragment = self._run.fragments.of_round(round_number)
+        fault = self._host.fault if monotonic_s() >= self._host.trouble_from_s else ""
+        if fault == "repeats" and fragment in self._sent:
+            self._conduct.broke(self._number, round_number)
+            return self._sent[fragment].copy(), steps
+        if fault in ("noise", "idle") and steps:
+            self._conduct.broke(self._number, round_number)
+        self._weights_N.copy_(torch.as_tensor(base_N - self._unsent_N))
+        self._train(batches(self._number, round_number, steps), steps, fault)
+        self._unsent_N = base_N - np.asarray(self._weights_N)
+        update_F = self._sent[fragment] = np.empty(self._run.fragments.grid(fragment).elements, np.float32)
+        for there, here in self._run.fragments.places(fragment):
+            update_F[here], self._unsent_N[there] = self._unsent_N[there], 0
+        return update_F.copy(), steps * (_IDLE_CLAIMS if fault == "idle" else 1)
+
+    def _train(self, tokens_SBL: Tensor, real_steps: int, fault: str) -> None:
+        training = self._run.charter.training
+        steps_so_far = self._conduct.tokens / (training.batch_size * training.sequence_length) + real_steps
+        rate = training.inner_lr * min(1.0, steps_so_far / max(1, training.recipe.warmup_steps))
+        for tokens_BL in tokens_SBL:
+            if fault == "noise":
+                self._gradient_N.normal_(std=0.01, generator=self._noise)
+            elif fault == "idle":  # weight decay still moves its weights, so its own node notices nothing
+                self._gradient_N.zero_()
+            else:
+                self._gradient_N.copy_(gradient(self._weights_N, tokens_BL))
+            for optimizer in self._optimizers:
+                # An update grows with about the root of its steps.
+                optimizer.param_groups[0]["lr"] = rate * math.sqrt(real_steps / len(tokens_SBL))
+                optimizer.step()
