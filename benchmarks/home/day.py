@@ -152,7 +152,9 @@ def _roughened(setup: Setup, machines: list[Host]) -> list[Host]:
     before, after = _between(first.from_s, [_POWER_CUT_S])
     pcs[0] = replace(pcs[0], stays=(before, replace(after, to_s=first.to_s), *later))
     for number, pc in enumerate(pcs):
-        factor, moves_s, fault = 2 ** draw.uniform(-1, 1), draw.uniform(0, DAY_S), _FAULTS.get(number, "")
+        # The first household has the fastest link, so that its PCs are seated first and serve longest.
+        factor = 2 ** draw.uniform(-1, 1) if number else 2
+        moves_s, fault = draw.uniform(0, DAY_S), _FAULTS.get(number, "")
         if number % 10 == _HOUSEMATE and pcs[number - 1].kind == pc.kind:
             mate = pcs[number - 1] = replace(pcs[number - 1], household=number)
             stays = replace(mate.stays[0], from_s=min(pc.stays[0].from_s, _TROUBLE_S)), *mate.stays[1:]
