@@ -18,7 +18,7 @@ from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.net.wire import ChunkResult
 from swarm.reduce.delivery import Delivery
-from swarm.reduce.flow import Pace
+from swarm.reduce.flow import Pace, Stragglers
 from swarm.reduce.inspector import Inspector, WrongMeanError
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
@@ -230,6 +230,7 @@ class Arrivals:
         self._began_s = monotonic_s()
         self._held_s: defaultdict[int, float] = defaultdict(float)
         """Seconds for which this peer stopped reading from a seat, because other chunks had to be closed first."""
+        self._stragglers = Stragglers(self._part_s)
         self._slowest_s: float | None = None
         self.took_s: float | None = None
         """Seconds until the last result; None while a result is missing."""
@@ -238,6 +239,7 @@ class Arrivals:
     def taking(self, seat: int, chunk: int, given: wire.Part | wire.Sum | wire.GetReduced) -> Generator[None]:
         """Wraps the time for which a frame that has arrived waits for its turn."""
         came_s, plan, me = monotonic_s(), self._attempt.plan, self._attempt.seat
+        self._stragglers.parts[seat] += isinstance(given, wire.Part)
         # A frame for an heir first went to an owner that failed, so its time says nothing.
         if not isinstance(given, wire.GetReduced) and plan.upstream(seat, chunk, frozenset()) == me:
             lasted_s = came_s - self._began_s - self._held_s[seat]
@@ -248,6 +250,28 @@ class Arrivals:
             yield
         finally:
             self._held_s[seat] += monotonic_s() - came_s
+
+    def stragglers(self, awaited: Set[int]) -> list[int]:
+        """The seats that a round by the clock goes on without, and warns of. A secure sum needs all its parts."""
+        attempt, run, roster = self._attempt, self._attempt.run, self._attempt.roster
+        if run.charter.training.due != "seconds" or run.secure is not None or attempt.failed:
+            return []  # the parts for an heir are late through no fault of their senders
+        found = self._stragglers.among(awaited & attempt.plan.neighbours(attempt.seat))
+        rest = (number for number, seat in enumerate(roster.seats) if seat.contributes and number not in found)
+        if not found or not roster.may_cross(frozenset(rest), run.least_members):
+            return []
+        for seat in found:
+            text = f"round {roster.round} goes on without …{roster.peers[seat][-8:]}: its link is too slow for this run"
+            attempt.sink(events.Note(text=text, is_warning=True))
+        return found
+
+    def _part_s(self, seat: int) -> float:
+        """All parts for this owner may take half a round, or their time at half of the charter's slowest link."""
+        run, plan, me = self._attempt.run, self._attempt.plan, self._attempt.seat
+        parts = sum(plan.upstream(seat, chunk, frozenset()) == me for chunk in range(run.grid.chunks))
+        return max(run.charter.training.round_seconds / 2, 2 * run.vector_s * plan.vectors_through(seat)) / max(
+            1, parts
+        )
 
     @property
     def lesson_s(self) -> float | None:

@@ -41,6 +41,8 @@ _MISSED = 3
 """A peer counts as dead after this many questions in a row without an answer or any other frame from it."""
 _ASKED_AT_ONCE = 16
 """The most peers asked at one look. The others follow later, so busy peers are not asked often."""
+_GRACE_S = 20.0
+"""A straggler may hold an owner up for so long, whatever it has sent."""
 
 
 class Limited(Protocol):
@@ -169,6 +171,32 @@ class ChunkQueue:
                 return place
             self._in_order.popleft()
         return 0
+
+
+class Stragglers:
+    """Finds the senders that hold an owner up for longer than their parts may take.
+
+    A deadline cannot do that: it allows for the busiest link, and follows the rounds that a straggler has made longer.
+    Only the time in which at least half of the senders are waiting counts, so an owner's own slow link blames nobody.
+    """
+
+    def __init__(self, part_s: Callable[[int], float]) -> None:
+        """`part_s` gives the seconds that each part of a seat may take."""
+        self._part_s = part_s
+        self.parts: Counter[int] = Counter()
+        """How many have come from each seat."""
+        self._held_s: dict[int, float] = {}
+        self._looked_s = monotonic_s()
+
+    def among(self, awaited: Set[int]) -> list[int]:
+        """The stragglers among the seats that the owner waits for. Call this every few seconds."""
+        before_s, self._looked_s = self._looked_s, monotonic_s()
+        most = max((self.parts[seat] for seat in awaited), default=0)
+        if sum(count > most for count in self.parts.values()) < len(awaited):
+            return []
+        self._held_s |= {seat: self._held_s.get(seat, 0.0) + self._looked_s - before_s for seat in awaited}
+        over_s = {seat: self._held_s[seat] - _GRACE_S for seat in sorted(awaited) if self._held_s[seat] > _GRACE_S}
+        return [seat for seat in over_s if over_s[seat] > (self.parts[seat] + 1) * self._part_s(seat)]
 
 
 class Silence:

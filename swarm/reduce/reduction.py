@@ -255,8 +255,10 @@ class Reduction:
             self._owner.lose(seat)
 
     def _awaited(self) -> dict[PeerId, float]:
-        """Peers that owe this peer something now, and how long each may send nothing as long as it answers."""
-        due = dict.fromkeys(self._exchanges, math.inf) | self._owner.awaited()
+        """Gives stragglers up. Returns the peers that owe something, and how long each may send nothing but answers."""
+        for seat in self.arrivals.stragglers((owing := self._owner.awaited()).keys()):
+            self._lose(seat, "its link is too slow")
+        due = dict.fromkeys(self._exchanges, math.inf) | owing
         return {self.roster.peers[seat]: limit_s for seat, limit_s in due.items()}
 
     def _give_up(self, peer: PeerId) -> None:

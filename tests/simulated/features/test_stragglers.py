@@ -1,0 +1,31 @@
+"""One slow link does not lengthen rounds by the clock, and an owner that is slow itself leaves nobody out."""
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import Link, run_virtual
+from swarm import events
+from swarm.charter.needs import stated
+from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
+
+ROUND_S, PEERS = 100.0, 4
+
+
+@pytest.mark.parametrize("slow", [(3,), (0,)])
+def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
+    async def main() -> None:
+        made = clocked(make_charter(1, elements=64 * 2048, chunk_elements=2048, regions=REGIONS[:1]), ROUND_S)
+        charter = stated(replace(made, deadlines=replace(made.deadlines, slowest_bps=50_000)))  # 21 s for an update
+        sim = Simulation(charter, link=Link(window_bytes=8192))
+        for number in range(PEERS):
+            await sim.start(number, trains=number > 0, dialable=not number)
+        await sim.until_round(2, within_s=10 * ROUND_S)
+        for number in slow:
+            sim.network.limit_link(peer_identity(number).peer_id, 4500 if number == 0 else 800)
+        await sim.until_round(3, 0, within_s=10 * ROUND_S)
+        named = {note.text.split("…")[1][:8] for note in sim.peers[0].of(events.Note) if "too slow" in note.text}
+        longest_s = max(each.reduce_s for each in sim.peers[0].of(events.Reduced))
+        assert named == ({sim.peers[3].id[-8:]} if slow == (3,) else set())
+        assert longest_s < 0.7 * ROUND_S if named else longest_s > 0.8 * ROUND_S
+
+    run_virtual(main())
