@@ -107,6 +107,8 @@ class Planned:
     """The user's limit; 0 for none."""
     anyway: bool = False
     """Whether to start even if the run is too large."""
+    is_returning: bool = False
+    """Whether this machine has joined the run before. A bad measurement of its link is then only worth a warning."""
     frozen_here: Callable[[Model], tuple[int, int]] = lambda _: (0, 0)
     """Bytes of a model's frozen weights that need no download, and those that need no room on the disk either."""
 
@@ -153,6 +155,12 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         least = in_mbit_s(needs.least_link_bps)
         raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {least}")
     found = compare(needs, planned.room)
+    if planned.is_returning:
+        remedy = "it has taken part before and starts all the same, but rounds may go on without it"
+        found = [
+            replace(each, least_share=0, remedy=remedy) if (each.what, each.fit) == (LINK, Fit.TOO_SMALL) else each
+            for each in found
+        ]
     short = [f"{each.sentence}: {each.remedy}" for each in found if each.fit is Fit.TOO_SMALL]
     if short and needs.frozen == "bf16":
         smaller = replace(planned, choices=replace(planned.choices, frozen="nf4"))

@@ -38,7 +38,7 @@ from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found, Preflig
 from swarm.printable import printable
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import replace_file
-from swarm.storage.store import DiskStore
+from swarm.storage.store import DiskStore, snapshot_rounds
 
 _AUXILIARY = "this machine will be an auxiliary peer: it averages, may vote and keeps the model, and trains nothing"
 _FAST_BPS = 1e9
@@ -174,6 +174,7 @@ def enter(
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
     if measured := [rate for rate in (found.up_bps, found.down_bps, node.upload_bps) if rate]:
         plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))
+    plan = replace(plan, is_returning=(options.folder / INVITE_NAME).exists() or bool(snapshot_rounds(options.folder)))
     screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
     for line in estimate_lines(options, charter, found, device, plan):
         screen.say(line)

@@ -13,7 +13,14 @@ from pathlib import Path
 from peers.data.policy_help import faults, missing_policy, policy_text, unlabelled
 from peers.machine.trainer_options import TRAINER_OPTIONS
 from peers.running.cluster import folder_faults
-from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level, typed_name
+from peers.running.options import (
+    Options,
+    checkpoint_bytes,
+    memory_limit_bytes,
+    monthly_bytes,
+    sandbox_level,
+    typed_name,
+)
 from swarm.charter import passport as passports
 from swarm.charter import restart
 from swarm.charter.countries import named
@@ -27,7 +34,7 @@ from swarm.net.offered import parse_announced
 from swarm.sovereignty.policy import POLICY_NAME
 
 _OF_TRAINERS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
-_NOT_OF_GATEWAYS = ("trainer", "no_trainer", "data_disk", "hours", "device", "devices", *TRAINER_OPTIONS)
+_NOT_OF_GATEWAYS = ("trainer", "no_trainer", "data_disk", "hours", "monthly_gb", "device", "devices", *TRAINER_OPTIONS)
 
 
 def check_ready(typed: Options) -> list[str]:
@@ -45,6 +52,7 @@ def check_ready(typed: Options) -> list[str]:
         raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
     typed_name(typed.name)
     memory_limit_bytes(typed.memory_gb)
+    monthly_bytes(typed.monthly_gb)
     _check_rung(typed)
     causes = [*_addresses(typed), *_papers(typed), *_data(typed), *folder_faults(typed)]
     if not causes:

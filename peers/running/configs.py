@@ -28,7 +28,7 @@ from peers.models.locate import resolve
 from peers.models.lora.frozen_sources import here_bytes
 from peers.running import cluster
 from peers.running.checks import script_words
-from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
+from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, monthly_bytes, sandbox_level
 from peers.running.screen import Screen
 from peers.running.supervisor import TrainerLaunch
 from swarm.charter.manifest import Charter
@@ -106,7 +106,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         began_s=process_began_s(),
         has_trainer=not options.no_trainer,
         is_gateway=options.cluster is not None,
-        is_part_time=options.hours is not None,
+        is_part_time=options.hours is not None or options.monthly_gb is not None,
         max_rounds=options.max_rounds,
         checkpoints=options.checkpoints,
         checkpoint_bytes=checkpoint_bytes(options.checkpoint_disk),
@@ -117,6 +117,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         lock_fd=lock_fd,
         needs_frozen=not options.no_trainer,
         upload_bps=options.upload_bps,
+        monthly_bytes=monthly_bytes(options.monthly_gb),
         corpora_bytes=round(options.data_disk * 1e9) if options.takes_corpora else 0,
     )
 

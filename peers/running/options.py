@@ -26,6 +26,8 @@ ANNOUNCE_HELP = "Name, address or multiaddr for others to dial, such as a router
 CHECKPOINT_DISK_HELP = "An auxiliary peer's disk space for older checkpoints; a third of the free space if left out."
 _MOST_DISK_GB = _MOST_MEMORY_GB = 1e6
 _LEAST_MEMORY_GB = 0.1
+_LEAST_MONTHLY_GB, _MOST_MONTHLY_GB = 0.001, 1e6
+_MONTHLY_HELP = "The most traffic in any 31 days, both ways together. The peer rests while that is used up."
 MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit lie in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
@@ -99,6 +101,7 @@ class Options(TrainerOptions, _FirstOptions):
     hours: Annotated[str | None, _limits("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
     max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None
     upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
+    monthly_gb: Annotated[float | None, _limits(_MONTHLY_HELP, metavar="GB")] = None
     memory_gb: Annotated[float | None, _limits(MEMORY_HELP, metavar="GB")] = None
     anyway: Annotated[bool, _limits("Start even if this machine is too small for the run.", "--anyway")] = False
 
@@ -172,6 +175,13 @@ def memory_limit_bytes(typed_gb: float | None) -> int | None:
     if typed_gb is not None and not _LEAST_MEMORY_GB <= typed_gb <= _MOST_MEMORY_GB:
         raise UsageError(f"--memory-gb {typed_gb:g}: give {_LEAST_MEMORY_GB:g} to {_MOST_MEMORY_GB:,.0f} GB")
     return None if typed_gb is None else round(typed_gb * 1e9)
+
+
+def monthly_bytes(typed_gb: float | None) -> int:
+    """The value of `--monthly-gb`; 0 for no cap. Raises UsageError."""
+    if typed_gb is not None and not _LEAST_MONTHLY_GB <= typed_gb <= _MOST_MONTHLY_GB:
+        raise UsageError(f"--monthly-gb {typed_gb:g}: give {_LEAST_MONTHLY_GB:g} to {_MOST_MONTHLY_GB:,.0f} GB")
+    return round((typed_gb or 0) * 1e9)
 
 
 def typed_name(text: str | None) -> str | None:

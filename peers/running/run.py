@@ -12,17 +12,19 @@ from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
 from peers.models.state0_file import state0_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, supervisor
-from peers.running.options import Options
+from peers.running.options import Options, monthly_bytes
 from peers.running.pausing import Hours, parse_hours
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer
+from peers.terminal.figures import in_bytes
 from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.clock import pause_s, process_s, unix_s
-from swarm.errors import CharterError, NetworkError, UsageError
+from swarm.errors import CharterError, NetworkError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.signals import stop_on_signals
@@ -31,6 +33,8 @@ from swarm.node.lifecycle.state_lock import StateLock
 FREE_WITHIN_S = 3.0
 """A paused trainer has so long to end its step. Then it is killed, which frees the accelerator's memory."""
 _LOOK_EVERY_S = 0.25
+_CUT_OFF_FROM = 0.99
+"""Share of the data cap at which even a hand-over ends."""
 
 
 class _PlannedAnewError(Exception):
@@ -41,7 +45,8 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
     """Returns the folder of the exported Shared Base, if any. Raises a TapestryError that names the remedy."""
     state, charter = options.folder, options.folder / CHARTER_NAME
     hours = None if options.hours is None else parse_hours(options.hours)
-    schedule = Schedule(state, hours, screen.do, pausing.command("resume", options.state))
+    cap = None if options.monthly_gb is None else DataCap(state, monthly_bytes(options.monthly_gb))
+    schedule = Schedule(state, hours, screen.do, pausing.command("resume", options.state), cap)
     text = configs.text_of(options)  # a refusal leaves no state folder
     is_compared = False
 
@@ -69,6 +74,8 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
 
     with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
         pausing.begin(state, hours)
+        if cap is not None:
+            screen.say(f"traffic in the last 31 days: {in_bytes(cap.used_bytes())} of {in_bytes(cap.monthly_bytes)}")
         me = Identity.load_or_make(options.key_file).peer_id
         node = configs.for_node(options, lock.descriptor)
         # The scout, the accelerator and the trainer each take seconds to start, so they start side by side.
@@ -136,14 +143,17 @@ def _trains_all_weights(node: NodeConfig, hidden: Sequence[Path]) -> bool:
 
 
 class Schedule:
-    """Runs a peer whenever this machine is free. The peer leaves the run during a pause and outside its `--hours`.
+    """Runs a peer whenever this machine is free. It leaves the run for a pause, its `--hours` and its data cap.
 
     `run` blocks until the last round or until `stop`. A signal handler may call `stop`.
     """
 
-    def __init__(self, state: Path, hours: Hours | None, show: Callable[[str], None], resume: str) -> None:
+    def __init__(
+        self, state: Path, hours: Hours | None, show: Callable[[str], None], resume: str, cap: DataCap | None = None
+    ) -> None:
         """`resume` is the command line that ends a pause of this peer."""
         self._state, self._hours, self._show, self._resume = state, hours, show, resume
+        self._cap = cap
         self._peer: Peer | None = None
         self._is_stopped = False
         self._leaves_to_rest = False
@@ -159,6 +169,11 @@ class Schedule:
         """Empty if this machine may work now."""
         if pausing.is_paused(self._state):
             return f"paused: this machine is free; `{self._resume}` goes on"
+        try:
+            if self._cap is not None and (day := self._cap.rests_until()):
+                return f"resting until {day}: the {in_bytes(self._cap.monthly_bytes)} of --monthly-gb are used up"
+        except StateError as error:
+            return f"resting: {error}"
         if self._hours is not None and not self._hours.allow(datetime.fromtimestamp(unix_s())):
             return f"resting until {self._hours.begin:%H:%M}: its hours are {self._hours}"
         return ""
@@ -196,6 +211,10 @@ class Schedule:
                 if peer.is_machine_free:
                     pausing.say_rests(self._state, rests=True)
                     break
+            with suppress(StateError):
+                while self._cap is not None and not has_ended.wait(_LOOK_EVERY_S):
+                    if self._cap.used_bytes() >= _CUT_OFF_FROM * self._cap.monthly_bytes:
+                        peer.stop()  # the second call ends it at once
 
         threading.Thread(target=watch, daemon=True).start()
         try:

@@ -5,7 +5,7 @@ A program that takes no part in a run uses `from_outside`: it dials other peers,
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -29,11 +29,13 @@ from swarm.net.private_folder import PrivateFolder
 from swarm.net.proxy import HTTPS_PORT
 from swarm.net.router.forwarding import Forwarding
 from swarm.net.router.gateway import default_gateway
+from swarm.net.tasks import cancel_all
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Transport
 from swarm.node.discovery.announcements import kept_until_s
 from swarm.node.discovery.charters import quiet
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
@@ -56,6 +58,9 @@ class Network:
     outside: Sequence[Multiaddr] = ()
     """The chosen addresses, or else the router's that leads here."""
     forwarding: Forwarding | None = None
+
+    def carried_bytes(self) -> int:
+        return self.transport.lanes.carried_bytes + self.daemon.carried_bytes
 
     def router_port(self) -> int:
         """The port that the router has agreed to forward to this node; 0 for none."""
@@ -119,13 +124,20 @@ async def open_network(
         yield Network(daemon, transport, stack, outside, forwarding)
 
 
-def open_peer_network(
+@asynccontextmanager
+async def open_peer_network(
     identity: Path, config: NodeConfig, usual_port: int, say: Callable[[str], None]
-) -> AbstractAsyncContextManager[Network]:
+) -> AsyncGenerator[Network]:
     """`open_network` with a peer's settings."""
     listen = [parse_listen_address(text) for text in config.listen]
     outside = parse_announced(config.announce or [*filter(None, [config.seen_host])])
-    return open_network(identity, listen, say, usual_port=usual_port, outside=outside, forward_port=config.forward_port)
+    async with open_network(
+        identity, listen, say, usual_port=usual_port, outside=outside, forward_port=config.forward_port
+    ) as network:
+        if config.monthly_bytes:
+            counting = DataCap(Path(config.state), config.monthly_bytes).count(network.carried_bytes)
+            network.stack.push_async_callback(cancel_all, asyncio.create_task(counting))
+        yield network
 
 
 def _for_daemons(addresses: Sequence[Multiaddr]) -> Sequence[Multiaddr]:
@@ -147,14 +159,10 @@ async def report_traffic(network: Network, round_s: float, sink: events.Sink) ->
     Args:
         round_s: the charter's length of a round, or 0. Traffic comes in bursts, so only whole rounds give its rate.
     """
-
-    def carried() -> int:
-        return network.transport.lanes.carried_bytes + network.daemon.carried_bytes
-
-    began_s, before = monotonic_s(), carried()
+    began_s, before = monotonic_s(), network.carried_bytes()
     while True:
         await asyncio.sleep(max(TRAFFIC_EVERY_S, round_s))
-        total = carried()
+        total = network.carried_bytes()
         sink(events.Traffic(bytes=total, bytes_per_day=round((total - before) * _DAY_S / (monotonic_s() - began_s))))
 
 

@@ -96,6 +96,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Which large vectors lie in files."""
     vectors_bytes: int | None = None
     """From a starter that does not know the charter: the memory for those vectors. The node then places them."""
+    monthly_bytes: int = 0
+    """The cap that the node counts its traffic for (`data_cap.py`); 0 for none."""
     upload_bps: int = 0
     """Bits per second that this peer may send in rounds and to newcomers; 0 for no limit."""
     began_s: float = 0.0

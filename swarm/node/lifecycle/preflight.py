@@ -30,7 +30,7 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
-from swarm.net.link_trial import Carried, try_link
+from swarm.net.link_trial import LOADS_BYTES, Carried, try_link
 from swarm.net.offered import parse_announced
 from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
@@ -43,6 +43,7 @@ from swarm.node.discovery.network import Network, from_outside, open_peer_networ
 from swarm.node.discovery.reachability import Reaching
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials, run_before
+from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found
 from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
@@ -52,6 +53,8 @@ from swarm.storage.store import DiskStore
 _ASK_LIMIT_S = 5.0
 _MOST_TRIED = 2
 """Nodes that the link is tried with. The best figure counts, since the other node's link may be the slow one."""
+_TRIALS_BYTES = 4 * _MOST_TRIED * sum(LOADS_BYTES)
+"""Two trials with each of them, both ways."""
 _ENOUGH_BPS = 20e6
 """If the first trial reaches this rate both ways, no second one follows."""
 
@@ -113,7 +116,9 @@ class Preflight:
         heard: list[events.AnyEvent] = []
         chosen = parse_announced(self._config.announce)
         await Reaching(network.transport, heard.append, chosen, router_port=network.router_port).ask(peers)
-        carried = await _link(caller, peers)
+        cap = DataCap(self._state, self._config.monthly_bytes)
+        can_afford = not cap.monthly_bytes or cap.used_bytes() + _TRIALS_BYTES < cap.monthly_bytes
+        carried = await _link(caller, peers) if can_afford else Carried(0.0, 0.0)
         if not (newest := max((each.round for each in present), default=0)):  # then a node's newest record tells
             seen = await caller.try_ask(peers[0], wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
             newest = seen.head + 1 if seen is not None and 0 < seen.head < wire.MAX_ROUND else 0

@@ -11,7 +11,7 @@ from swarm.node.discovery.network import report_traffic
 
 def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() -> None:
     lanes, told = SimpleNamespace(carried_bytes=0), list[Any]()
-    network: Any = SimpleNamespace(transport=SimpleNamespace(lanes=lanes), daemon=SimpleNamespace(carried_bytes=0))
+    network: Any = SimpleNamespace(carried_bytes=lambda: lanes.carried_bytes)
 
     async def play() -> None:
         reporting = asyncio.create_task(report_traffic(network, 300.0, told.append))

@@ -92,6 +92,14 @@ def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> No
             check_fit(charter, Planned(room=small))
 
 
+def test_a_returning_machine_is_only_warned_of_its_link(tmp_path: Path) -> None:
+    charter, slow = written(tmp_path, CHARTER), Room(memory_bytes=10**11, link_bps=10.0)
+    (warning,) = check_fit(charter, Planned(room=slow, is_returning=True))
+    assert "link speed" in warning and "has taken part before" in warning
+    with pytest.raises(DeviceError, match="memory"):
+        check_fit(charter, Planned(room=replace(slow, memory_bytes=10**8), is_returning=True))
+
+
 def test_a_person_reads_what_it_takes() -> None:
     text = estimated(Found(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
     for word in (

@@ -58,10 +58,11 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
     result = machine.type(
         f"{way_in} --checkpoints 3 --archive --upload-limit 50 --max-rounds 7 --listen /ip4/127.0.0.1/tcp/0 "
-        "--inner-state 8bit --threads 2 --devices 2 --split whole --json"
+        "--inner-state 8bit --threads 2 --devices 2 --split whole --json --monthly-gb 1.5"
     )
     assert result.exit_code == 0, result.output
     node, training = machine.node, machine.training.options
+    assert node.monthly_bytes == 1_500_000_000 and node.is_part_time
     assert (node.checkpoints, node.archive, node.upload_bps, node.max_rounds) == (3, True, 50_000_000, 7)
     assert node.listen == ("/ip4/127.0.0.1/tcp/0",) and node.passport == str(Path("pass").absolute())
     assert (training.inner_state, training.threads, training.devices, training.split) == ("8bit", 2, 2, "whole")
