@@ -160,6 +160,9 @@ floor: setup #: a round's native loops alone, beside the whole round, release 0.
 wan: setup #: the engine on slow, unequal and bordered links, in network namespaces
 	$(BIN)/tapestry bench wan
 
+lossy: setup #: a lane at 150 ms and 1 % loss, with BBR and without, in network namespaces (ten minutes)
+	$(BIN)/python -m tests.lab.lossy --out benchmarks/results/home/lossy.json
+
 nat: setup #: peers behind NATs and firewalls, port forwarding and IPv6, in network namespaces
 	$(BIN)/python -m tests.lab.nat
 	$(BIN)/python -m tests.lab.one_port

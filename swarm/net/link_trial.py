@@ -2,7 +2,7 @@
 
 The newcomer first sends loads, and then asks for loads, each larger than the one before, until one takes long enough to
 be timed. A node never sends more than it has received, and tries one link at a time. The loads are zeros, and are in
-the ledger like all frames.
+the ledger like all frames. They take a lane, as rounds do: on a lossy link libp2p carries far less.
 """
 
 import asyncio
@@ -19,11 +19,11 @@ from swarm.net.transport import StreamLostError
 
 LOADS_BYTES = (16 * wire.KIB, 64 * wire.KIB, 256 * wire.KIB, 1024 * wire.KIB, 2048 * wire.KIB, 2048 * wire.KIB)
 """Sizes of the loads each way, in order."""
-_LONG_ENOUGH_S = 0.4
-"""A load that takes longer than this measures the link. After a faster one a larger load follows."""
-_OPEN_LIMIT_S = 3.0
-_LOAD_LIMIT_S = 4.0
-_SERVE_LIMIT_S = 15.0
+_LONG_ENOUGH_S, _LONG_ENOUGH_TRIPS = 0.4, 12
+"""A load that takes longer than both measures the link. A faster one shows only slow start, or one lost packet."""
+_OPEN_LIMIT_S = 6.0
+_LOAD_LIMIT_S = 8.0
+_SERVE_LIMIT_S = 25.0
 _MOST_BYTES = 2 * sum(LOADS_BYTES)
 """The most bytes from a newcomer on one stream."""
 
@@ -40,24 +40,26 @@ async def try_link(caller: Caller, peer: PeerId) -> Carried | None:
     """Times a few loads to `peer` and back; None if it does not answer them, being busy or of an older release."""
     with (
         suppress(StreamLostError, ProtocolError),
-        closing(await caller.open(peer, wire.TryLink(), _OPEN_LIMIT_S)) as stream,
+        closing(await caller.open_bulk(peer, wire.TryLink(), _OPEN_LIMIT_S)) as stream,
     ):
         if (distance_s := await _exchange(stream, 1, 1)) is not None:
-            return Carried(*[await _rate_bps(stream, distance_s, is_up=is_up) for is_up in (True, False)])
+            up_bps = await _rates_bps(stream, distance_s, LOADS_BYTES, is_up=True)
+            down_bps = await _rates_bps(stream, distance_s, LOADS_BYTES[: len(up_bps)], is_up=False)
+            return Carried(up_bps[-1], down_bps[-1])
     return None
 
 
-async def _rate_bps(stream: AuditedStream, distance_s: float, *, is_up: bool) -> float:
-    """Bits per second of the largest load that came in time. If even the first one was late, an upper limit."""
-    rate_bps = 0.0
-    for size in LOADS_BYTES:
+async def _rates_bps(stream: AuditedStream, distance_s: float, sizes: tuple[int, ...], *, is_up: bool) -> list[float]:
+    """Bits per second of each load that came in time. If even the first one was late, an upper limit."""
+    rates_bps: list[float] = []
+    for size in sizes:
         took_s = await _exchange(stream, *((size, 1) if is_up else (1, size)))
         if took_s is None:
-            return rate_bps or 8 * size / _LOAD_LIMIT_S
-        rate_bps = 8 * size / max(took_s - distance_s, took_s / 10, 1e-6)
-        if took_s > _LONG_ENOUGH_S:
+            return rates_bps or [8 * size / _LOAD_LIMIT_S]
+        rates_bps.append(8 * size / max(took_s - distance_s, took_s / 10, 1e-6))
+        if took_s > max(_LONG_ENOUGH_S, min(_LONG_ENOUGH_TRIPS * distance_s, _LOAD_LIMIT_S / 4)):
             break
-    return rate_bps
+    return rates_bps
 
 
 async def _exchange(stream: AuditedStream, up_bytes: int, down_bytes: int) -> float | None:

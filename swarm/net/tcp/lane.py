@@ -3,7 +3,7 @@
 Frames are `length (4, little-endian, authenticated) | AES-256-GCM ciphertext and tag`. The nonce is the frame's number
 on this connection, in this direction. An empty frame ends a stream. Once both ends have sent an empty frame, the
 connection can carry the next stream. That needs no handshake, and keeps the rate that congestion control has found.
-Only the dialler begins streams.
+Only the dialler begins streams. The length's highest bit marks a frame that comes in pieces (`stripes.py`).
 """
 
 import asyncio
@@ -16,12 +16,15 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.net.tcp.pipe import Pipe, take_over
+from swarm.net.tcp.pipe import Pipe, select_bbr, take_over
+from swarm.net.tcp.rates import is_distant
+from swarm.net.tcp.stripes import Stripes
 from swarm.net.transport import StreamLostError
 from swarm.vector.turns import compute
 
 _TAG_BYTES = 16
 _LENGTH = struct.Struct("<I")
+_STRIPED = 1 << 31
 _NONCE = struct.Struct("<Q4x")
 _DRAIN_LIMIT_S = 5.0
 _MAX_DRAINED_BYTES = 64 * 1024 * 1024
@@ -45,6 +48,9 @@ class Connection:
         self.socket: socket.socket = writer.get_extra_info("socket")
         self._writer = writer  # kept, because a writer that is dropped closes its transport
         self._pipe: Pipe = take_over(reader, writer)
+        self._has_bbr = is_distant(self.socket) and select_bbr(self.socket)  # nearby, BBR only costs processor time
+        self.stripes: Stripes | None = None
+        """None if the other end knows no stripes, or cannot be dialled again."""
         self._sealing, self._opening = AESGCM(send_key), AESGCM(receive_key)
         self._sent = self._received = 0
         self.carried_bytes = 0
@@ -57,7 +63,8 @@ class Connection:
 
     @property
     def is_usable(self) -> bool:
-        return not (self._is_torn or self._unwritten or self._pipe.has_failed)
+        has_failed = self._pipe.has_failed or (self.stripes is not None and self.stripes.have_failed)
+        return not (self._is_torn or self._unwritten or has_failed)
 
     async def begins(self, limit_s: float) -> bool:
         """Whether the other end begins a stream within the limit."""
@@ -73,7 +80,12 @@ class Connection:
         self._unwritten += 1
         try:
             async with self._sending:
-                await self._pipe.write_alone(await compute(len(frame), self._seal, frame))
+                if self.stripes is not None and not self._has_bbr and self.stripes.suit(len(frame)):
+                    sealed = await compute(len(frame), self._seal, frame, _STRIPED)
+                    await self._pipe.write(sealed[: _LENGTH.size])
+                    await self.stripes.write(self._pipe, sealed[_LENGTH.size :])
+                else:
+                    await self._pipe.write_alone(await compute(len(frame), self._seal, frame))
         except (asyncio.CancelledError, *GONE):
             self.close()  # the frame's nonce may be used up
             raise
@@ -95,10 +107,12 @@ class Connection:
         head = await self._pipe.read(_LENGTH.size)
         self._is_torn = True
         (length,) = _LENGTH.unpack(head)
+        if stripes := self.stripes if length & _STRIPED else None:
+            length -= _STRIPED
         if length > max_bytes:
             raise ProtocolError(f"a frame of {length} bytes where at most {max_bytes} are allowed")
         sealed, frame = _buffer(length + _TAG_BYTES), _buffer(length)
-        await self._pipe.read_into(sealed)
+        await (stripes.read_into(self._pipe, sealed) if stripes else self._pipe.read_into(sealed))
         try:
             await compute(length, self._opening.decrypt_into, _NONCE.pack(self._received), sealed, head, frame)
         except InvalidTag:
@@ -123,15 +137,19 @@ class Connection:
             self.close()
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Limits the sending rate from now on, in the kernel."""
+        """Limits the sending rate from now on."""
         self._pipe.limit_rate(bytes_per_s)
+        if self.stripes is not None:
+            self.stripes.limit_bytes_per_s = bytes_per_s
 
     def close(self) -> None:
         self._is_torn = True
         self._writer.close()
+        if self.stripes is not None:
+            self.stripes.close()
 
-    def _seal(self, frame: bytes) -> memoryview:
-        length = _LENGTH.pack(len(frame))
+    def _seal(self, frame: bytes, flag: int = 0) -> memoryview:
+        length = _LENGTH.pack(len(frame) | flag)
         sealed = _buffer(_LENGTH.size + len(frame) + _TAG_BYTES)
         sealed[: _LENGTH.size] = length
         self._sealing.encrypt_into(_NONCE.pack(self._sent), frame, length, sealed[_LENGTH.size :])

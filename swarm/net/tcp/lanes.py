@@ -11,13 +11,17 @@ Opening, dialler first:  ticket id (16) | nonce (16)   ->
                                                        <- nonce (16)
 Both derive two keys, one per direction, by HKDF-SHA256 from the secret and both nonces. `lane.py` defines the frames
 that follow. After a stream has ended, its connection can carry the next one, if that begins soon.
+
+An end that can use stripes (`stripes.py`) begins its nonce with a mark. To releases before 0.10 it is a nonce like any.
 """
 
 import asyncio
+import hmac
 import os
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -29,6 +33,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import spawn
 from swarm.net.tcp.lane import GONE, Connection, Lane
 from swarm.net.tcp.rates import Meter
+from swarm.net.tcp.stripes import OPEN_LIMIT_S, Stripes
 from swarm.net.transport import StreamHandler, StreamLostError, closed_on_error
 
 ID_BYTES = 16
@@ -46,6 +51,9 @@ _MAX_IDLE = 4
 """The most idle connections to one peer."""
 _MAX_OPEN = 32
 """Connections that one peer may hold to this one."""
+_STRIPES_MARK = b"strp"
+_MAX_DIALLED_STRIPES, _MAX_ACCEPTED_STRIPES = 128, 2048
+"""Of all lanes together. A home router has to remember each connection."""
 
 
 class Ticket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -75,6 +83,8 @@ class Lanes:
         self._handler: StreamHandler | None = None
         self._idle: dict[PeerId, list[tuple[float, Connection]]] = {}
         self._open: set[Connection] = set()
+        self._accepted: dict[bytes, Stripes] = {}
+        """The stripes of incoming connections, by this end's nonce."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -200,18 +210,48 @@ class Lanes:
         connection.close()
 
     async def _dial(self, peer: PeerId, ticket: Ticket, host: str, port: int) -> Connection:
-        return await self._introduce(peer, ticket, *await asyncio.open_connection(host, port))
+        return await self._introduce(peer, ticket, *await asyncio.open_connection(host, port), _STRIPES_MARK)
+
+    def _dial_stripe(self, address: tuple[str, int], nonce: bytes, stripes: Stripes, number: int) -> bool:
+        async def dial() -> None:
+            with suppress(ProtocolError, *GONE):  # the lane does without this one
+                async with asyncio.timeout(OPEN_LIMIT_S):
+                    reader, writer = await asyncio.open_connection(*address[:2])
+                    with closed_on_error(writer.close):
+                        writer.write(nonce + stripes.proof(number))
+                        await reader.readexactly(1)
+                        stripes.add(number, reader, writer)
+
+        if has_room := sum(each.stripes.wanted for each in self._open if each.stripes) < _MAX_DIALLED_STRIPES:
+            spawn(self._tasks, dial())
+        return has_room
+
+    def _accept_stripe(self, opening: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        stripes, proof = self._accepted[opening[:ID_BYTES]], opening[ID_BYTES:]
+        is_full = sum(len(each.open) for each in self._accepted.values()) >= _MAX_ACCEPTED_STRIPES
+        if is_full or not hmac.compare_digest(proof, stripes.proof(proof[0])):
+            raise ProtocolError("a stripe too many, or one without its lane's key")
+        stripes.add(proof[0], reader, writer).write_soon(proof[:1])
 
     async def _introduce(
-        self, peer: PeerId, ticket: Ticket, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self,
+        peer: PeerId,
+        ticket: Ticket,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        mark: bytes = b"",
     ) -> Connection:
         """The dialler's side of the opening."""
         with closed_on_error(writer.close):
-            nonce = os.urandom(ID_BYTES)
+            nonce = mark + os.urandom(ID_BYTES - len(mark))
             writer.write(ticket.id + nonce)
             answer = await reader.readexactly(ID_BYTES)
-            outward, inward = _keys(ticket.secret, nonce + answer)
-            return self._track(Connection(peer, reader, writer, outward, inward))
+            outward, inward, key = _keys(ticket.secret, nonce + answer)
+            connection = Connection(peer, reader, writer, outward, inward)
+            if mark and answer.startswith(mark):
+                dial = partial(self._dial_stripe, writer.get_extra_info("peername"), answer)
+                connection.stripes = Stripes(connection.socket, key, self.meter, dial)
+            return self._track(connection)
 
     async def _handle(self, lane: Lane) -> None:
         """Hands a stream to the handler. Without one it ends at once, which still shows that this peer is dialable."""
@@ -220,12 +260,19 @@ class Lanes:
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes) -> None:
         try:
-            given, nonces = await self._greet(reader, writer, first)
+            opening = await self._opening(reader, first)
+            if opening[:ID_BYTES] in self._accepted:
+                self._accept_stripe(opening, reader, writer)
+                return
+            given, nonce = self._admit(opening[:ID_BYTES]), opening[ID_BYTES:]
+            writer.write(answer := _STRIPES_MARK + os.urandom(ID_BYTES - len(_STRIPES_MARK)))
         except (TimeoutError, *GONE, ProtocolError):
             writer.close()
             return
-        inward, outward = _keys(given.ticket.secret, nonces)
+        inward, outward, key = _keys(given.ticket.secret, nonce + answer)
         connection = self._track(Connection(given.peer, reader, writer, outward, inward))
+        if nonce.startswith(_STRIPES_MARK):
+            connection.stripes = self._accepted[answer] = Stripes(connection.socket, key, self.meter)
         try:
             # Longer than the dialler keeps the connection, so that it is not closed under a stream that begins.
             while connection.is_usable and await connection.begins(2 * _IDLE_LIMIT_S):
@@ -241,28 +288,27 @@ class Lanes:
                     serving.result()
                 await lane.done
         finally:
+            self._accepted.pop(answer, None)
             self._drop(connection)
 
-    async def _greet(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes
-    ) -> tuple[_Given, bytes]:
-        """The dialler's ticket, and both nonces. Raises ProtocolError for an unknown ticket or too many connections."""
+    async def _opening(self, reader: asyncio.StreamReader, first: bytes) -> bytes:
         if self._greeting >= _MAX_GREETING:
             raise ProtocolError("too many connections that have not said who they are")
         self._greeting += 1
         try:
             async with asyncio.timeout(_GREETING_LIMIT_S):
-                opening = first + await reader.readexactly(2 * ID_BYTES - len(first))
-            given = self._given.get(opening[:ID_BYTES])
-            if given is None or given.until_s <= monotonic_s():
-                raise ProtocolError("a lane without a ticket")
-            if sum(connection.remote == given.peer for connection in self._open) >= _MAX_OPEN:
-                raise ProtocolError("too many lanes of one peer")
-            answer = os.urandom(ID_BYTES)
-            writer.write(answer)
-            return given, opening[ID_BYTES:] + answer
+                return first + await reader.readexactly(2 * ID_BYTES - len(first))
         finally:
             self._greeting -= 1
+
+    def _admit(self, ticket_id: bytes) -> _Given:
+        """Raises ProtocolError for an unknown ticket or too many connections."""
+        given = self._given.get(ticket_id)
+        if given is None or given.until_s <= monotonic_s():
+            raise ProtocolError("a lane without a ticket")
+        if sum(connection.remote == given.peer for connection in self._open) >= _MAX_OPEN:
+            raise ProtocolError("too many lanes of one peer")
+        return given
 
     def _track(self, connection: Connection) -> Connection:
         self.meter.watch(connection.socket)
@@ -270,7 +316,7 @@ class Lanes:
         return connection
 
 
-def _keys(secret: bytes, nonces: bytes) -> tuple[bytes, bytes]:
-    """The dialler's and the listener's sending keys."""
-    both = HKDF(SHA256(), 2 * KEY_BYTES, salt=nonces, info=b"tapestry lane 1").derive(secret)
-    return both[:KEY_BYTES], both[KEY_BYTES:]
+def _keys(secret: bytes, nonces: bytes) -> tuple[bytes, bytes, bytes]:
+    """The dialler's and the listener's sending keys, and the key that opens stripes."""
+    keys = HKDF(SHA256(), 3 * KEY_BYTES, salt=nonces, info=b"tapestry lane 1").derive(secret)
+    return keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]

@@ -73,6 +73,15 @@ class Restarts:
                     _restart_bbr(self._tcp)
 
 
+def select_bbr(tcp: socket.socket) -> bool:
+    """Whether the connection now uses BBR, which keeps its rate when packets are lost. Many kernels let only root."""
+    with suppress(OSError, AttributeError):
+        if not _congestion_control(tcp).startswith(b"bbr"):
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+        return True
+    return False
+
+
 @cache
 def _can_return_to_bbr() -> bool:
     """Whether this process may select bbr again: it may leave any algorithm, but select only allowed ones."""
@@ -130,7 +139,7 @@ class Pipe(asyncio.BufferedProtocol):
             self._error = ConnectionResetError("the other end has left")
             return
         transport.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
-        self._allow_unsent(_UNSENT_BYTES)
+        self.allow_unsent(_UNSENT_BYTES)
         transport.set_protocol(self)
         transport.resume_reading()  # the protocol before may have paused it
 
@@ -174,14 +183,14 @@ class Pipe(asyncio.BufferedProtocol):
     async def write_alone(self, data: memoryview) -> None:
         """As `write` without `writable`. Nothing else may be written meanwhile, or after it is cancelled."""
         self._prepare_write()
-        self._allow_unsent(int(_UNSENT_OF_LARGE * len(data)) if len(data) >= _LARGE_BYTES else _UNSENT_BYTES)
+        self.allow_unsent(int(_UNSENT_OF_LARGE * len(data)) if len(data) >= _LARGE_BYTES else _UNSENT_BYTES)
         if self._is_long(data) and not self._transport.get_write_buffer_size():
             await self._move(data, select.POLLOUT)
         else:
             self._transport.write(data)
 
-    def _allow_unsent(self, size_bytes: int) -> None:
-        if self._tcp is not None and _CAN_BE_PACED and size_bytes != self._unsent_bytes:
+    def allow_unsent(self, size_bytes: int) -> None:
+        if self._tcp is not None and _CAN_BE_PACED and size_bytes != self._unsent_bytes and not self.has_failed:
             self._tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
             self._unsent_bytes = size_bytes
 

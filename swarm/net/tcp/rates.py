@@ -33,6 +33,12 @@ _ACKED_OFFSET = 120
 _SENT = struct.Struct("=Q")
 _SENT_OFFSET = 200
 """tcpi_bytes_sent, retransmissions included (since 4.19)."""
+_PATH = struct.Struct("=16xI48xI4xII16xI44xI")
+"""tcpi_snd_mss, tcpi_rtt, tcpi_snd_ssthresh, tcpi_snd_cwnd, tcpi_total_retrans and tcpi_min_rtt (since 4.6)."""
+_DISTANT_US = 10_000
+_SMALL_WINDOW_MBIT_S = 10
+_QUEUED = 1.4
+"""A round trip of so many times the shortest one shows a queue: the link is full, whatever it loses."""
 
 
 class Sample(NamedTuple):
@@ -117,6 +123,28 @@ class Meter:
             up += counters[0] - acked_before
             down += counters[1] - received_before
         return up, down
+
+
+def is_distant(connection: socket.socket) -> bool:
+    """Whether the round trip is long enough for a lost packet to cost much."""
+    return len(info := _tcp_info(connection)) >= _PATH.size and _PATH.unpack_from(info)[-1] >= _DISTANT_US
+
+
+def is_window_small(connection: socket.socket) -> bool:
+    """Whether the other end is distant, and the congestion window allows only a low rate."""
+    if len(info := _tcp_info(connection)) < _PATH.size:
+        return False
+    packet_bytes, _, _, window, _, least_us = _PATH.unpack_from(info)
+    return least_us >= _DISTANT_US and 8 * packet_bytes * window < _SMALL_WINDOW_MBIT_S * least_us
+
+
+def is_loss_limited(connection: socket.socket) -> bool:
+    """Whether lost packets keep the congestion window small although the link has room."""
+    if len(info := _tcp_info(connection)) < _PATH.size:
+        return False
+    packet_bytes, round_trip_us, threshold, window, resent, least_us = _PATH.unpack_from(info)
+    is_small = 8 * packet_bytes * max(window, threshold) < _SMALL_WINDOW_MBIT_S * least_us
+    return is_small and resent > 0 and round_trip_us < _QUEUED * least_us
 
 
 def _is_long_enough(window: "deque[Sample]", begin: int) -> bool:

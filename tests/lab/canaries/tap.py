@@ -34,9 +34,9 @@ def _install(state: str) -> None:
         tap.write(b"".join(parts))
         write_soon(self, *parts)
 
-    def tapped_seal(self: Any, frame: Any) -> Any:
+    def tapped_seal(self: Any, frame: Any, *flag: int) -> Any:
         tap.write(frame)
-        return seal(self, frame)
+        return seal(self, frame, *flag)
 
     def tapped_say(self: Any, data: Any) -> None:
         tap.write(data)
