@@ -181,3 +181,15 @@ def test_the_only_voter_returns_without_its_state_folder_after_a_recovery(run: F
     done("run", "recover", invite, "--identity", run.folder / "run-founder.key", "--anyway")
     again.wait_for(events.RoundCommitted, lambda event: ada.id in event.contributors)
     assert all(len(found) == 1 for found in digests_of(again, ada).values())
+
+
+@LAB
+def test_a_peer_rests_at_its_data_cap_also_after_a_restart(run: Founded) -> None:
+    run.bootstrap()
+    run.train("ada").wait_for(events.FirstCounted)
+    for _ in range(2):
+        bo = run.train("bo", "--monthly-gb", "0.002")
+        wait_for("the rest", lambda bo=bo: "of --monthly-gb are used up" in bo.stdout)
+        assert bo.end(signal.SIGINT) == 0, bo.stderr
+    assert not bo.happened(events.NodeStarted)
+    run.train("bo", "--monthly-gb", "1").wait_for(events.RoundCommitted)

@@ -74,5 +74,5 @@ class DataCap:
         except FileNotFoundError:
             return {}
         except (OSError, msgspec.DecodeError, UnicodeError):
-            raise StateError(f"--monthly-gb: cannot read {self.state / _NAME}; delete it to count from zero") from None
+            raise StateError(f"cannot read {self.state / _NAME}; delete it to count traffic from zero") from None
         return {day: size_bytes for day, size_bytes in days.items() if day > date.fromtimestamp(unix_s()) - _MONTH}

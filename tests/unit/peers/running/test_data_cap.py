@@ -33,7 +33,7 @@ def test_no_month_passes_the_cap_whenever_it_begins(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize("text", [b"", b"\xff", b'{"2027-01-01": -1}', b'{"soon": 1}'])
 def test_a_damaged_count_is_not_taken_for_zero(tmp_path: Path, text: bytes) -> None:
     (tmp_path / "traffic.json").write_bytes(text)
-    assert "delete it to count from zero" in reason(DataCap(tmp_path, 10**9))
+    assert "delete it to count traffic from zero" in reason(DataCap(tmp_path, 10**9))
 
 
 @pytest.mark.parametrize("typed", ["0", "-1", "nan", "inf"])
