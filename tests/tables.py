@@ -272,6 +272,14 @@ def continued_worths() -> Rows:
     yield f"Source: `{document.command}`, {_origin(name)}."
 
 
+def lossy() -> Rows:
+    ways = {"up": "from the PC", "down": "to the PC", "trial": "the link test of `join`"}
+    yield "lane", "BBR", "Mbit/s, by seed"
+    for row in _read("home/lossy.json")["rows"]:
+        yield ways[row["way"]], row["bbr"], ", ".join(f"{rate:.1f}" for rate in row["mbit_s"])
+    yield f"Source: {_origin('home/lossy.json')}."
+
+
 def wan() -> Rows:
     yield "scenario", "links", "MB", "forming, s", "data, s", "of the ideal", "whole round, s"
     names = [f"wan/{path.name}" for path in sorted(RESULTS.glob("wan/*.json"))]
