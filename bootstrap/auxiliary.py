@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from multiaddr import Multiaddr
@@ -10,7 +11,6 @@ from multiaddr import Multiaddr
 from bootstrap.node import Announce, Entrance, offered_by
 from swarm import events
 from swarm.clock import process_s
-from swarm.corpora.folder import CorpusFolder
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.full_disk import outlast_full_disk
@@ -22,7 +22,7 @@ from swarm.node.provided import Hosting
 from swarm.storage.store import snapshot_rounds
 
 
-def serve(config: NodeConfig, corpora: Sequence[CorpusFolder], announce: Announce, sink: events.Sink) -> None:
+def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events.Sink) -> None:
     """Serves until it is told to stop. A second signal cuts the hand-over off. Raises as `Node.run`."""
     is_announced = False
 
@@ -49,7 +49,7 @@ def serve(config: NodeConfig, corpora: Sequence[CorpusFolder], announce: Announc
                 sink(CUT_OFF)
                 running.cancel()
 
-        node = Node(config, lambda _, event: sink(event), Hosting(corpora, opened))
+        node = Node(config, lambda _, event: sink(event), replace(hosting, opened=opened))
         running = asyncio.create_task(node.run())
         stop_in_loop(stop)
         with suppress(asyncio.CancelledError):

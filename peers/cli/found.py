@@ -205,7 +205,7 @@ def found(
             if identity is None:
                 founder.save(key)
         hidden.rename(folder)
-    following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
+    following = shlex.join(["tapestry", "bootstrap", "--stay", "--charter", str(folder / "charter.toml")])
     recipe, recipe_lines = (own_model.report if is_own_model else summary.report)(
         members.with_planned_tokens(charter, options), options
     )

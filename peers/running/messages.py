@@ -101,6 +101,12 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             return [(f"base of round {event.round}: loss {event.loss:.3f} on text that is held out", "dim")]
         case events.LossJumped():
             return [(warnings.loss_jumped(event.good_round, event.good_loss, event.round, event.loss), "bold red")]
+        case events.LossStalled():
+            return [(warnings.loss_stalled(event.good_round, event.good_loss, event.round, event.loss), "bold red")]
+        case events.FinalLoss():
+            whose = "the final model's" if event.is_final else "no trainer has scored the final model; the last"
+            told = [(f"{whose} held-out loss is {event.loss:.3f}, after round {event.round}", "bold yellow")]
+            return told + ([(warnings.earlier_was_better(*event.better), "bold red")] if event.better else [])
         case events.LossRecovered():
             return [(f"the alarm is over: at round {event.round} the held-out loss is usual again", "yellow")]
         case events.QuorumMissing():

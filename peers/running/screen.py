@@ -110,6 +110,7 @@ class Screen:
         self._failed_round = self._tenth = -1
         self._status_at = 0.0
         self._traffic = self._alarm = ""
+        self._held_out: events.HeldOutLoss | None = None
         self.reach = ""
         """How others reach this machine, as the user was last told."""
         self.rung = ""
@@ -204,8 +205,9 @@ class Screen:
                 if not self.console.is_terminal:
                     self.say(self._traffic)
             case events.HeldOutLoss():
-                self._figures["held out"] = f"held-out loss {event.loss:.3f}"
-            case events.LossJumped():
+                self._held_out = event
+                self._figures["held out"] = f"held-out loss {event.loss:.3f} after round {event.round}"
+            case events.LossJumped() | events.LossStalled():
                 ((self._alarm, _),) = sentences(event)
             case events.MembersAwaited():
                 before, self._awaited = self._awaited, messages.awaited(event)
@@ -216,6 +218,10 @@ class Screen:
                 self._alarm = ""
             case events.BytesOut():
                 self._figures["peers"] = f"{event.peers} peers"
+                if (old := self._held_out) is not None and (age := event.round - old.round) > 1:
+                    self._figures["held out"] = (
+                        f"held-out loss {old.loss:.3f} after round {old.round}, {age} rounds ago"
+                    )
                 if relayed := event.by_kind.get("relayed"):
                     self._figures["relayed"] = f"{relayed / 1e6:.2f} MB relayed"
             case events.FrameRefused() if self._is_detailed:

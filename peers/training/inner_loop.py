@@ -157,15 +157,26 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
             feed = own = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
             optimizer.before_update = lambda: save_position(place.keep, own.taken, run.charter)
 
+        def score() -> None:
+            if (nats := optimizer.of_base(held_out.loss_of)) is not None:
+                loss = float(nats) if math.isfinite(nats) else None
+                run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=bool(shared)))
+
+        def score_final() -> None:
+            nonlocal final_round
+            final_round = optimizer.round
+            score()
+
+        final_round, optimizer.at_final_base = 0, score_final
+
         def at_base() -> None:
             for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
                 warn_once(sentence)
             if step.may_compile and ranks.broadcast(step.compiling.is_due):
                 with suppress(NoMemoryError):  # the next step waits for memory
                     step.tell(_compile(run, step))
-            if (nats := optimizer.of_base(held_out.loss_of)) is not None:
-                loss = float(nats) if math.isfinite(nats) else None
-                run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=bool(shared)))
+            if optimizer.round != final_round:
+                score()
 
         drawn = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
         train_plainly(optimizer, step, drawn, run.end, kept, at_base)

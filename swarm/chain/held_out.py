@@ -1,4 +1,4 @@
-"""The held-out loss on record, and the alarm when it jumps. Pure.
+"""The held-out loss on record, and the alarms when it jumps or stops falling. Pure.
 
 Trainers on the run's own text all score the same held-out sequences. Each states its newest score in its join, with
 that base's age. So every peer reads the same curve from the commit records.
@@ -7,7 +7,7 @@ that base's age. So every peer reads the same curve from the commit records.
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache, reduce
-from statistics import median_low
+from statistics import median_high, median_low
 
 from swarm.chain.roster import Roster
 from swarm.chain.seat import MAX_HELD_OUT_AGE
@@ -18,6 +18,12 @@ _LEAST_NATS, _LEAST_SHARE = 0.25, 0.1
 """A jump is above the usual loss by both of these."""
 _SOUND = 0.2
 """The share of that margin within which a state is worth going back to."""
+_RECENT = 7
+"""The loss's level is the median of so many scores. A stall lasts at least as many."""
+_GAIN, _CREEP = 0.001, 0.02
+"""A loss is better if it is lower by the first share. It creeps upward if all recent scores are higher by the other."""
+_PATIENCE = 1.25
+"""Losses fall with a power of the rounds, so the wait for a gain grows with the run: up to this times its age."""
 
 
 def loss_in(roster: Roster) -> Point | None:
@@ -28,7 +34,10 @@ def loss_in(roster: Roster) -> Point | None:
     stated = [(seat.held_out_age, seat.held_out) for seat in roster.seats if seat.held_out is not None]
     if not stated:
         return None
-    return max(0, roster.round - 1 - median_low(age for age, _ in stated)), median_low(loss for _, loss in stated)
+    age = median_low(age for age, _ in stated)
+    # An even number of seats has two middle losses. The lower one may be an old score, from before a damage.
+    middle = sorted(stated, key=lambda each: each[1])[(len(stated) - 1) // 2 : len(stated) // 2 + 1]
+    return max(0, roster.round - 1 - age), min(middle, key=lambda each: abs(each[0] - age))[1]
 
 
 def loss_near(roster_of: Callable[[int], Roster | None], state: int, fragments: int = 1) -> Point | None:
@@ -48,11 +57,13 @@ def loss_near(roster_of: Callable[[int], Roster | None], state: int, fragments: 
 
 @dataclass(frozen=True)
 class Jump:
+    """The cause of an alarm: a jump, or a stall."""
+
     good_round: int
-    """The last round whose state had a usual loss."""
+    """The last round whose state had a usual loss; in a stall, that of the last gain."""
     good_loss: float
     round: int
-    """The first round whose state had a high loss."""
+    """The first round whose loss raised the alarm."""
     loss: float
 
     @property
@@ -71,6 +82,21 @@ class Curve:
     good: Point = (0, 0.0)
     jump: Jump | None = None
     """Lasts until the loss is usual again."""
+    stall: Jump | None = None
+    """Lasts until the level gains again, or the loss jumps."""
+    recent: tuple[Point, ...] = ()
+    best: Point | None = None
+    gain: Point | None = None
+    """The level after its last gain, and the round that reached it."""
+    since_gain: int = 0
+    """Scores."""
+    noise: float = 0.0
+    """A moving average of the change from one score to the next."""
+
+    @property
+    def better(self) -> Point | None:
+        """The best score, if it is clearly better than the newest."""
+        return self.best if self.best is not None and self.best[1] < (1 - _GAIN) * self.recent[-1][1] else None
 
     def after(self, roster: Roster) -> "Curve":
         """The curve with the roster of the chain's next record."""
@@ -80,20 +106,37 @@ class Curve:
     def with_loss(self, round_number: int, loss: float) -> "Curve":
         if round_number <= self.round:
             return self
-        lowest = tuple(sorted((*self.lowest, loss))[:2])
+        point = round_number, loss
+        best = point if self.best is None or loss <= self.best[1] else self.best
+        curve = replace(self, round=round_number, recent=(*self.recent, point)[-_RECENT:], best=best)
         usual = max(self.lowest, default=loss)
         margin = max(_LEAST_NATS, _LEAST_SHARE * usual)
-        if loss <= usual + _SOUND * margin:
-            return Curve(round_number, lowest, (round_number, loss))
         # Between the two limits nothing changes, so that a noisy loss does not raise and end the alarm by turns.
-        jump = self.jump or (Jump(*self.good, round_number, loss) if loss > usual + margin else None)
-        return replace(self, round=round_number, jump=jump)
+        if loss <= usual + _SOUND * margin:
+            curve = replace(curve, lowest=tuple(sorted((*self.lowest, loss))[:2]), good=point, jump=None)
+        elif self.jump is not None or loss > usual + margin:
+            return replace(curve, jump=self.jump or Jump(*self.good, *point), stall=None, since_gain=0)
+        change = abs(loss - self.recent[-1][1]) if self.recent else 0.0
+        return replace(curve, noise=0.9 * self.noise + 0.1 * change)._with_level()
+
+    def _with_level(self) -> "Curve":
+        losses = [loss for _, loss in self.recent]
+        level = median_high(losses)
+        if self.gain is None or level < (1 - _GAIN) * self.gain[1]:
+            reached = next(number for number, loss in self.recent if loss <= (1 + _GAIN) * level)
+            return replace(self, gain=(reached, level), since_gain=0, stall=None)
+        (since, lowest), scores = self.gain, self.since_gain + 1
+        creeps = min(losses) - lowest > max(_CREEP * lowest, 4 * self.noise)
+        stalls = scores >= _RECENT and (creeps or self.round >= _PATIENCE * since)
+        stall = self.stall or (Jump(*self.gain, *self.recent[-1]) if stalls else None)
+        return replace(self, since_gain=scores, stall=stall)
 
 
-def curve_at(roster_of: Callable[[int], Roster | None], head: int) -> Curve:
+def curve_at(roster_of: Callable[[int], Roster | None], head: int, evenly: int = 1) -> Curve:
     """The curve of a kept chain, from a number of records that grows with the logarithm of its length.
 
-    It reads records at doubling distances from both ends. Bisection then finds where a jump began.
+    It reads records at doubling distances from both ends, and up to `evenly` at equal distances. Bisection then finds
+    where a jump began.
     """
 
     @cache
@@ -102,7 +145,7 @@ def curve_at(roster_of: Callable[[int], Roster | None], head: int) -> Curve:
         return None if roster is None else loss_in(roster)
 
     steps = [2**power for power in range(head.bit_length())]
-    numbers, curve = {*steps, *(head + 1 - step for step in steps)}, Curve()
+    numbers, curve = {*steps, *(head + 1 - step for step in steps), *range(head, 0, -1 - head // evenly)}, Curve()
     for _ in range(2 * head.bit_length()):
         points = {number: point for number in sorted(numbers) if (point := point_in(number)) is not None}
         curve = reduce(lambda curve, point: curve.with_loss(*point), points.values(), Curve())

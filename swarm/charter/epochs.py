@@ -116,6 +116,11 @@ class Rules:
         return self.finish_from + final_rounds - 1 if self.finish_from and final_rounds else 0
 
     @property
+    def scoring_round(self) -> int:
+        """The last round of a run with shared text, else 0. It takes no updates: its joins score the final model."""
+        return self.last_round if self.charter.data.corpora else 0
+
+    @property
     def lr_decay(self) -> RateDecay:
         """The charter's decay, which reaches its end in the last round at the latest."""
         decay = self.charter.lr_decay

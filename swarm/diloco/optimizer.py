@@ -66,8 +66,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         super().__init__(inner.param_groups, inner.defaults)
         # The very groups and state of the inner optimizer, so that a scheduler's changes reach it.
         self.inner = inner
-        self.param_groups = inner.param_groups
-        self.state = inner.state
+        self.param_groups, self.state = inner.param_groups, inner.state
         self._model = model
         self._buffers = buffers or Buffers()
         self._ranks = ranks
@@ -78,16 +77,14 @@ class SwarmOptimizer(torch.optim.Optimizer):
         ours = self._weights if ranks.is_first else [place for place in self._weights if place.is_shard]
         if ranks.count > 1 and training.mode == "gradient":
             raise ModelError("runs of mode `gradient` are for one device: start one rank (`peer --devices 1`)")
-        self._end = end
-        self._shared = shared
-        self._training = training
+        self._end, self._shared, self._training = end, shared, training
         self._gradient_N = np.zeros(shared.grid.elements, np.float32) if training.mode == "gradient" else None
         whole = Grid(shared.grid.elements, chunk_elements)
         self._fragments = Fragments(whole, training.fragments, training.fragment_layout)
         self._base_N = StoredVector.zeros(shared.grid, shared.bases)
         """The newest base that the node has given."""
         self._inner_steps = InnerSteps(ours, self._base_N, self._fragments)
-        self._round = 0
+        self._round = self._scored_round = 0
         self._is_awaited = False
         """Whether the node waits for this round's update."""
         self._is_called = False
@@ -108,6 +105,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """Called before an update leaves. Save the data loader's position here, so that no restart repeats it."""
         self.handed_over: Callable[[], None] | None = None
         """Called when an update is handed over, before the wait for the next base: the inner optimizer rests then."""
+        self.at_final_base: Callable[[], None] = lambda: None
+        """Called with the run's final model as the base, while the last record waits for its score."""
         self.is_finished = False
         """True once the node has stopped: the model then holds the final Shared Base."""
         self.final_round = 0
@@ -169,16 +168,17 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def of_base(self, look: Callable[[nn.Module], T]) -> T | None:
         """Calls `look` with the newest Shared Base in the model, without the steps on top of it.
 
-        Returns None once the base's update is handed over. In a run with fragments, it also does so until all of them
-        have changed.
+        In a run with fragments, only one base of each pass over them is looked at: the others give None.
         """
-        if self.steps == 0 and self._fragments.count == 1:
+        count, scored_round = self._fragments.count, self._scored_round
+        if self._round > scored_round and (self._round - 1) // count == (scored_round - 1) // count:
+            return None
+        self._scored_round = self._round
+        if self.steps == 0 and count == 1 and self._is_awaited:
             try:
                 return look(self._model)
             finally:
                 forget_gathered(self._model)
-        if not self._is_awaited or self._fragments.of_round(self._round):
-            return None  # a newer base is on its way, or this one has changed in part
         with holding(self._model, self._weights, self._base_N, self._buffers):
             return look(self._model)
 
@@ -386,6 +386,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._count.follow(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)
         self._is_awaited, self._is_called = True, False
+        if base.is_final:
+            self._scored_round = base.round
+            self.at_final_base()
         may_be_empty = self.receipt is None  # a receipt for no steps says that the privacy budget is spent
         if (base.seconds == 0.0 and may_be_empty) or (self.steps and self._pace.is_due(self.least_tokens)):
             self._hand_over()

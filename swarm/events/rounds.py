@@ -39,8 +39,28 @@ class LossJumped(Event, frozen=True, kw_only=True):
     good_loss: float
 
 
+class LossStalled(Event, frozen=True, kw_only=True):
+    """By the commit records, the held-out loss has stood still or crept upward from `good_round` to `round`."""
+
+    round: int
+    loss: float
+    good_round: int
+    good_loss: float
+
+
+class FinalLoss(Event, frozen=True, kw_only=True):
+    """The last held-out loss on the records of a finished run."""
+
+    round: int
+    loss: float
+    is_final: bool
+    """False if the model has changed after `round`, and no trainer has scored it since."""
+    better: tuple[int, float] | None
+    """An earlier round with a lower loss, and that loss."""
+
+
 class LossRecovered(Event, frozen=True, kw_only=True):
-    """A jump of the held-out loss is over: the run went back, or the model has learnt the loss away."""
+    """A jump or stall of the held-out loss is over: the run went back, or the loss has fallen."""
 
     round: int
 

@@ -1,6 +1,6 @@
 """Requests to a service that is no peer: POSTs over HTTPS, each on record first.
 
-`AuditedWeb` is the only way to send one. The ledger counts and digests the request's line and its body. Other headers
+A peer with data sends them only by `AuditedWeb`. The ledger counts and digests a request's line and body. Other headers
 (the key among them) and encryption come on top. No redirect is followed: a permit is for one address.
 
 A proxy that the environment names (`HTTPS_PROXY`, unless `NO_PROXY` has the host) passes encrypted bytes on: it learns
@@ -98,7 +98,7 @@ def _is_loopback(host: str) -> bool:
 
 
 class AuditedWeb:
-    """The only way to post: each request is on record before it goes."""
+    """A trainer's node posts only this way: each request is on record before it goes."""
 
     def __init__(self, web: Web, record: Callable[[str, bytes], Awaitable[None]]) -> None:
         """`record` gets the address and the bytes to be counted. It raises an error if the request must not go."""
@@ -135,7 +135,7 @@ class HttpWeb:
             transport = httpx2.AsyncHTTPTransport(verify=ssl.create_default_context(), proxy=proxy)
             async with asyncio.timeout(ANSWER_LIMIT_S), transport:
                 answer = await transport.handle_async_request(request)
-                if answer.status_code != 200:
+                if not answer.is_success:
                     is_passing = answer.status_code in _WORTH_ANOTHER_TRY or answer.status_code >= 500
                     cause = f"it answers {answer.status_code} {answer.reason_phrase}"
                     raise WebLostError(cause) if is_passing else WebRefusedError(cause)

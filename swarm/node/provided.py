@@ -296,8 +296,12 @@ class Hosting:
     """A bootstrap node's duties beyond an auxiliary peer's: it gives what a run begins with, and keeps state 0."""
 
     corpora: Sequence[CorpusFolder]
-    opened: Callable[[Sequence[Multiaddr], Sequence[Multiaddr]], None]
+    opened: Callable[[Sequence[Multiaddr], Sequence[Multiaddr]], None] = lambda own, outside: None
     """Gets the node's own addresses and `Network.outside`, once the node has its state and answers."""
+    stays: bool = False
+    """Whether the node goes on after the run's last round, to give the model."""
+    watch: "Callable[[Engine], Coroutine[None, None, None]] | None" = None
+    """Runs beside the rounds."""
 
     def keep_tokenizer(self, charter: Charter, state: Path) -> bool:
         """Copies the tokenizer to where `tapestry export STATE` looks. False if it is in none of the corpora.

@@ -81,6 +81,8 @@ class TrainerRounds:
     async def end(self, offer: Offer | None) -> None:
         """Settles the offer by the record of its round, or drops the steps if the head has jumped far."""
         ctx, mine = self._ctx, self._presence.mine
+        if handover.is_scoring(ctx):
+            self._announce_training()  # the last round's "ready" would pass for a score
         decided = ctx.replica.archive.committed(self._round)
         await self.updates.end(self._round, offer, decided, ctx.aggregator.reduction, mine.tokens)
         if not 0 <= ctx.head.round - self._round < most_missed(ctx.run):
@@ -220,6 +222,7 @@ class RoundLoop:
         while isinstance(end, Behind) and not await self.sync.follow(ctx, self.switch, pause_trainer):
             ctx.news.doubt_claims()
             end = await run_round(ctx, trainer)
+        self._alarm.look(ctx.head)  # no round follows the last one
         return end.offer
 
     @property
@@ -261,7 +264,7 @@ class BytesOut:
 
 
 class LossAlarm:
-    """Reports a jump of the held-out loss on this peer's chain, and its end (`swarm.chain.held_out`)."""
+    """Reports the alarms of the held-out loss on this peer's chain, and the final loss (`swarm.chain.held_out`)."""
 
     def __init__(self, run: Run, archive: Archive, sink: events.Sink) -> None:
         self._run = run
@@ -276,13 +279,23 @@ class LossAlarm:
         charter = self._run.charter
         if not charter.data.corpora or head.record_digest == self._digest:
             return
-        before, last = self._curve.jump, self._archive.committed(head.round)
+        before, last = self._curve, self._archive.committed(head.round)
         if last is not None and last.value.previous == self._digest:
             self._curve = self._curve.after(last.roster)
         else:
             self._curve = curve_at(self._archive.roster, head.round)
-        self._digest, jump = head.record_digest, self._curve.jump
-        if jump is not None and (before is None or before.good_round != jump.good_round):
-            self._sink(events.LossJumped(**asdict(jump)))
-        elif jump is None and before is not None:
+        self._digest, curve = head.record_digest, self._curve
+        if curve.jump is None and (before.jump or (before.stall and not curve.stall)):
             self._sink(events.LossRecovered(round=head.round))
+        for kind, was, now in (
+            (events.LossJumped, before.jump, curve.jump),
+            (events.LossStalled, before.stall, curve.stall),
+        ):
+            if now is not None and (was is None or was.good_round != now.good_round):
+                self._sink(kind(**asdict(now)))
+        if head.round >= head.rules.last_round > 0 and curve.recent:
+            after = self._archive.committed(curve.round + 1)
+            is_final = after is not None and after.value.base_digest == head.state_digest
+            self._sink(
+                events.FinalLoss(round=curve.round, loss=curve.recent[-1][1], is_final=is_final, better=curve.better)
+            )

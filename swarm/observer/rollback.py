@@ -103,6 +103,15 @@ class Rollback:
     def witnesses(self) -> frozenset[PeerId]:
         return self._chain.end.electorate.witnesses
 
+    @property
+    def rate(self) -> float:
+        """The peak learning rate under the newest rules."""
+        return self._run.charter.training.inner_lr
+
+    def rate_in(self, round_number: int) -> float:
+        """The peak rate of a round's updates. A rate that its own record carries came too late for them."""
+        return self._chain.position(max(0, round_number - 1)).rules.charter.training.inner_lr
+
     async def look(self) -> None:
         """Verifies the chain, and collects the bans and amendments. Raises NetworkError if no peer answers."""
         chain, dialable = self._chain, [peer for peer, entry in self._announced.items() if entry.dialable]

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from swarm.chain.electorate import few_of
+from swarm.chain.held_out import Curve, curve_at
 from swarm.chain.position import ChainPosition, kept_chain
 from swarm.chain.restarts import next_term
 from swarm.charter import epochs
@@ -16,7 +17,7 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
+from swarm.charter.holdings import in_force_now, newest_of
 from swarm.clock import monotonic_s
 from swarm.errors import CharterError, NetworkError, StateError
 from swarm.identity.peer_id import PeerId
@@ -28,6 +29,7 @@ from swarm.round.due import poll_s
 from swarm.round.handover import limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 
 RECENT_RECORDS = 300
@@ -80,6 +82,11 @@ class Steering:
         return newest_of(self.end.rules, self._shelf.held)
 
     @property
+    def awaits_amendment(self) -> bool:
+        """Whether an amendment waits for a later round. No newer one can count before it."""
+        return in_force_now(self.end.rules, self._shelf.held, self.end.round + 1).epoch < self.rules.epoch
+
+    @property
     def next_term(self) -> int:
         return next_term(self._genesis, self._chain.voters.term)
 
@@ -104,6 +111,11 @@ class Steering:
         """The tokens on record."""
         self._say("counting the tokens on record")
         return TokensOnRecord(self._genesis.charter, self._chain.record).at(self.end.round, self.end.digest)
+
+    def curve(self) -> Curve:
+        """The held-out loss on record, from a sample of the records in a long run."""
+        self._say("reading the held-out losses on record")
+        return curve_at(Archive(self._genesis, self._chain.stored.store).roster, self.end.round, RECENT_RECORDS)
 
     def check(self, amendment: SignedAmendment) -> None:
         """Raises ConflictError if the amendment does not follow the epochs that are known by now."""

@@ -251,8 +251,9 @@ class Watcher:
         self._remark("voters", "" if others else warnings.one_voter(first))
         owners = sorted(barred(self._chain.mark.electorate.origin.service))[:_MOST_BARRED]
         self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
-        jump = self._chain.curve.jump
-        self._remark("held-out loss", "" if jump is None else warnings.loss_jumped(*astuple(jump)))
+        jump, stall = self._chain.curve.jump, self._chain.curve.stall
+        stalled = "" if stall is None else warnings.loss_stalled(*astuple(stall))
+        self._remark("held-out loss", stalled if jump is None else warnings.loss_jumped(*astuple(jump)))
 
     def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.Told:
         """A peer's signed figures of itself. Raises ProtocolError for figures that no peer would publish."""

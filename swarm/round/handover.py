@@ -9,7 +9,8 @@ While too few members train for a secure sum, the others hold their updates back
 
 Every record names the next voters. If no round of updates is due, a record without updates does that while a quorum
 remains. Such a record also carries amendments, revocations and restarts while nobody trains, and counts down a run's
-final rounds (`run.final_rounds`). So the end of a run needs no trainer.
+final rounds (`run.final_rounds`). So the end of a run needs no trainer. In a run with shared text, the last record is
+always one of these, and states the trainers' scores of the final model.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ from swarm.net.tasks import first_of
 from swarm.round.asking import ask_status, pause_s
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import grace_s, poll_s, return_s
+from swarm.round.due import TRAINING_PHASES, grace_s, poll_s, return_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import TrainerLink
 from swarm.round.seats import Guest
@@ -39,6 +40,8 @@ _LOOK_EVERY_S = 0.2
 _GRACES = 8
 ALONE_S = 600.0
 """In a finishing run, a trainer that meets no other peer for so long ends: they have probably ended before it."""
+_SCORING_S = 1800.0
+"""The last record waits so long for a first score of the final model, since a step on a CPU can take many minutes."""
 _LEAST_STAY_S = 5.0
 _LEAST_WAIT_S = 0.001
 """Event loops round shorter waits down to none."""
@@ -65,6 +68,8 @@ def wants_record(ctx: Context) -> bool:
     # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.electorate.restarts):
         return True
+    if is_scoring(ctx):
+        return _has_scores(ctx)
     if _is_busy(ctx):
         return False  # the next round of updates does all the rest
     if ctx.others.unheard():
@@ -75,6 +80,18 @@ def wants_record(ctx: Context) -> bool:
         return not has_trainer or waited_s >= limit_s(ctx.run)
     due_s = limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
     return ctx.head.rules.last_round > 0 and waited_s >= due_s
+
+
+def is_scoring(ctx: Context) -> bool:
+    """Whether the head is the final model, and the open round only records its held-out loss."""
+    return ctx.round == ctx.head.rules.scoring_round
+
+
+def _has_scores(ctx: Context) -> bool:
+    """Whether the trainers have scored the final model, or have had their time. Each is "ready" after its score."""
+    trainers = (entry for entry in ctx.peer.announced().values() if entry.phase in TRAINING_PHASES)
+    done = [(entry.round, entry.phase) == (ctx.round, "ready") for entry in trainers]
+    return all(done) or monotonic_s() - ctx.open.began_s >= limit_s(ctx.run) + (0 if any(done) else _SCORING_S)
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
@@ -234,7 +251,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
         if (ctx.due.ends_steps or is_called_back) and not has_hurried:
             has_hurried = True
             trainer.hurry()
-        wait_s = _wait_s(ctx, has_update=trainer.offer is not None and not lacks_trainers)
+        wait_s = _wait_s(ctx, has_update=trainer.offer is not None and not (lacks_trainers or is_scoring(ctx)))
         if lacks_trainers:
             wait_s = min(wait_s, poll_s(ctx.run))  # a new announcement wakes nobody
         if wait_s <= 0:
@@ -251,7 +268,7 @@ def takes_updates(ctx: Context) -> bool:
 
 def is_about_due(ctx: Context) -> bool:
     """Whether updates are due within the grace time. Timers of different peers differ a little."""
-    return ctx.due.left_s <= grace_s(ctx.run)
+    return ctx.due.left_s <= grace_s(ctx.run) and not is_scoring(ctx)
 
 
 def _wait_s(ctx: Context, *, has_update: bool) -> float:

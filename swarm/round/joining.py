@@ -19,6 +19,7 @@ from swarm.net.transport import StreamLostError
 from swarm.round.acceptor import highest, may_be_decided
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
+from swarm.round.handover import is_scoring
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import HeldOutScore, Offer
 from swarm.round.replica import Replica
@@ -73,7 +74,8 @@ def _held_out(ctx: Context, scored: HeldOutScore | None) -> tuple[float | None, 
     if scored is None or scored.term != ctx.electorate.term or not ctx.peer.gate.may_tell_loss:
         return None, 0  # after a rollback, the loss may be of a base that was given up
     age = ctx.head.round - scored.round
-    is_told = 0 <= age <= MAX_HELD_OUT_AGE
+    # In the last record, older scores of slow trainers must not outvote that of the final model.
+    is_told = 0 <= age <= (0 if is_scoring(ctx) else MAX_HELD_OUT_AGE)
     return (min(max(0.0, scored.loss), MAX_HELD_OUT), age) if is_told else (None, 0)
 
 

@@ -122,7 +122,7 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.HeldOutLoss():
             if event.round:
                 facts = _with_part(facts, event.round, peer, RoundPart(at=at, held_out=event.loss))
-            return _with_peer(facts, peer, at, held_out=event.loss)
+            return _with_peer(facts, peer, at, held_out=event.loss, held_out_round=event.round)
         case events.PrivacySpent():
             return _with_peer(facts, peer, at, epsilon=event.epsilon, delta=event.delta)
         case events.AttemptStarted():
@@ -162,8 +162,9 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.HardwareFault():
             text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
             return apply(facts, Remark(subject=f"hardware {event.peer}", at=at, text=text))
-        case events.LossJumped():
-            text = warnings.loss_jumped(event.good_round, event.good_loss, event.round, event.loss)
+        case events.LossJumped() | events.LossStalled():
+            words = warnings.loss_jumped if isinstance(event, events.LossJumped) else warnings.loss_stalled
+            text = words(event.good_round, event.good_loss, event.round, event.loss)
             return apply(facts, Remark(subject="held-out loss", at=at, text=text))
         case events.LossRecovered():
             return apply(facts, Remark(subject="held-out loss", at=at, text=""))

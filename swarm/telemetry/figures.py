@@ -24,7 +24,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     counted: int
     loss: float | None = None
     held_out_loss: float | None = None
-    """The loss of the base that this round began from, on text that this peer never trains on."""
+    """The newest loss on text that this peer never trains on, of the base that `held_out_round` made."""
+    held_out_round: int | None = None
     tokens: int = 0
     tokens_per_s: float = 0.0
     sent_bytes: int = 0
@@ -69,6 +70,7 @@ class Tally:
                     counted=len(event.trained),
                     loss=update.loss if with_loss and update is not None and isfinite(update.loss) else None,
                     held_out_loss=self.held_out.loss if with_loss and self.held_out is not None else None,
+                    held_out_round=self.held_out.round if with_loss and self.held_out is not None else None,
                     tokens=0 if update is None else update.tokens,
                     tokens_per_s=self.tokens_per_s,
                     sent_bytes=0 if sent is None else sum(sent.by_kind.values()),

@@ -52,7 +52,8 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     tokens_per_s: float
     loss: float | None
     held_out: float | None = None
-    """The loss of its latest base on text that it never trains on."""
+    """Its newest loss on text that it never trains on, of the base that `held_out_round` made."""
+    held_out_round: int | None = None
     isolation: str
     reach: str
     sent_bytes: int
@@ -205,6 +206,7 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
         tokens_per_s=0.0 if is_silent else float(value_of(facts, "tokens_per_s", float, 0.0)),
         loss=value_of(facts, "loss", float, None),
         held_out=value_of(facts, "held_out", float, None),
+        held_out_round=value_of(facts, "held_out_round", int, None),
         isolation=value_of(facts, "isolation", str, ""),
         reach=value_of(facts, "reach", str, ""),
         sent_bytes=sum(value_of(facts, "bytes_by_kind", dict, {}).values()),

@@ -35,6 +35,20 @@ def loss_jumped(good_round: int, good_loss: float, round_number: int, loss: floa
     )
 
 
+def loss_stalled(good_round: int, good_loss: float, round_number: int, loss: float) -> str:
+    return (
+        f"{ALARM} the held-out loss has stopped falling: {good_loss:.3f} in round {good_round}, {loss:.3f} in round "
+        f"{round_number}. The founder can lower the rate or add text (`tapestry run set`), go back, or finish the run"
+    )
+
+
+def earlier_was_better(round_number: int, loss: float) -> str:
+    return (
+        f"warning: the model of round {round_number} was better, with a held-out loss of {loss:.3f}. "
+        "`tapestry run rollback INVITE --identity KEY` lists the rounds that the founder can still go back to"
+    )
+
+
 def owner_refused(peer: str, reason: str, round_number: int) -> str:
     return (
         f"round {round_number}: refused a wrong mean of …{peer[-8:]} ({reason}). Its owner should test its memory and "

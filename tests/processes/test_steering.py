@@ -40,6 +40,9 @@ def test_set_ban_and_finish(tmp_path: Path) -> None:
         assert bo.end() == 1 and "banned it: it sends noise" in bo.stderr
 
         last = done("run", "finish", *key, "--rounds", 2)["last_round"]
+        server.wait_for(events.RunEnded)
+        assert done("export", run.invite, "--out", tmp_path / "at-once")["round"] == last
+        assert server.end(signal.SIGTERM) == 0
         for peer in (ada, server):
             assert peer.end() == 0, peer.stderr
             assert f"the final model, of round {last}, is verified" in peer.stdout + peer.stderr
@@ -85,7 +88,8 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         assert digests[first - 1] != digests[first - 2] and digests[first + 6] == digests[first + 5]
 
         last = done("run", "finish", *key, "--now")["last_round"]
-        assert (volunteer.end(), server.end()) == (0, 0), volunteer.stderr
+        assert (volunteer.end(), server.end(signal.SIGTERM)) == (0, 0), volunteer.stderr
+        assert [(each.round, each.is_final) for each in server.happened(events.FinalLoss)] == [(last - 1, True)]
         server = start("server", *shlex.split(made["next"])[1:], "--json")
         late_comer = start("late", "join", entrance_of(server)["invite"])
         assert late_comer.end() == 0 and f"the final model, of round {last}," in late_comer.stdout, late_comer.stderr

@@ -4,7 +4,7 @@ import asyncio
 import shlex
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -72,6 +72,15 @@ def bootstrap(
     ] = None,
     checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
     memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
+    stay: Annotated[bool, typer.Option("--stay", help="Go on after the run's finish, and give its model.")] = False,
+    hook: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COMMAND|URL",
+            envvar="TAPESTRY_HOOK",
+            help="Gets alarms, pauses and the coming decay: a command as text on its input, a URL as a JSON POST.",
+        ),
+    ] = None,
     plain: Annotated[bool, typer.Option("--plain", help="Only let peers in: keep no model, and do not vote.")] = False,
     anyway: Annotated[
         bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
@@ -96,6 +105,8 @@ def bootstrap(
 
     from bootstrap.node import BootstrapNode, Entrance
     from peers.cli.bootstrap.draft import serve_draft
+    from peers.cli.bootstrap.hook import Hook, parse_hook
+    from peers.cli.bootstrap.notices import Notices
     from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary, limits_of
     from peers.models.lora.frozen_sources import point_to_frozen
     from peers.running.visiting import run_until_signal
@@ -109,12 +120,14 @@ def bootstrap(
     from swarm.node.discovery.network import open_network
     from swarm.node.lifecycle.config import NodeConfig
     from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
+    from swarm.node.provided import Hosting
     from swarm.storage.store import DiskStore
 
     keep_freed_chunks()
     leave_imports_out_of_collections()
     address = parse_listen_address(listen)
     chosen = parse_announced(announce or ())
+    founder = Hook(parse_hook(hook), _say) if hook else None
     budget_bytes, granted_bytes = options.checkpoint_bytes(checkpoint_disk), options.memory_limit_bytes(memory_gb)
     founded, was_draft = charter.with_name(paths.BOOTSTRAP_KEY_NAME), is_draft(charter)
     if was_draft:
@@ -134,10 +147,15 @@ def bootstrap(
     key = identity or (founded if founded.exists() else folder / paths.IDENTITY_NAME)
     me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
     run, ended = Run(verify_charter(signed)), list[events.RunEnded]()
+    notices = founder and Notices(run.charter.run.name, founder.tell)
 
     def log(event: events.AnyEvent) -> None:
         if isinstance(event, events.RunEnded):
             ended.append(event)
+        elif isinstance(event, events.RolledBack):
+            ended.clear()
+        if notices:
+            notices.see(event)
         _log(me, event)
 
     joins = ways_in(join or (), run.id).addresses
@@ -152,8 +170,8 @@ def bootstrap(
         granted_bytes=granted_bytes,
     )
     is_peer = is_auxiliary(start, _say)
-    if (join or budget_bytes is not None) and not is_peer:
-        option = "--join" if join else "--checkpoint-disk"
+    if (join or hook or budget_bytes is not None) and not is_peer:
+        option = "--join" if join else "--hook" if hook else "--checkpoint-disk"
         raise UsageError(f"{option} is for an auxiliary peer, and this node only lets peers in: leave it out")
     # A second start must not touch the files that a running peer is writing.
     lock_fd = StateLock(folder).descriptor if is_peer else -1
@@ -213,8 +231,8 @@ def bootstrap(
             placement=start.needs.placement,
             lock_fd=lock_fd,
         )
-        with outlasting_output():
-            serve(config, list(served.values()), open_door, log)
+        with outlasting_output(), founder or nullcontext():
+            serve(config, Hosting(list(served.values()), stays=stay, watch=notices and notices.watch), open_door, log)
             if ended:
                 _say(final_model(folder, ended[0])[1])
                 _say("the same command starts this node again: it then gives the model to `export` and to late peers")

@@ -14,6 +14,7 @@ from swarm.charter import proposal
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.errors import UsageError
+from swarm.telemetry.warnings import earlier_was_better
 
 USUAL_SHARE = 0.1
 """Of the rounds so far."""
@@ -52,7 +53,8 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     span = _usual_span(charter, end.round) if span is None else span
     # The rounds count from the record that began the decay, so that the rate does not begin at its peak again.
     made = end.round - end.rules.finish_from + 1 if end.rules.finish_from else 0
-    final_rounds = made + span if span else 0
+    is_scored = bool(charter.data.corpora)  # in one more round, without updates
+    final_rounds = made + span + is_scored if span else 0
     if final_rounds == charter.run.final_rounds:
         return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
     reason = f"the run finishes after {counted(span, 'more round')}" if span else "the run goes on"
@@ -66,11 +68,18 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
         outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds{takes}")
     if span and unix_s() + (span - 1) * charter.training.round_seconds > max(unix_s(), charter.run.expires) + 1:
         raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
+    if span and is_scored and (curve := steering.curve()).recent:
+        (scored, loss), better = curve.recent[-1], curve.better
+        newest = f"the held-out loss is {loss:.3f} after round {scored}, and the run stands at round {end.round}"
+        outcome.add(newest, held_out=loss, held_out_round=scored, better_round=better and better[0])
+        if better is not None:
+            outcome.add(earlier_was_better(*better))
+        outcome.add("the last round takes no updates: the trainers that are online score the final model in it")
     await enact(at, steering, [amendment], outcome)
     if span:
         outcome.add(
-            "then every peer writes the model to final-model in its state folder, and ends. So does the server: "
-            "started again, it gives the model to `tapestry export` and to peers that were off"
+            "then every peer writes the model to final-model in its state folder, and ends. A server with --stay "
+            "goes on to give the model to `tapestry export` and to peers that were off"
         )
     return outcome
 

@@ -9,14 +9,17 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from peers.cli.charter.restart import fields_of
 from peers.cli.output import JsonFlag
+from peers.cli.run.set_ import SetOptions, amended
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_founder, sign_here, visit
 from peers.terminal.figures import counted, in_time
+from swarm.charter import proposal
 from swarm.charter import restart as restarts
 from swarm.charter.restart import MAX_RESTART_ROUND, SignedRestart
-from swarm.errors import UsageError
+from swarm.errors import TapestryError, UsageError
 
 if TYPE_CHECKING:
     from swarm.observer.rollback import Rollback
@@ -71,16 +74,20 @@ def rollback(
         int | None,
         typer.Option(metavar="N", min=1, max=MAX_RESTART_ROUND, help="Go back to the newest state before round N."),
     ] = None,
+    keep_rate: Annotated[
+        bool, typer.Option("--keep-rate", help="Keep a learning rate that was raised after that round.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Take the model back to an earlier round. Without --round and --before, list what can be restored.
 
-    All later rounds are given up for good. Bans and amendments stay in force, so ban the cause of a damage first.
+    All later rounds are given up for good, and so is a learning rate that was raised in them. Bans and other
+    amendments stay in force, so ban the cause of a damage first.
     """
     if round_number is not None and before is not None:
         raise UsageError("give --round or --before, not both")
     wanted = round_number if before is None else before - 1
-    work = _list if wanted is None else partial(_go_back, wanted, or_earlier=before is not None)
+    work = _list if wanted is None else partial(_go_back, wanted, or_earlier=before is not None, keep_rate=keep_rate)
     visit(invite, identity, check_founder, work).show(as_json=as_json)
 
 
@@ -112,23 +119,53 @@ async def _list(at: Visit) -> Outcome:
     return Outcome(document, lines)
 
 
-async def _go_back(wanted: int, at: Visit, *, or_earlier: bool) -> Outcome:
+async def _go_back(wanted: int, at: Visit, *, or_earlier: bool, keep_rate: bool = False) -> Outcome:
     from swarm.observer.rollback import GoneError
 
-    found = await rollback_of(at)
+    found, outcome = await rollback_of(at), Outcome()
     for tries_left in reversed(range(_TRIES)):
         restart = await found.plan(wanted, or_earlier=or_earlier)
+        # The rate comes first: otherwise the first round after the rollback would do the damage again.
+        if not keep_rate and (rate := found.rate_in(restart.round)) < found.rate:
+            epoch = await _lower_rate(at, rate, outcome)
+            await found.look()
+            restart = replace(restart, epoch=max(restart.epoch, epoch))
         signed = await sign_here(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
         if isinstance(signed, Outcome):
-            signed.lines[0] = f"rollback to round {restart.round}: {signed.lines[0]}"
-            signed.add(round=restart.round)
-            return signed
+            first, *rest = signed.lines
+            outcome.add(f"rollback to round {restart.round}: {first}", *rest, round=restart.round, **signed.fields)
+            return outcome
         try:
-            return await deliver_rollback(found, *signed)
-        except GoneError:  # rounds go on, and peers thin their checkpoints
-            if not tries_left:
+            done = await deliver_rollback(found, *signed)
+            return Outcome(done.fields | outcome.fields, outcome.lines + done.lines)
+        except TapestryError as error:
+            if not (tries_left and isinstance(error, GoneError)):  # rounds go on, and peers thin their checkpoints
+                for line in outcome.lines:
+                    error.add_note(f"in spite of this error, {line}")
                 raise
     raise AssertionError("the last try returns or raises")
+
+
+async def _lower_rate(at: Visit, rate: float, outcome: Outcome) -> int:
+    """Hands the peers an amendment with this rate, or proposes it. Returns its epoch; 0 if there can be none."""
+    from swarm.observer.steering import Steering
+
+    steering = Steering(at.entrance, at.say)
+    await steering.look()
+    rules = steering.rules
+    raised = rules.charter.training.inner_lr
+    if at.key.peer_id not in rules.voters or steering.awaits_amendment or raised <= rate:
+        return 0
+    change = f"the learning rate goes back from {raised:g} to {rate:g}"
+    amendment = proposal.next_epoch(rules, amended(rules.charter, SetOptions(inner_lr=rate)), change)
+    signed = await sign_here(at, [amendment], rules)
+    if isinstance(signed, Outcome):
+        line = signed.fields["next"]
+        outcome.add(f"{change} if other members sign that, best before the rollback: {line}", rate_next=line)
+    else:
+        await steering.deliver(signed)
+        outcome.add(change)
+    return amendment.amendment.epoch
 
 
 async def deliver_rollback(found: "Rollback", document: bytes) -> Outcome:
@@ -136,16 +173,21 @@ async def deliver_rollback(found: "Rollback", document: bytes) -> Outcome:
     committed = await found.deliver(document)
     figures = found.figures([restart.round, head])
     lost_rounds, lost_tokens = head - restart.round, figures[head].tokens - figures[restart.round].tokens
-    fields = {"committed": committed, "lost_rounds": lost_rounds, "lost_tokens": lost_tokens}
+    fields = {"committed": committed, "lost_rounds": lost_rounds, "lost_tokens": lost_tokens, "inner_lr": found.rate}
     lines = [
         f"the run went back to round {restart.round}, and has committed round {committed} on top of it",
         f"given up: {counted(lost_rounds, 'round')} with {counted(lost_tokens, 'token')}, and any after round {head}",
-        "peers that are away follow when they return; bans and amendments stay in force",
+        "peers that are away follow when they return; bans and other amendments stay in force",
     ]
     if found.is_finishing:
         lines.append(
             "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"
         )
+    lower, then = "`tapestry run set INVITE --identity KEY --inner-lr X` lowers it", found.rate_in(restart.round)
+    if found.rate > then:
+        lines.append(f"warning: the raised learning rate of {found.rate:g} stays, and that round had {then:g}: {lower}")
+    elif found.rate > (first := found.rate_in(0)):  # a raise may have come shortly before its damage showed
+        lines.append(f"the learning rate had risen from {first:g} to {found.rate:g} before that round: {lower}")
     if silent := sorted(found.witnesses.difference(restart.witnesses, restart.peers)):
         lines.append(f"witnesses that did not answer, and vote no more: {', '.join(silent)}")
     return Outcome(fields_of(restart) | {"voters": list(restart.peers), "lost_witnesses": silent} | fields, lines)

@@ -77,7 +77,13 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     updated: int
     """These three are Unix seconds."""
     loss: float | None
+    loss_round: int | None = None
+    is_loss_old: bool = False
+    """Whether a newer score is overdue. In a run that is over: whether the model has changed since."""
+    better: Loss | None = None
+    """In a run that is over, an earlier model with a lower loss."""
     alarm: Jump | None
+    stall: Jump | None = None
     curve: tuple[Loss, ...]
     rollbacks: tuple[Rollback, ...]
     peers: int
@@ -113,6 +119,10 @@ def figures_of(
     curve = Curve()
     for point in sums.points:
         curve = curve.with_loss(point.round, point.loss)
+    is_over = state in ("finished", "expired")
+    # A score is due in each pass over the fragments, and a slow trainer states it up to a pass later.
+    usual_age = 0 if is_over else 2 * charter.training.fragments
+    better = (Loss(*point) for point in sums.points if is_over and (point.round, point.loss) == curve.better)
     return Figures(
         run_id=rules.run_id,
         name=printable(charter.run.name),
@@ -130,7 +140,11 @@ def figures_of(
         expires=charter.run.expires,
         updated=int(now_s),
         loss=round(sums.points[-1].loss, 4) if sums.points else None,
+        loss_round=curve.round if sums.points else None,
+        is_loss_old=bool(sums.points) and now.trained_round - curve.round > usual_age,
+        better=next(better, None),
         alarm=curve.jump,
+        stall=curve.stall,
         curve=thinned(sums.points, MOST_POINTS),
         rollbacks=tuple(
             Rollback(each.round, each.tokens, each.lost_rounds, each.lost_tokens, thinned(each.lost_points, 24))

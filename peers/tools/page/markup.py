@@ -172,18 +172,30 @@ def _all_credit(figures: Figures) -> str:
 
 
 def _alarm(figures: Figures) -> str:
-    if (jump := figures.alarm) is None:
+    if (jump := figures.alarm) is not None:
+        title = "The held-out loss has jumped"
+        text = f"""<p>It went from {jump.good_loss:.2f} after round {jump.good_round:,} to {jump.loss:.2f} after round \
+{jump.round:,}. The founder can go back:</p><code>tapestry run rollback INVITE <span>--identity KEY</span> \
+<span>--before {jump.before}</span></code>"""
+    elif (better := figures.better) is not None:
+        title = "An earlier model was better"
+        text = f"<p>After round {better.round:,}, the held-out loss was {better.loss:.3f}.</p>"
+    elif (stall := figures.stall) is not None and not figures.is_over:
+        title = "The held-out loss has stopped falling"
+        text = f"<p>It was {stall.good_loss:.3f} after round {stall.good_round:,}, and has not improved since.</p>"
+    else:
         return ""
-    return f"""<section id="alarm" role="alert"><h2>The held-out loss has jumped</h2>
-<p>It went from {jump.good_loss:.2f} after round {jump.good_round:,} to {jump.loss:.2f} after round {jump.round:,}. \
-The founder can go back:</p><code>tapestry run rollback INVITE <span>--identity KEY</span> \
-<span>--before {jump.before}</span></code></section>"""
+    return f'<section id="alarm" role="alert"><h2>{title}</h2>{text}</section>'
 
 
 def _tiles(figures: Figures) -> str:
-    loss, since = "\N{EN DASH}", "none on record"
+    label, loss, since = "Held-out loss", "\N{EN DASH}", "none on record"
     if figures.loss is not None:
-        loss, since = f"{figures.loss:.3f}", f"from {figures.curve[0].loss:.3f}"
+        first, last = figures.curve[0], figures.curve[-1]
+        loss, since = f"{figures.loss:.3f}", f"in round {last.round:,}, from {first.loss:.3f} in round {first.round:,}"
+        if figures.is_loss_old:
+            why = "the final model has no score" if figures.is_over else f"the run is at round {figures.round:,}"
+            label, since = "Old held-out loss", f"in round {last.round:,}; {why}"
     of_plan, plan_bar = f"in {counted(figures.round, 'round')}", ""
     if figures.planned_tokens:
         share = figures.tokens / figures.planned_tokens
@@ -195,7 +207,7 @@ def _tiles(figures: Figures) -> str:
     if figures.is_over:
         time, time_bar = ("Rounds", f"{figures.round:,}", f"since {in_date(figures.created)}"), ""
     tiles = (
-        ("Held-out loss", loss, since, ""),
+        (label, loss, since, ""),
         ("Tokens", in_short(figures.tokens), of_plan, plan_bar),
         (*time, time_bar),
         ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", ""),

@@ -299,6 +299,8 @@ class Node:
         if not self._config.has_trainer and payload.member != OPEN_MEMBER:
             engine.hosted = HostedCorpora(self._state / HOSTED_NAME, engine.giver, lambda: run_now().rules, self._say)
             works.append(engine.hosted.keep())
+        if self._hosting is not None and self._hosting.watch is not None:
+            works.append(self._hosting.watch(engine))
         for work in works:
             self._keeping.append(asyncio.create_task(work))
             self._stack.callback(self._keeping[-1].cancel)
@@ -332,6 +334,10 @@ class Node:
         if self._private is not None:
             await self._private.heed_records(engine.load_record, engine.head.round, self._identity.peer_id)
         await engine.run(link, self._config.max_rounds)
+        if self._hosting is not None and self._hosting.stays and (ended := handover.ended(engine.ctx)) is not None:
+            engine.checkpoints.keep_state(engine.head)
+            self._sink(ended)
+            await self._rounds(engine, link)
 
     def _sink(self, event: events.AnyEvent) -> None:
         self._log(event)

@@ -204,6 +204,8 @@ class NodeEnd:
         order = messages.Base(
             self._round, seconds, decay, keeps, is_fresh, since_s=since_s, inner_lr=rate, outer_step=head.step
         )
+        if self._round == head.rules.scoring_round:
+            order = msgspec.structs.replace(order, seconds=0.0, is_final=True)
         self._giving = asyncio.create_task(self._give_base(order, head.record_digest, head.base_N.pin()))
         return self._update
 

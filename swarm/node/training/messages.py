@@ -158,6 +158,8 @@ class Base(Message, frozen=True):
     """The peak rate in force, if members have amended it."""
     outer_step: OuterStep | None = None
     """From the last record, under an adaptive schedule."""
+    is_final: bool = False
+    """Whether this is the run's final model. The trainer scores it before its update, which no round will take."""
 
 
 class Release(Message, frozen=True):

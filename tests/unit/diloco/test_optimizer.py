@@ -787,3 +787,27 @@ def test_no_update_leaves_before_the_loop_has_saved_its_position(model: nn.Modul
         node.trainer.send = lambda message: (order.append(type(message).__name__), send(message))
         train(model, optimizer, 2 * DILOCO.inner_steps)
     assert [each for each in order if each != "Progress"] == ["saved", "UpdateMade"] * 2
+
+
+@pytest.mark.parametrize(("fragments", "due"), [(1, [2, 4, 5, 8, 9]), (3, [4, 8, 9])])
+def test_a_slow_trainer_scores_each_pass_and_the_final_model(
+    fragments: int, due: list[int], model: nn.Module, node: FakeNode
+) -> None:
+    """Every update is due as its base arrives, and some bases never come."""
+
+    def score() -> None:
+        if (weights_N := optimizer.of_base(vector_of)) is not None:
+            assert (weights_N == optimizer.round).all(), "the base alone, without the steps on top"
+            scored.append(optimizer.round)
+
+    scored: list[int] = []
+    node.give_base(1, np.ones(node.elements))
+    training = Training(inner_steps=6, fragments=fragments, waits=False, round_seconds=1.0)
+    optimizer = SwarmOptimizer(model, adamw(model), node.trainer, node.shared, training, chunk_elements=8)
+    optimizer.at_final_base = score
+    for number in (2, 4, 5, 8, 9):
+        score()
+        node.put(number)
+        node.send(Base(number, 0.0, keeps=True, is_final=number == 9))
+        train(model, optimizer, 1)
+    assert scored == [1, *due]

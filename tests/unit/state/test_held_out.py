@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import reduce
 from random import Random
 
@@ -36,7 +37,26 @@ def test_a_noisy_fall_raises_no_alarm() -> None:
     random, seen = Random(0), Curve()
     for number in range(5000):
         seen = seen.with_loss(number, 2.0 + 9.0 / (1 + number) ** 0.4 + random.gauss(0.0, 0.03))
-        assert seen.jump is None
+        assert seen.jump is None and seen.stall is None
+
+
+def test_an_old_score_is_not_taken_for_a_new_one() -> None:
+    both = replace(roster(9), seats=roster(9, 3.0, age=4).seats + roster(9, 5.0).seats)
+    assert loss_in(both) == (8, 5.0)
+
+
+@pytest.mark.parametrize(("slope", "within"), [(0.0, 260), (0.002, 40)])
+def test_a_loss_that_stands_still_or_creeps_raises_an_alarm_until_it_falls(slope: float, within: int) -> None:
+    losses = [2.0 + 9.0 / (1 + number) ** 0.4 for number in range(1000)]
+    losses += [losses[-1] + slope * number for number in range(within)]
+    seen = curve(losses)
+    assert seen.jump is None and seen.stall is not None and 975 < seen.stall.good_round < 1000
+    assert curve([*losses, *[2.5] * 4]).stall is None
+
+
+def test_a_peer_that_starts_finds_an_old_stall() -> None:
+    assert curve_at(lambda number: roster(number, 2 + 9 / min(number, 9000) ** 0.4), 26_000).stall is not None
+    assert curve_at(lambda number: roster(number, 2 + 9 / number**0.4), 26_000).stall is None
 
 
 def test_one_false_low_claim_raises_no_alarm() -> None:

@@ -44,7 +44,7 @@ def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
     printed = json.loads(_found(tmp_path / "my run", "--config", config, "--open", "--json"))
     charter = verify_charter(files.read(tmp_path / "my run" / "charter.toml"))
     assert printed["run_id"] == run_id(charter) and printed["parameters"] == charter.model.parameters
-    assert printed["next"] == f"tapestry bootstrap --charter '{tmp_path}/my run/charter.toml'"
+    assert printed["next"] == f"tapestry bootstrap --stay --charter '{tmp_path}/my run/charter.toml'"
     assert charter.admission.kind == "open" and (charter.quorum.kind, charter.weights.policy) == ("committee", "tokens")
     of_node = passport.decode((tmp_path / "my run" / "bootstrap.passport").read_bytes())
     for now_s in (charter.run.expires - 1, charter.run.expires + 10**8):  # an amendment may extend the run
@@ -75,7 +75,7 @@ def test_a_members_run_takes_the_key_that_its_founder_has(tmp_path: Path, config
     charter = verify_charter(files.read(tmp_path / "run" / "charter.toml"))
     assert charter.admission.kind == "member" and [member.key for member in charter.members] == [mine.peer_id]
     assert "the run ends after 90 days, on 20" in printed and " kB each way a round, under 1 s at " in printed
-    assert printed.splitlines()[-1] == f"tapestry bootstrap --charter {tmp_path}/run/charter.toml"
+    assert printed.splitlines()[-1] == f"tapestry bootstrap --stay --charter {tmp_path}/run/charter.toml"
     assert sorted(os.listdir(tmp_path)) == ["mine.key", "model.json", "run"]
 
 

@@ -10,9 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from peers.terminal.figures import in_percent, in_short
-from peers.tools.page.figures import Loss
+from peers.tools.page.figures import Loss, State, figures_of
 from peers.tools.page.markup import TOP_PEERS, chart, files_of
-from tests.unit.peers.page.made_up import HOSTILE, figures, peer_id
+from peers.tools.page.sums import Share, Sums
+from swarm.charter.epochs import Rules
+from tests.simulation import CREATED_S, make_charter
+from tests.unit.peers.page.made_up import HOSTILE, Chain, figures, peer_id
 
 
 class Parsed(HTMLParser):
@@ -97,3 +100,26 @@ def test_numbers_are_short_and_never_claim_too_much() -> None:
         "1.23 B",
     ]
     assert [in_percent(share) for share in (0, 1e-5, 0.042, 0.999, 1.2)] == ["0%", "<0.1%", "4.2%", "99%", "100%"]
+
+
+@pytest.mark.parametrize(
+    ("losses", "state", "shown"),
+    [
+        ([3.85, 3.78], "training", "3.780</b>in round 1, from 3.850 in round 0"),
+        (
+            [3.85, 3.78, None, None],
+            "training",
+            "Old held-out loss</dt><dd><b>3.780</b>in round 1; the run is at round 4",
+        ),
+        ([3.85, 3.78], "finished", "in round 1; the final model has no score"),
+        ([3.85, 3.78, 4.04], "finished", "An earlier model was better</h2><p>After round 1,"),
+        ([3.85] * 8, "training", "has stopped falling"),
+    ],
+)
+def test_the_loss_names_its_round_and_its_troubles(losses: list[float | None], state: State, shown: str) -> None:
+    chain, sums = Chain(), Sums("")
+    for loss in losses:
+        chain.grow([Share(peer_id(0), 10, "open", "")], loss)
+    sums.extend(chain.records, 100)
+    made = figures_of(sums, Rules.genesis(make_charter(1)), {}, state=state, invite=None, now_s=CREATED_S)
+    assert shown in files_of(made)["index.html"].decode()

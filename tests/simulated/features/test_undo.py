@@ -1,0 +1,139 @@
+"""A rollback takes a raised rate back, the final model is scored, and the founder's hook hears of trouble."""
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from peers.cli.bootstrap import notices
+from peers.cli.run import restart, sign
+from peers.cli.run.finish import finish_run
+from peers.cli.run.set_ import SetOptions, set_values
+from swarm import events
+from swarm.charter import proposal
+from swarm.charter.manifest import Data, Founders
+from swarm.storage.head import Head
+from swarm.storage.tokens import TokensOnRecord
+from tests.governing import changed
+from tests.simulated.features.test_loss_alarm import TEXT
+from tests.simulated.features.test_steering import has_ended
+from tests.simulated.home import ROUND_S, context, end, home_run, more_rounds, until
+from tests.simulated.steering import command
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
+
+WITH_TEXT = changed(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,)), model={"tokenizer_digest": "cd" * 32})
+
+
+@pytest.fixture(autouse=True)
+def _simulated_date() -> Iterator[None]:
+    with patch("peers.cli.run.finish.unix_s", lambda: CREATED_S):
+        yield
+
+
+def rate_on_record(sim: Simulation) -> float:
+    return context(sim, 0).head.rules.charter.training.inner_lr
+
+
+@pytest.mark.parametrize(
+    ("new", "keep_rate", "left"), [(0.01, False, 0.002), (0.01, True, 0.01), (0.001, False, 0.001)]
+)
+def test_a_rollback_takes_back_a_raised_rate(new: float, keep_rate: bool, left: float) -> None:
+    async def main() -> None:
+        sim = await home_run(2, rounds=1)
+        carried = (await command(sim, partial(set_values, SetOptions(inner_lr=new)))).fields["from_round"]
+        await more_rounds(sim, 1)
+        said = await command(sim, partial(restart._go_back, carried, or_earlier=False, keep_rate=keep_rate))
+        assert said.fields["inner_lr"] == rate_on_record(sim) == left
+        assert context(sim, 0).head.rules.since <= carried + 1, "the first record after the rollback has the rate"
+        assert any("raised learning rate" in line for line in said.lines) == keep_rate
+        await more_rounds(sim, 1)
+        await sim.finish()
+        assert not sim.errors
+
+    run_virtual(main())
+
+
+def test_members_sign_the_lower_rate_and_then_the_rollback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def signing(work: Any, line: Any) -> Any:
+        file = Path(line.split()[-1])
+        return partial(work, proposal.decode(file.read_bytes()), file)
+
+    async def main() -> None:
+        founders = Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:2]), threshold=2)
+        charter = changed(make_charter(3, members=3), founders=founders, governance={"amend_threshold": 2})
+        sim = await home_run(2, rounds=2, charter=clocked(charter, ROUND_S, kind="majority"))
+        said = (await command(sim, partial(set_values, SetOptions(inner_lr=0.01)))).fields
+        await command(sim, signing(sign.sign_documents, said["next"]), member=1)
+        said = (await command(sim, partial(restart._go_back, 2, or_earlier=False))).fields
+        await command(sim, signing(sign.sign_documents, said["rate_next"]), member=1)
+        done = await command(sim, signing(sign.sign_restart, said["next"]), member=1)
+        assert done.fields["in_force"] and rate_on_record(sim) == 0.002
+        await sim.finish()
+
+    monkeypatch.chdir(tmp_path)
+    run_virtual(main())
+
+
+def scores_each_base(sim: Simulation, number: int, last_s: float) -> None:
+    """The loss is lowest after round 3. Scoring the final model takes `last_s`."""
+    training = sim.peers[number].engine.training
+    next_offer = training.updates.next_offer
+
+    async def scored_first(head: Head) -> Any:
+        await asyncio.sleep(last_s * (head.round + 1 == head.rules.scoring_round))
+        training.scored(head.round, 3 + abs(head.round - 3) / 64)
+        return await next_offer(head)
+
+    training.updates.next_offer = scored_first
+
+
+@pytest.mark.parametrize(("round_s", "trainers_stay"), [(ROUND_S, True), (0, True), (ROUND_S, False)])
+def test_the_last_record_waits_for_the_score_of_the_final_model(round_s: float, trainers_stay: bool) -> None:
+    async def main() -> None:
+        charter = clocked(WITH_TEXT, round_s)
+        sim = await home_run(2, behind_nat=[1, 2], rounds=1, charter=charter)
+        scores_each_base(sim, 1, 5 * ROUND_S)
+        scores_each_base(sim, 2, 1e6)
+        await sim.until_round(5)
+        said = await command(sim, partial(finish_run, 1))
+        assert said.fields["better_round"] == 3 and any("round 3 was better" in line for line in said.lines)
+        for number in () if trainers_stay else (1, 2):
+            sim.kill(number)
+        await until(lambda: has_ended(sim, 0))
+        (final,), last = sim.peers[0].of(events.FinalLoss), said.fields["last_round"]
+        assert sim.decided(0, last).value.is_empty and final.better == (3, 3.0)
+        assert final.is_final == (final.round == last - 1) == trainers_stay
+        await sim.finish()
+        assert not sim.errors
+
+    run_virtual(main())
+
+
+def test_the_founder_hears_of_a_stall_the_decay_and_a_pause() -> None:
+    async def main() -> None:
+        charter = clocked(WITH_TEXT, ROUND_S)
+        sim, told = await home_run(1, behind_nat=[1], rounds=2, charter=charter), list[notices.Notice]()
+        scores_each_base(sim, 1, 0)
+        engine, server = sim.peers[0].engine, notices.Notices("spring", told.append)
+        watching = asyncio.create_task(server.watch(engine))
+        tokens = TokensOnRecord(charter, engine.load_record).at(engine.head.round, engine.head.record_digest)
+        await command(sim, partial(set_values, SetOptions(tokens=6 * tokens)))
+        await sim.until_round(13)
+        for event in 2 * sim.peers[0].of(events.LossStalled):
+            server.see(event)
+        sim.kill(1)
+        await until(lambda: told[-1].kind == "paused")
+        await sim.start(1, dialable=False)
+        await until(lambda: told[-1].kind == "resumed")
+        assert [each.kind for each in told] == ["started", "decay", "decay", "alarm", "paused", "resumed"]
+        assert " away" in told[1].text and "has begun" in told[2].text and "stopped falling" in told[3].text
+        watching.cancel()
+        await end(sim)
+
+    with patch.object(notices, "_LEAST_PAUSE_S", 60.0):
+        run_virtual(main())
