@@ -135,5 +135,8 @@ def test_the_founder_hears_of_a_stall_the_decay_and_a_pause() -> None:
         watching.cancel()
         await end(sim)
 
-    with patch.object(notices, "_LEAST_PAUSE_S", 60.0):
+    async def at_once(work: Any, *arguments: Any) -> Any:
+        return work(*arguments)  # virtual time does not wait for a thread
+
+    with patch.object(notices, "_LEAST_PAUSE_S", 60.0), patch("asyncio.to_thread", at_once):
         run_virtual(main())
