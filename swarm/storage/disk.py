@@ -162,7 +162,8 @@ def sync_folder(folder: Path) -> None:
 def remove_half_written(folder: Path) -> None:
     """Removes files that a crash left half written. Raises OSError."""
     for path in folder.glob("*.new"):
-        path.unlink()
+        if not path.is_dir():  # the folder of a killed final export, which the next one empties
+            path.unlink()
 
 
 def _sync(path: Path) -> None:
