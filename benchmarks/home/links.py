@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from benchmarks.home.day import Host
 from swarm.clock import monotonic_s
+from swarm.net.tcp.stripes import MAX_STRIPES
 
 DHT, RELAYED, TEXT = b"DHT", b"RelayData", b"Text"
 REDUCED = (b"Part", b"Sum", b"ChunkResult")
@@ -24,7 +25,6 @@ _CORE_BPS = 470e6
 """Parts and means that one core encodes, checks or sums. `peers.founding.recipe` has 24 ns for a parameter that another
 peer owns. In that time a node sends and receives it as int2 and as int3, which makes 1.3 bytes."""
 _SEGMENT_BITS = 8 * 1448
-_LANE_CONNECTIONS = 1
 
 Done = Callable[[], None]
 
@@ -34,7 +34,7 @@ def congestion_limit_bps(loss: float, round_trip_s: float, *, is_lane: bool) -> 
 
     Every machine has CUBIC, which under such loss follows the formula for Reno (Mathis et al., 1997).
     """
-    return (_LANE_CONNECTIONS if is_lane else 1) * _SEGMENT_BITS / round_trip_s * math.sqrt(1.5 / loss)
+    return (MAX_STRIPES if is_lane else 1) * _SEGMENT_BITS / round_trip_s * math.sqrt(1.5 / loss)
 
 
 class Direction:
