@@ -48,6 +48,8 @@ _CANCELLED = 1e-4
 """A mean below this share of its updates' length is mostly rounding, and agrees with nothing."""
 _MOST_LOSS, _MOST_LOSS_ALONG = 0.5, 0.15
 """An auxiliary peer's earlier loss is in no update. It may be this share of a checked mean, and this much along it."""
+_OWN_AGREEMENTS, _NEAR_LIMIT = (0.65, 1.5), 0.7
+"""An owner keeps its encoded mean in this range, or above that share of its limit. `is_proof` allows a little more."""
 _SAME_PRODUCT = 1e-3
 """Two machines' inner products differ by less than this share of the product of the lengths."""
 _FLOAT = np.dtype("<f4")
@@ -130,10 +132,13 @@ class Inspector:
         self.own_fault = ""
         """The first wrong result of this peer itself, in words."""
 
-    def bounded(self, chunk: int, taken: ClosedSum, rounding: Rounding | None, share: float = 1.0) -> ClosedSum:
+    def bounded(
+        self, chunk: int, taken: ClosedSum, rounding: Rounding | None, share: float = 1.0, codec: Codec | None = None
+    ) -> ClosedSum:
         """Brings a closed sum within the limits, in place. Zeros in a busy chunk count no update.
 
         A mean that is far longer than its updates is this machine's own fault. It stays as it is, so that it is found.
+        `codec` will encode it; that of results by default.
         """
         bitmap, mean_n = self.roster.bitmap(taken.counted), taken.values_n
         rms, most = rms_of(mean_n), self.limits.most_rms(chunk, bitmap)
@@ -141,6 +146,7 @@ class Inspector:
             return taken
         if self.run.checks_means and rms < _CANCELLED * taken.length_of_updates / math.sqrt(mean_n.size):
             mean_n[:] = rms = 0.0
+        true_n = mean_n.copy() if self.run.checks_means else None
         if rounding is not None and taken.counted:
             rounding.add_loss(chunk, lost_n := np.zeros_like(mean_n), share)
             if not self.run.checks_means or _is_minor(lost_n, mean_n + lost_n):
@@ -148,6 +154,8 @@ class Inspector:
             rms = rms_of(mean_n)
         if rms > most:
             np.multiply(mean_n, np.float32(most / rms), out=mean_n)
+        if true_n is not None:
+            _keep_agreement(true_n, mean_n, codec or self.run.result_codec, most)
         is_zero = min(rms, most) < _ZEROED * self.limits.least_rms(chunk, bitmap)
         return ClosedSum(frozenset(), np.zeros_like(mean_n)) if is_zero else taken
 
@@ -260,6 +268,17 @@ class Inspector:
         if plan.owner(plan.root, chunk, frozenset()) == seat:
             return True
         return plan.owner(plan.root, chunk, plan.root.seats - {seat}) == seat
+
+
+def _keep_agreement(true_n: Vector, mean_n: Vector, codec: Codec, most_rms: float) -> None:
+    """Rescales a mean in the rare case that quantising would make it fail: few bits shrink a sparse one by a third."""
+    codec.decode_into(codec.encode(mean_n), sent_n := scratch(mean_n.size), is_checked=True)
+    if (rms := rms_of(sent_n)) > ZERO_RMS / 2:
+        agreement, (least, most) = float(np.dot(true_n, sent_n)) / (rms * rms * sent_n.size), _OWN_AGREEMENTS
+        if agreement < least:
+            mean_n *= np.float32(agreement / least)
+        elif agreement > most:
+            mean_n *= np.float32(max(1.0, min(agreement / most, _NEAR_LIMIT * most_rms / rms)))
 
 
 def _is_minor(lost_n: Vector, with_loss_n: Vector) -> bool:

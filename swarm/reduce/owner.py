@@ -353,7 +353,7 @@ class Owner:
         inspector = self._attempt.inspector
         if inspector is None:
             return taken, self._encode(chunk, taken, codec)
-        taken = inspector.bounded(chunk, taken, rounding, self._share(chunk, taken))
+        taken = inspector.bounded(chunk, taken, rounding, self._share(chunk, taken), codec)
         try:
             return taken, self._encode(chunk, taken, codec)
         except ValueError:  # NaN from checked parts: this machine's fault, which its signed statement then shows

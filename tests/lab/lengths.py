@@ -102,7 +102,7 @@ def main() -> int:
     machine, _ = fingerprint(), commit()  # the code may change meanwhile
     models = [measure(Transformer(given.cache.resolve(), sizes), elements) for sizes, elements in _MODELS]
     write_summary(given.out, machine, "python -m tests.lab.lengths", {"models": models})
-    print(to_json([model["faults"] for model in models]))
+    print(to_json({"faults": [model["faults"] for model in models]}))
     faults = [model["faults"][name] for model in models for name in _MUST_FAIL]
     is_hindered = any(phase.refused or phase.failed_attempts for model in models for phase in model["phases"])
     return int(is_hindered or any(each["refused"] < each["means"] for each in faults))

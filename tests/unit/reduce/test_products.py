@@ -52,6 +52,9 @@ def odd_parts(random: np.random.Generator) -> Vector:
     shape = random.integers(1, 5), LENGTH
     floor_Pn = random.choice([0, 0.072, random.random()]) * random.random(shape) ** random.choice([0, 1, 5])
     parts_Pn = np.where(np.arange(LENGTH) % random.integers(1, 130) == 0, 1, floor_Pn) * random.choice([-1, 1], shape)
+    if random.random() < 0.5:  # a few trained rows of an embedding among idle ones
+        parts_Pn = random.standard_normal(shape) * np.exp(random.uniform(1, 4) * random.normal(size=64)).repeat(8)
+        parts_Pn /= parts_Pn.std()
     if random.random() < 0.5:
         parts_Pn = parts_Pn[0] * random.choice([1, 1, -1, -1 + 1e-6, 0, 1e-3], (shape[0], 1))
     return (parts_Pn * random.choice([1, 0.1, 0.1, 0.03, 0.03, 0.01, 1e-14, 1e-30])).astype(np.float32)
