@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from peers.founding.pacing import with_codec
 from swarm.chain.run import Run
+from swarm.chain.seat import MOST_AGREEMENT
 from swarm.charter.manifest import Mean
 from swarm.charter.needs import stated
 from swarm.charter.rules import check_charter
@@ -69,6 +70,15 @@ def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) ->
         result = made(run, parts_Pn := odd_parts(random), rounding)
         inspector(0, run).check(result, IDS[1])
         assert not disputes(run, result, parts_Pn[0])
+
+
+@pytest.mark.parametrize("size", [0.01, 0.3, 3.0])
+def test_a_mean_that_few_bits_shrink_a_lot_passes_below_and_at_its_limit(size: float) -> None:
+    run, places_n = Run(with_codec(CHECKED, "float32", "int3")), np.arange(LENGTH)
+    x_n = (size * ((places_n % 32 == 0) + 0.1 * (places_n % 8 == 1))).astype(np.float32)
+    plain_n = run.result_codec.decode(run.result_codec.encode(x_n), LENGTH)
+    assert x_n @ plain_n > MOST_AGREEMENT * (plain_n @ plain_n)
+    inspector(0, run).check(made(run, np.tile(x_n, (4, 1))), IDS[1])
 
 
 @pytest.mark.parametrize("times", [-1.0, 0.5, 2.0])
