@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from swarm.clock import WallClock
+from swarm.clock import WallClock, monotonic_s
 from swarm.compat.charters import least_release, stated_release
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -34,7 +34,9 @@ _LEADER_LOOKS = 4
 _SAMPLED_RESTS = 2
 """A peer reads a sample so much more rarely than all entries. Entries are renewed after one rest, and last three."""
 _IN_ROUNDS = frozenset({"training", "ready"})
-"""Phases that alternate in every round. They are announced no more often than other peers look."""
+"""Phases that alternate in every round. In short rounds they are announced no more often than other peers look."""
+_LONG_STEPS_S = 30.0
+"""After longer steps no phase is held back: leaders decide by it whether to wait, and a missed round costs much."""
 _PATIENCE_S = 2.0
 """A stream waits so long for the DHT. The peer may be connected already."""
 
@@ -78,11 +80,16 @@ class Presence:
         self._look_now = asyncio.Event()
         self.region = self.passport.signed().payload.region
         self._passed_over = 0
+        self._entered_s, self._are_steps_long = 0.0, False
         self._announce_now, self._is_urgent = asyncio.Event(), asyncio.Event()
 
     def enter(self, phase: str) -> None:
         """Announces a new phase soon."""
-        if not {phase, self.mine.phase} <= _IN_ROUNDS:
+        if (self.mine.phase, phase) == ("training", "ready"):
+            self._are_steps_long = monotonic_s() - self._entered_s > _LONG_STEPS_S
+        if phase != self.mine.phase:
+            self._entered_s = monotonic_s()
+        if self._are_steps_long or not {phase, self.mine.phase} <= _IN_ROUNDS:
             self._is_urgent.set()
         self.mine.phase = phase
         self._announce_now.set()
