@@ -139,6 +139,7 @@ def test_witnesses_make_no_quorum_for_a_value_without_the_rejections(monkeypatch
     async def main() -> None:
         sim = Simulation(made, seed=3)
         sim.scores.update({rogue.number: falls} | dict.fromkeys(others, rises))
+        sim.training_s = lambda: 1.0  # without a late member, since one rejection of two is no majority
         for number in (8, 9):
             await sim.start_witness(number)
         for number in range(3):
