@@ -109,6 +109,7 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
 def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
     """This holds for every base, and later messages stay behind it."""
     rules = SimpleNamespace(charter=SimpleNamespace(lr_decay=RateDecay()), lr_decay=RateDecay(), epoch=0)
+    rules.scoring_round = 0
     bases = [StoredVector.of(Grid(ELEMENTS, 2**18), np.ones(ELEMENTS, np.float32)) for _ in range(3)]
 
     def times() -> Generator[int]:
