@@ -124,7 +124,10 @@ def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) ->
         run_virtual(main())
 
 
-def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound() -> None:
+def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a run without inner products, which would stop it much earlier."""
+    monkeypatch.setattr("tests.simulated.lengths.Mean", lambda **_: Mean(guarded=True))
+
     async def main() -> None:
         crew = Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
         sim = crew.sim
