@@ -78,8 +78,8 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     await enact(at, steering, [amendment], outcome)
     if span:
         outcome.add(
-            "then every peer writes the model to final-model in its state folder, and ends. A server with --stay "
-            "goes on to give the model to `tapestry export` and to peers that were off"
+            "then every peer writes the model to final-model in its state folder, and ends. "
+            "`tapestry bootstrap --stay` goes on to give the model to `tapestry export` and to peers that were off"
         )
     return outcome
 

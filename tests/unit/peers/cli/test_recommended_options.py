@@ -55,12 +55,15 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         *_READERS,
     ),
     "swarm.observer.recovery.Recovery": (
+        "run rollback",
         "run set",
         "run finish",
         "run sign",
         "run invite",
         "run leave",
     ),  # they replace voters that answer
+    "peers.cli.run.set_.amended": ("run rollback",),  # it changes only the rate
+    "peers.cli.run.set_.with_corpus": ("run rollback",),
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
     "peers.tools.export.write.Export": _PEERS,
