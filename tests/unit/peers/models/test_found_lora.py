@@ -40,7 +40,7 @@ def test_state_0_is_an_adapter_that_changes_nothing(model: Path, charter: Charte
     load_vector(peers, base_N)
     named = vector_parameters(peers)
     assert schema_digest(schema(named.items())) == charter.model.schema_digest
-    assert base_N.size == charter.model.parameters and charter.needs == "0.9"
+    assert base_N.size == charter.model.parameters and charter.needs == "0.10"
     assert {name.split(".")[-3]: bool(each.any()) for name, each in named.items()} == {"lora_A": True, "lora_B": False}
     assert all(each.dtype == torch.float32 for each in named.values())
     assert len(charter.model.adapter.targets) == 7
