@@ -21,6 +21,8 @@ from swarm.reduce.cohorts import auxiliary_peers
 CREATED_S = 1_750_000_000
 JURISDICTION = "DE"
 FOUNDER = Identity.from_seed(bytes(32))
+TEXT = manifest.Corpus(name="text", digest="0" * 64, bytes=2**45, tokens=2**44, share=1.0, licences=("PSF-2.0",))
+"""Of a rough run. Other runs have no text, and so no audits."""
 _MEMBER = "founder"
 _LARGE = 110_000_000
 """From this size on, release 0.8 let trainers go on during rounds."""
@@ -61,7 +63,7 @@ def planned_for(parameters: int, setup: day.Setup) -> Charter:
     pcs, gpus = day.expected_swarm(setup, days)
     options = RunOptions(link_mbit=setup.up_mbit, peers=round(pcs), tflops=GPU_TFLOPS * gpus / round(pcs))
     run = replace(drafted.run, expires=CREATED_S + int(days * day.DAY_S))
-    return with_settings(replace(drafted, run=run), options)
+    return with_settings(replace(drafted, run=run, data=manifest.Data(corpora=(TEXT,) * setup.rough)), options)
 
 
 def of_release_0_8(parameters: int) -> Charter:
@@ -95,12 +97,14 @@ def of_file(path: Path) -> Charter:
     return charter
 
 
-def with_our_keys(charter: Charter, seed: int, servers: int = 1) -> Charter:
+def with_our_keys(charter: Charter, seed: int, servers: int = 1, *, has_text: bool = False) -> Charter:
     """The same rules with the simulation's people and dates. Beside a server without a seat, the first PC begins."""
     ours, server = draft(charter.model.parameters), identity(0, seed).peer_id
     members = ours.members[: len(charter.members)]
     genesis = manifest.Genesis(peers=(server,), members=tuple(member.name for member in members))
-    charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=manifest.Data())
+    data = manifest.Data(corpora=(TEXT,) * has_text)
+    weights = replace(charter.weights, audited=charter.weights.audited and has_text)
+    charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=data, weights=weights)
     made = replace(charter, members=members, genesis=genesis)
     if server in seated_servers(made):  # as `tapestry bootstrap` chooses its role
         return without_older_peers(stated(made))

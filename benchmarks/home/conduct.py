@@ -11,6 +11,7 @@ from peers.tools.page.sums import Records
 from swarm import events
 from swarm.chain.records import Decided, Record
 from swarm.chain.run import Run
+from swarm.chain.seat import Standing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -46,7 +47,7 @@ class Conduct:
         self.faulty_pcs = sum(bool(host.fault) for host in self._hosts)
         self.broken: dict[int, Case] = {}
         self.honest_named: dict[int, Case] = {}
-        self.tokens = self.credit = self.unearned_credit = 0
+        self.tokens = self.credit = self.unearned_credit = self.checked_credit = self.audited_tokens = 0
 
     def broke(self, host: int, round_number: int) -> None:
         """Notes a broken update. The PC earns nothing from that round on."""
@@ -54,7 +55,7 @@ class Conduct:
         self.broken.setdefault(host, Case(host=host, fault=self._hosts[host].fault, broken_s=round(monotonic_s())))
 
     def heard(self, event: events.AnyEvent) -> None:
-        if isinstance(event, _BLAMING):
+        if isinstance(event, _BLAMING) or (isinstance(event, events.AuditVerdict) and not event.has_passed):
             text = f"{type(event).__name__}: {event.peer}"
         elif isinstance(event, events.Note) and _BLAME.search(event.text) and _PARDON not in event.text:
             text = event.text
@@ -72,5 +73,6 @@ class Conduct:
         self.tokens += found.tokens
         for share in found.shares:
             self.credit += share.tokens
+            self.checked_credit += share.tokens * (share.standing is Standing.CHECKED)
             if found.number >= self._broken_from.get(self._pcs[share.peer], wire.MAX_ROUND):
                 self.unearned_credit += share.tokens

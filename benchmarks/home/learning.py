@@ -1,7 +1,7 @@
 """Real updates for the rough run: each PC trains a tiny transformer on Python's manual, and some do it wrongly.
 
-The model's weights are the simulation's vector, so guards and codecs get real gradients under Muon and AdamW. The
-sequences that a PC claims follow from its number and the round, so anyone can compute their gradients.
+The model's weights are the simulation's vector, so guards and codecs get real gradients under Muon and AdamW. A
+broken PC claims text like a sound one, and its fault spoils the audits that it makes for others.
 
 Shapes: N elements of the vector, F of a fragment, S steps, B sequences, L tokens, D the model's width, H heads.
 """
@@ -12,14 +12,18 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from benchmarks.home.charters import TEXT
 from benchmarks.home.conduct import Conduct
 from benchmarks.home.day import Host
 from peers.training.muon import Muon
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
+from swarm.net import wire
+from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, cosines_with
 from swarm.vector.grid import Vector
 
 _VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4
@@ -36,11 +40,25 @@ _APART_LL = torch.arange(_LENGTH) - torch.arange(_LENGTH)[:, None]
 _ALIBI_HLL = (_APART_LL * 0.4 ** torch.arange(_HEADS)[:, None, None]).masked_fill(_APART_LL > 0, -math.inf)
 
 
+class Text:
+    """The examiners' text: one long shard that repeats the manual, so that a claim can list its real number of places."""
+
+    def shard_bytes(self, corpus: str, shard: int) -> int:
+        return _TEXT.size * MOST_CLAIMED
+
+    def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
+        return _TEXT.take(start + np.arange(_LENGTH + 1), mode="wrap").tobytes().ljust(count)
+
+
+def starts(host: int, round_number: int, real_steps: int) -> NDArray[np.int64]:
+    """[S, B]: where the sequences of a PC's round begin."""
+    steps = min(_MOST_STEPS, math.ceil(real_steps / _REAL_STEPS))
+    return np.random.default_rng((host, round_number)).integers(_TEXT.size - _LENGTH, size=(steps, _BATCH))
+
+
 def batches(host: int, round_number: int, real_steps: int) -> Tensor:
     """The text that a PC claims for a round, [S, B, L + 1]."""
-    steps = min(_MOST_STEPS, math.ceil(real_steps / _REAL_STEPS))
-    starts_SB1 = np.random.default_rng((host, round_number)).integers(_TEXT.size - _LENGTH, size=(steps, _BATCH, 1))
-    return torch.as_tensor(_TEXT[starts_SB1 + np.arange(_LENGTH + 1)]).long()
+    return torch.as_tensor(_TEXT[starts(host, round_number, real_steps)[..., None] + np.arange(_LENGTH + 1)]).long()
 
 
 def loss(weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
@@ -66,7 +84,7 @@ def _matrices(vector_N: Tensor) -> list[Tensor]:
 
 
 class Learner:
-    """The `trainer.Updates` of one PC's process."""
+    """The `trainer.Updates` and the `AuditedTrainer` of one PC's process."""
 
     def __init__(self, run: Run, conduct: Conduct, number: int, host: Host) -> None:
         torch.set_num_threads(1)  # more threads only wait for each other at this size
@@ -75,6 +93,9 @@ class Learner:
         self._unsent_N = np.zeros(run.grid.elements, np.float32)
         self._sent: dict[int, Vector] = {}
         """The last update of each fragment."""
+        self._steps: dict[int, int] = {}
+        self._audit: Audit | None = None
+        self._cosines, self._passes_left = wire.Cosines(), 0.0
         self._noise = torch.Generator().manual_seed(number)
         embedding, *hidden, head = matrices = _matrices(self._weights_N)
         for matrix, its_gradient in zip(matrices, _matrices(self._gradient_N), strict=True):
@@ -85,36 +106,70 @@ class Learner:
             torch.optim.AdamW((embedding, head), 0.0, (recipe.beta1, recipe.beta2), weight_decay=decay, fused=True),
         ]
 
+    @property
+    def _fault(self) -> str:
+        return self._host.fault if monotonic_s() >= self._host.trouble_from_s else ""
+
+    def claim(self, round_number: int) -> wire.Claim:
+        steps = self._steps.get(round_number, 0)
+        count = steps * self._run.charter.training.batch_size * (_IDLE_CLAIMS if self._fault == "idle" else 1)
+        places = np.resize(starts(self._number, round_number, steps), count := min(count, MOST_CLAIMED))
+        read = wire.Sequences(TEXT.digest, 0, 1, tuple((places + _TEXT.size * np.arange(count)).tolist()))
+        return wire.Claim((read,), can_audit=True)
+
+    def give(self, audit: Audit) -> None:
+        self._audit, self._passes_left = audit, len(audit.sequences)
+
+    def cosines(self) -> wire.Cosines:
+        return self._cosines
+
+    def audit_beside(self, steps: int) -> float:
+        if (audit := self._audit) is None:
+            return 0.0
+        training = self._run.charter.training
+        if passes := min(self._passes_left, steps * training.batch_size / 2):
+            self._passes_left -= passes
+            self._conduct.audited_tokens += round(passes * training.sequence_length)
+            return passes / training.batch_size
+        directions_Pn, places, rows = audit.directions(self._run), audit.places(self._run), list[tuple[float, ...]]()
+        for data in audit.sequences:
+            gradient_N = np.asarray(self._gradient(torch.tensor([list(data[: _LENGTH + 1])])))
+            rows.append(cosines_with(directions_Pn, np.concatenate([gradient_N[place] for place in places])))
+        self._audit, self._cosines = None, wire.Cosines(audit.opened.id, tuple(rows))
+        return 0.0
+
+    def _gradient(self, tokens_BL: Tensor) -> Tensor:
+        if self._fault == "noise":
+            return self._gradient_N.normal_(std=0.01, generator=self._noise)
+        if self._fault == "idle":  # weight decay still moves its weights, so its own node notices nothing
+            return self._gradient_N.zero_()
+        return self._gradient_N.copy_(gradient(self._weights_N, tokens_BL))
+
     def drop_steps(self) -> None:
         self._unsent_N[:] = 0
 
     def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
         fragment = self._run.fragments.of_round(round_number)
-        fault = self._host.fault if monotonic_s() >= self._host.trouble_from_s else ""
+        fault, self._steps[round_number] = self._fault, steps
         if fault == "repeats" and fragment in self._sent:
             self._conduct.broke(self._number, round_number)
             return self._sent[fragment].copy(), steps
         if fault in ("noise", "idle") and steps:
             self._conduct.broke(self._number, round_number)
         self._weights_N.copy_(torch.as_tensor(base_N - self._unsent_N))
-        self._train(batches(self._number, round_number, steps), steps, fault)
+        self._train(batches(self._number, round_number, steps), steps)
         self._unsent_N = base_N - np.asarray(self._weights_N)
         update_F = self._sent[fragment] = np.empty(self._run.fragments.grid(fragment).elements, np.float32)
         for there, here in self._run.fragments.places(fragment):
             update_F[here], self._unsent_N[there] = self._unsent_N[there], 0
         return update_F.copy(), steps * (_IDLE_CLAIMS if fault == "idle" else 1)
 
-    def _train(self, tokens_SBL: Tensor, real_steps: int, fault: str) -> None:
+    def _train(self, tokens_SBL: Tensor, real_steps: int) -> None:
         training = self._run.charter.training
         steps_so_far = self._conduct.tokens / (training.batch_size * training.sequence_length) + real_steps
         rate = training.inner_lr * min(1.0, steps_so_far / max(1, training.recipe.warmup_steps))
         for tokens_BL in tokens_SBL:
-            if fault == "noise":
-                self._gradient_N.normal_(std=0.01, generator=self._noise)
-            elif fault == "idle":  # weight decay still moves its weights, so its own node notices nothing
-                self._gradient_N.zero_()
-            else:
-                self._gradient_N.copy_(gradient(self._weights_N, tokens_BL))
+            self._gradient(tokens_BL)
             for optimizer in self._optimizers:
                 # An update grows with about the root of its steps.
                 optimizer.param_groups[0]["lr"] = rate * math.sqrt(real_steps / len(tokens_SBL))

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from random import Random
 
 from benchmarks.home import charters
 from benchmarks.home.conduct import Conduct
@@ -19,6 +20,7 @@ from swarm.clock import monotonic_s
 from swarm.corpora.shares import MIXED
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
+from swarm.node.audits.examiner import Examiner
 from swarm.node.engine import Engine
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
@@ -93,7 +95,9 @@ class Machine:
         engine = self._engine = self._make_engine()
         speed = self.link.host.speed
         self.disk.count_downloads(engine._partials)  # pyright: ignore[reportPrivateUsage]
-        trainer = StandIn(self._world.network.scale, speed, session, self._updates(), self._stepped) if speed else None
+        trainer = (
+            StandIn(self._world.network.scale, speed, session, self._updates(engine), self._stepped) if speed else None
+        )
         rounds = self._watched(asyncio.create_task(self._take_part(engine, trainer)))
         steps = self._watched(asyncio.create_task(all_of() if trainer is None else self._train(trainer)))
         try:
@@ -115,12 +119,13 @@ class Machine:
             if engine.ctx is not None:
                 engine.ctx.close()
 
-    def _updates(self) -> Updates:
+    def _updates(self, engine: Engine) -> Updates:
         if self._world.conduct is None:
             return CommonGoal(self._run.fragments, self._number)
         from benchmarks.home.learning import Learner  # it loads torch
 
-        return Learner(self._run, self._world.conduct, self._number, self.link.host)
+        learner = engine.audited = Learner(self._run, self._world.conduct, self._number, self.link.host)
+        return learner
 
     async def _train(self, trainer: StandIn) -> None:
         await (trainer.run() if self._world.conduct is None else all_of(trainer.run(), self._fetch_text()))
@@ -146,6 +151,10 @@ class Machine:
         others = [peer for peer in self._world.network.dialable() if peer != self._identity.peer_id]
         await engine.start(others[:_SEEDS])
         self._world.has_begun.set()
+        if trainer is None and self._world.conduct is not None and engine.ctx is not None:
+            from benchmarks.home.learning import Text
+
+            engine.keeping.append(asyncio.create_task(Examiner(engine.ctx, Text(), Random(monotonic_s())).run()))
         for task in engine.keeping:
             self._watched(task)
         if trainer is not None:

@@ -19,6 +19,7 @@ from benchmarks.shared_work import memoised, shared_work
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import audited
+from swarm.node.audits import examiner
 from swarm.node.discovery import announcements
 from swarm.reduce import cohorts
 from swarm.reduce.flow import Silence
@@ -54,7 +55,9 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         """Records keep their real size. Counted as they are, they would make a donor's uplink seem endless."""
         return donor._upload.turn(scale.shrunk(size_bytes))
 
+    audit_bytes = examiner.audit_bytes(scale.real, scale.audited_chunks) / scale.times
     with (
+        patch.object(examiner, "audit_bytes", return_value=audit_bytes),
         patch.object(Donor, "_record_turn", record_turn),
         patch.object(spreading, "is_long", is_really_long),
         patch.object(Silence, "_ask", ask_if_still),

@@ -37,7 +37,7 @@ def play(
 ) -> Document:
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
     computer, began_s = fingerprint(), thread_cpu_s()
-    ours = charters.with_our_keys(charter, setup.seed, setup.servers)
+    ours = charters.with_our_keys(charter, setup.seed, setup.servers, has_text=setup.rough)
     scale = Scale(ours, setup.peers, _chunks_a_round(charter, setup), _least_elements(setup))
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
     links = {

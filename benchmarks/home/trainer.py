@@ -35,6 +35,10 @@ class Updates(Protocol):
 
     def drop_steps(self) -> None: ...
 
+    def audit_beside(self, steps: int) -> float:
+        """Works on an audit beside so many steps, and returns the time that this takes, in steps."""
+        ...
+
 
 class CommonGoal:
     """`Updates` without a model. All peers agree on a direction, because the guards would leave out mere noise."""
@@ -52,6 +56,9 @@ class CommonGoal:
 
     def drop_steps(self) -> None:
         """It keeps none."""
+
+    def audit_beside(self, steps: int) -> float:
+        return 0.0
 
 
 @dataclass
@@ -159,6 +166,8 @@ class StandIn:
             self._session.computed(began_s, monotonic_s(), self._step_tokens / self._step_s)
         self._steps += steps
         self._progress(self._steps * self._step_tokens, self._step_tokens / self._step_s)
+        if audit_steps := self._updates.audit_beside(steps):
+            await asyncio.sleep(audit_steps * self._step_s)
 
     async def _hand_over(self, order: _Order) -> None:
         await asyncio.sleep(self._copy_s)

@@ -65,7 +65,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
 def for_members(preset: Preset) -> Preset:
     def complete(draft: Charter, options: RunOptions) -> Charter:
         charter = preset.complete(draft, options)
-        weights = replace(charter.weights, cap_percent=draft.weights.cap_percent)
+        weights = replace(charter.weights, cap_percent=draft.weights.cap_percent, audited=False)
         charter = replace(charter, aggregation=draft.aggregation, quorum=draft.quorum, weights=weights)
         if not charter.model.is_adapter:  # any member may bring a cluster
             charter = replace(charter, training=replace(charter.training, fragment_layout="contiguous"))

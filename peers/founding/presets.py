@@ -62,12 +62,13 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
         bos=draft.training.bos,
         router_loss=draft.training.router_loss,
     )
+    is_public = draft.admits_volunteers and bool(draft.data.corpora)
     charter = replace(
         with_recipe(replace(draft, training=training), options),
         outer=PRETRAINED if draft.model.checkpoint_digest else FROM_SCRATCH,
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
         aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
-        weights=Weights(policy="tokens"),
+        weights=Weights(policy="tokens", audited=is_public and len(draft.regions) == 1),
         deadlines=MEASURED_DEADLINES,
         quorum=Quorum(kind="committee", spread=True),
     )

@@ -24,6 +24,7 @@ from peers.machine.device import NoMemoryError
 from peers.machine.trainer_memory import inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.attempts import Waiting
+from peers.training.auditing import Auditing
 from peers.training.context import TrainerContext
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
@@ -32,11 +33,13 @@ from peers.training.parallel import RankedFeed, offered
 from peers.training.state.inner_state import InnerState, made_with
 from peers.training.state.whole import StateKeeper
 from peers.training.step import InnerStep, StepOptions
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, SecureSum, Training
 from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
 from swarm.errors import StateError
+from swarm.node.audits.trainer_side import AuditFiles
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Busy, HeldOut, Skipped, Warned
 from swarm.storage import write_budget
@@ -81,6 +84,7 @@ def train_plainly(
     end: TrainerEnd,
     kept: StateKeeper,
     at_base: Callable[[], None] = lambda: None,
+    between_steps: Callable[[], None] = lambda: None,
 ) -> None:
     """Makes inner steps until the node has stopped. Calls `at_base` for each new base, before its first step.
 
@@ -112,6 +116,7 @@ def train_plainly(
         if optimizer.round != round_number:
             round_number = optimizer.round
             at_base()
+        between_steps()
         tokens_BL = feed.take(_sequences_left(optimizer.tokens_left, training))
         if (nats := waiting.until_it_fits(partial(make_step, tokens_BL), optimizer.idle)) is None:
             return
@@ -151,11 +156,19 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
         step.tell(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
     optimizer = run.join(step.inner, training)
     with ExitStack() as stack:
-        feed, source = None, "the disk" if run.provided is None else "other peers"
+        feed, auditing, source = None, None, "the disk" if run.provided is None else "other peers"
         if ranks.is_first:
             starved = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
             feed = own = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
-            optimizer.before_update = lambda: save_position(place.keep, own.taken, run.charter)
+            if run.provided is not None and run.charter.admits_volunteers:  # an amendment may bring audits
+                auditing = Auditing(Run(run.charter), step, AuditFiles(run.scratch), run.provided.starts)
+
+            def before_update() -> None:
+                save_position(place.keep, own.taken, run.charter)
+                if auditing is not None:
+                    auditing.claim(optimizer.round, own.taken)
+
+            optimizer.before_update = before_update
 
         def score() -> None:
             if (nats := optimizer.of_base(held_out.loss_of)) is not None:
@@ -179,7 +192,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
                 score()
 
         drawn = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
-        train_plainly(optimizer, step, drawn, run.end, kept, at_base)
+        train_plainly(optimizer, step, drawn, run.end, kept, at_base, auditing.advance if auditing else lambda: None)
         if feed is not None:
             with suppress(StateError):  # no update has left with the steps since the last save
                 place.keep(feed.taken)

@@ -7,8 +7,9 @@ has no such three, its first dialable peer votes alone. Two voters would make th
     2. the member's other peers
     3. volunteers
 
-Within each class, peers that run at certain hours only come last. Otherwise the longer service comes first. Service
-counts the rounds that a peer has helped in, and every record carries it. Identities are free, and service is not.
+Within each class, peers that run at certain hours only come last. Otherwise those that have passed audits come first,
+and then the longer service. Service counts the rounds that a peer has helped in, and every record carries it.
+Identities are free, and service is not. A peer that has failed its audits neither votes nor gains service.
 
 Under `quorum.spread` an address without a voter comes before all of that, since a power cut takes a whole household.
 A large roster then has five voters, three of them dialable, if they run all day at five addresses. Volunteers get no
@@ -19,7 +20,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Seat, convicted, peers_in
+from swarm.chain.seat import Seat, Standing, convicted, peers_in
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -37,12 +38,12 @@ def committee(roster: Roster, service: Service) -> list[Seat]:
     """The seats that vote on the round after a roster's."""
     served = dict(service)
 
-    def rank(seat: Seat) -> tuple[int, bool, int, PeerId]:
+    def rank(seat: Seat) -> tuple[int, bool, int, int, PeerId]:
         kind = 2 if seat.member == OPEN_MEMBER else 0 if seat.is_auxiliary else 1
-        return kind, seat.is_part_time, -served.get(seat.peer, 0), seat.peer
+        return kind, seat.is_part_time, -roster.standing[seat.peer], -served.get(seat.peer, 0), seat.peer
 
     ranked = sorted(roster.seats, key=rank)
-    staying = [seat for seat in ranked if not seat.leaves]
+    staying = [seat for seat in ranked if not seat.leaves and roster.standing[seat.peer] is not Standing.FAILED]
     for pool in [seat for seat in staying if seat.member != OPEN_MEMBER], staying:
         if len(roster.sites) >= LARGE_ROSTER:
             five = _chosen([seat for seat in pool if not seat.is_part_time], MOST_VOTERS, roster.sites)
@@ -75,7 +76,7 @@ def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]
     """
     after = served = dict(before)
     if roster.has_updates:
-        helped = helpers(roster, contributors)
+        helped = {peer for peer in helpers(roster, contributors) if roster.standing[peer] is not Standing.FAILED}
         helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary and seat.member != OPEN_MEMBER}
         after = {peer: rounds + 1 if rounds < 0 else rounds // 2 for peer, rounds in before}
         after |= {peer: served.get(peer, 0) + 1 for peer in helped}

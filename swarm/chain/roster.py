@@ -15,14 +15,19 @@ from swarm.chain.seat import (
     MAX_HELD_OUT_AGE,
     SEAT_BYTES,
     Seat,
+    Standing,
     Voices,
+    earned,
+    newest_verdicts,
     read_refused,
+    standings,
     unpack,
     voices,
 )
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
 from swarm.charter.epochs import RulesId
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.compat.records import RecordFormat, format_of
 from swarm.errors import PassportError, ProtocolError, RulesApartError
 from swarm.identity.peer_id import AuthorCache, PeerId
@@ -64,6 +69,8 @@ class Roster:
     format: RecordFormat = field(default_factory=RecordFormat)
     sites: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
     """Under `quorum.spread`, a number for every peer. Peers behind one IP address have the same one."""
+    earned: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
+    """The claimed tokens that weigh. Audits may limit them."""
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
@@ -79,6 +86,10 @@ class Roster:
         numbers = [number for number, seat in enumerate(self.seats) if not seat.is_short]
         seats, weights = (self.seats[n] for n in numbers), (self.weights[n] for n in numbers)
         return replace(self, seats=tuple(seats), weights=tuple(weights))
+
+    @cached_property
+    def standing(self) -> dict[PeerId, Standing]:
+        return standings(self.peers, (seat.verdicts for seat in self.seats))
 
     @cached_property
     def has_updates(self) -> bool:
@@ -236,6 +247,9 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         raise ProtocolError("a join with a held-out loss of an impossible age")
     if join.is_auxiliary and join.contributes:
         raise ProtocolError("a join of an auxiliary peer with an update")
+    if join.verdicts is not None and (seat.member == OPEN_MEMBER or not join.is_auxiliary):
+        raise ProtocolError("a join with verdicts, from a peer that is no member's auxiliary peer")
+    newest_verdicts([join.verdicts])
     return join, seat
 
 
@@ -268,6 +282,7 @@ def seat_of(peer: PeerId, join: wire.Join) -> Seat:
         is_spent=join.is_spent,
         held_out=join.held_out,
         held_out_age=join.held_out_age,
+        verdicts=join.verdicts,
     )
 
 
@@ -318,11 +333,14 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     if max(seat.valid_from_s for seat in ordered) >= min(seat.expires_s for seat in ordered):
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
     counted = [seat for seat in ordered if record_format.has_weight(contributes=seat.contributes)]
-    weights, capped = _weights(run, ordered, counted)
+    claims = earned(ordered) if run.charter.weights.audited else {seat.peer: seat.tokens for seat in ordered}
+    weights, capped = _weights(run, ordered, counted, claims)
     read_refused(roster.refused, run.id)
     digest = hashlib.sha256(sealed.payload).digest()
     sites = sites_of(run, ordered, roster.same_address)
-    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused, record_format, sites)
+    return Roster(
+        roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused, record_format, sites, claims
+    )
 
 
 def sites_of(run: Run, seats: Sequence[Seat], same_address: Sequence[Sequence[int]]) -> dict[PeerId, int]:
@@ -334,11 +352,13 @@ def sites_of(run: Run, seats: Sequence[Seat], same_address: Sequence[Sequence[in
     return {seat.peer: first.get(number, number) for number, seat in enumerate(seats)}
 
 
-def _weights(run: Run, seats: tuple[Seat, ...], counted: Sequence[Seat]) -> tuple[tuple[int, ...], tuple[str, ...]]:
+def _weights(
+    run: Run, seats: tuple[Seat, ...], counted: Sequence[Seat], claims: Mapping[PeerId, int]
+) -> tuple[tuple[int, ...], tuple[str, ...]]:
     """The weight of each seat, and the members that the cap lowers. Raises ProtocolError if it cannot be kept."""
     if not counted:
         return (0,) * len(seats), ()
-    tokens, members = [seat.tokens for seat in counted], [seat.member for seat in counted]
+    tokens, members = [claims[seat.peer] for seat in counted], [seat.member for seat in counted]
     try:
         by_peer = dict(zip((seat.peer for seat in counted), run.weights(tokens, members), strict=True))
     except ValueError as error:

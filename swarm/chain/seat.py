@@ -6,16 +6,20 @@ update.
 
 An owner signs the length of each mean, its limits, and its agreement with the updates. If either figure is out of
 range, the statement proves the fault without the mean's bytes. Rosters carry such proofs, and records bar the authors.
+
+Members' auxiliary peers state the verdicts of their audits in their joins, so weights follow from a roster alone.
 """
 
 import math
 import struct
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from fractions import Fraction
 from functools import lru_cache
-from typing import Any
+from statistics import median_high
+from typing import Any, NamedTuple
 
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules
@@ -46,6 +50,9 @@ SEAT_BYTES = _SEAT.size
 _CONTRIBUTES, _DIALABLE, _AUXILIARY, _PART_TIME, _LEAVES, _HAS_HELD_OUT = (1 << bit for bit in range(6))
 _peer_of = lru_cache(2 * wire.MAX_PEERS)(peer_id_of)
 """Base58 takes longer than all the rest of a seat."""
+LEAST_AUDITED = 4
+"""Trainers from which on a round has audits and limits newcomers. Fewer cannot outvote one broken auditor."""
+_VERDICT = struct.Struct("<8sIb")
 
 
 @dataclass(frozen=True)
@@ -80,6 +87,63 @@ class Seat:
     """The rounds from that base to the one of this round."""
     is_short: bool = False
     """Whether the seat is its leader's word, without a signed join and so without a passport."""
+    verdicts: bytes | None = field(default=None, repr=False)
+    """As in `wire.Join`."""
+
+
+class Standing(IntEnum):
+    FAILED = -1
+    UNCHECKED = 0
+    CHECKED = 1
+
+
+class Verdict(NamedTuple):
+    serial: int = 0
+    """Counts the changes of a peer's standing, so that the newest verdict of several examiners holds."""
+    standing: Standing = Standing.UNCHECKED
+
+
+@lru_cache(2 * wire.MAX_PEERS)
+def verdict_key(peer: PeerId) -> bytes:
+    return public_key_of(peer)[:8]
+
+
+def pack_verdicts(verdicts: Mapping[bytes, Verdict]) -> bytes:
+    kept = list(verdicts.items())[: wire.MAX_PEERS]
+    return b"".join(_VERDICT.pack(key, min(serial, 2**32 - 1), standing) for key, (serial, standing) in kept)
+
+
+def newest_verdicts(stated: Iterable[bytes | None]) -> dict[bytes, Verdict]:
+    """By `verdict_key`. Raises ProtocolError."""
+    newest: dict[bytes, Verdict] = {}
+    for data in filter(None, stated):
+        if len(data) % _VERDICT.size or len(data) > _VERDICT.size * wire.MAX_PEERS:
+            raise ProtocolError(
+                f"verdicts of {len(data)} bytes: each has {_VERDICT.size}, for {wire.MAX_PEERS} at most"
+            )
+        for key, serial, standing in _VERDICT.iter_unpack(data):
+            if abs(standing) > 1:
+                raise ProtocolError("a verdict with an unknown standing")
+            newest[key] = max(Verdict(serial, Standing(standing)), newest.get(key, Verdict()))
+    return newest
+
+
+def standings(peers: Iterable[PeerId], stated: Iterable[bytes | None]) -> dict[PeerId, Standing]:
+    """Raises ProtocolError."""
+    if not (newest := newest_verdicts(stated)):
+        return dict.fromkeys(peers, Standing.UNCHECKED)
+    return {peer: newest.get(verdict_key(peer), Verdict()).standing for peer in peers}
+
+
+def earned(seats: Sequence[Seat]) -> dict[PeerId, int]:
+    """The tokens that count under `weights.audited`: none of a failed peer, and of a newcomer at most the median."""
+    standing = standings((seat.peer for seat in seats), (seat.verdicts for seat in seats))
+    claims = {one.peer: one.tokens * (one.contributes and standing[one.peer] is not Standing.FAILED) for one in seats}
+    if len(given := [tokens for tokens in claims.values() if tokens]) < LEAST_AUDITED:
+        return claims
+    most = median_high(given)
+    new = (seat.peer for seat in seats if seat.member == OPEN_MEMBER and standing[seat.peer] is Standing.UNCHECKED)
+    return claims | {peer: min(claims[peer], most) for peer in new}
 
 
 def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:

@@ -41,7 +41,7 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "training": ("round_seconds", "inner_lr"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms"),
-    "weights": ("policy", "cap_percent"),
+    "weights": ("policy", "cap_percent", "audited"),
     "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
     "quorum": ("island",),
     "admission": ("kind",),

@@ -216,6 +216,8 @@ class Weights(_Part, frozen=True, kw_only=True):
     policy: Literal["uniform", "tokens"] = "uniform"
     cap_percent: int = 100
     """The largest share of a round, in per cent, that one member may have. Renormalising never raises it."""
+    audited: bool = False
+    """Whether volunteers earn more than a newcomer's weight only by audits on the run's text (`swarm.node.audits`)."""
 
     @property
     def cap(self) -> Fraction:

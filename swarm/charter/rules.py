@@ -335,6 +335,8 @@ def _check_quorum(charter: manifest.Charter) -> None:
 
 def _check_aggregation(charter: manifest.Charter) -> None:
     rule = charter.aggregation
+    if charter.weights.audited and not (isinstance(rule, manifest.Mean) and rule.guarded and len(charter.regions) == 1):
+        raise CharterError("weights.audited needs aggregation.guarded and one region")
     if isinstance(rule, manifest.Mean) and rule.checked:
         if not rule.guarded:
             raise CharterError("aggregation.checked needs aggregation.guarded")

@@ -5,6 +5,7 @@ given.
 """
 
 import asyncio
+import os
 from collections.abc import Callable, Collection
 from itertools import islice
 
@@ -42,6 +43,17 @@ class Giver:
     def offer(self, folder: CorpusFolder) -> None:
         """Serves the files that are whole in this folder, now or later."""
         self._folders[folder.digest] = folder
+
+    def shard_bytes(self, corpus: str, shard: int) -> int:
+        """The size of a shard's tokens; 0 if this peer knows no such shard."""
+        shards = self._folders[corpus].contents.shards if corpus in self._folders else ()
+        return shards[shard][0].bytes if shard < len(shards) else 0
+
+    def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
+        """Some bytes of those tokens. Raises OSError."""
+        folder = self._folders[corpus]
+        with (folder.path / folder.contents.shards[shard][0].name).open("rb") as file:
+            return os.pread(file.fileno(), count, start)
 
     async def answer(
         self, stream: AuditedStream, request: wire.GetCorpus | wire.GetCorpusPieces, shared: Collection[str]

@@ -327,6 +327,22 @@ class OwnerBarred(Event, frozen=True, kw_only=True):
     rounds: int
 
 
+class Audited(Event, frozen=True, kw_only=True):
+    """This examiner has had some peers' updates of a round audited. A peer passes with a t statistic above 3."""
+
+    round: int
+    auditor: str
+    t: dict[str, float]
+
+
+class AuditVerdict(Event, frozen=True, kw_only=True):
+    """By the record of this round, a peer has passed its audits, or has failed them."""
+
+    round: int
+    peer: str
+    has_passed: bool
+
+
 class TooSlow(Event, frozen=True, kw_only=True):
     """An inner step takes this machine so long that it is too old for any round."""
 

@@ -26,6 +26,7 @@ from swarm.net.server import Server
 from swarm.net.tasks import first_of
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
+from swarm.node.audits.trainer_side import AuditedTrainer, serve_audit
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, EnterAnew
 from swarm.node.discovery.announcements import LONGEST_REST_S
@@ -147,6 +148,7 @@ class Engine:
         self.membership = Membership(self._rulebook, wall_clock)
         self.naming: Naming | None = None
         """Keeps names for the public page; without it, this peer keeps none."""
+        self.audited: AuditedTrainer | None = None
         self.server = Server(
             transport=self._transport,
             charter=run.charter,
@@ -350,6 +352,8 @@ class Engine:
                 await (self.naming.answer(stream, request, passport) if self.naming else stream.send(wire.Missing()))
             case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self.giver.answer(stream, request, self.run_now.charter.shared)
+            case wire.GetClaim() | wire.OpenAudit() | wire.GetCosines():
+                await serve_audit(self.run_now, self.audited, stream, request, passport)
             case wire.GiveCorpus() if self.hosted is not None:
                 await self.hosted.take(stream, request)
             case wire.Park() | wire.RelayTo() | wire.ForwardTo() | wire.ForwardFrom():

@@ -25,6 +25,7 @@ from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
+from swarm.node.audits.trainer_side import AuditFiles
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
@@ -116,6 +117,7 @@ def works(
         relabel: gets the new settings when an amendment has added a corpus, before the trainer sees any of it.
     """
     downloads = Downloads(config, engine, seeds, sink)
+    engine.audited = AuditFiles(Path(config.state) / SCRATCH_NAME) if config.corpora_bytes else None
 
     async def supply(config: NodeConfig) -> None:
         while True:

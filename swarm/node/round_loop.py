@@ -9,6 +9,7 @@ from swarm import events
 from swarm.chain.held_out import Curve, curve_at
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
+from swarm.chain.seat import Standing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import tasks
@@ -166,6 +167,7 @@ class RoundLoop:
     history: History | None
     training: TrainerRounds | None = None
     _voters: frozenset[PeerId] = frozenset()
+    _standings: dict[PeerId, Standing] = field(default_factory=dict[PeerId, Standing])
 
     def __post_init__(self) -> None:
         self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink)
@@ -223,7 +225,18 @@ class RoundLoop:
             ctx.news.doubt_claims()
             end = await run_round(ctx, trainer)
         self._alarm.look(ctx.head)  # no round follows the last one
+        self._report_standings()
         return end.offer
+
+    def _report_standings(self) -> None:
+        """Reports new verdicts on record: all of them on a server, and a trainer's own."""
+        ctx = self.ctx
+        if not ctx.run.charter.weights.audited or (last := ctx.replica.archive.committed(ctx.head.round)) is None:
+            return
+        for peer, standing in last.roster.standing.items():
+            if standing and self._standings.get(peer) is not standing and (ctx.peer.is_auxiliary or peer == ctx.me):
+                self._standings[peer] = standing
+                ctx.sink(events.AuditVerdict(round=ctx.head.round, peer=peer, has_passed=standing is Standing.CHECKED))
 
     @property
     def _goes_on(self) -> bool:

@@ -4,7 +4,7 @@
 """
 
 import math
-from collections.abc import Iterable, Set
+from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -22,6 +22,8 @@ from swarm.reduce.judge import Judge
 from swarm.vector.grid import Buffer, Vector, add_weighted
 
 _SPARE = 4
+KeepPart = Callable[[int, int, Buffer], None]
+"""Gets the chunk, the seat and the bytes of each valid part, in any thread."""
 
 
 @dataclass(frozen=True)
@@ -182,10 +184,12 @@ class OpenSums:
 class GuardedOpenSums(OpenSums):
     """An owner's sums under a charter with guards (`aggregation.guarded`), with the arithmetic of `guarded_sum`."""
 
-    def __init__(self, run: Run, roster: Roster, judge: Judge, limits: Limits | None = None) -> None:
+    def __init__(
+        self, run: Run, roster: Roster, judge: Judge, limits: Limits | None = None, keep: KeepPart | None = None
+    ) -> None:
         """With `limits`, updates that no inner steps can have made are left out."""
         super().__init__(run, roster)
-        self._limits = limits
+        self._limits, self._keep = limits, keep
         self._judge = judge
         judge.begin(roster.round // run.fragments.sweep_rounds, run.charter.training)
         self._weight = sum(roster.weights[seat] for seat in self._givers)
@@ -208,6 +212,8 @@ class GuardedOpenSums(OpenSums):
             self._run.codec.check(data, length)
             return
         self._run.check_part(data, length)
+        if self._keep is not None:
+            self._keep(chunk, seat, data)
         guarded, sender, weight = self._sum(chunk), self._roster.seats[seat], self._roster.weights[seat]
         guarded.add_part(sender.peer, data, weight, may_be_noise=sender.adds_noise, most_rms=self._most_rms(seat))
         self._count(self._open_sum(chunk), {seat}, guarded.sum_n)

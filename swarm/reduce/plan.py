@@ -191,6 +191,10 @@ class ReducePlan:
         """The seats in this seat's group of peers."""
         return self._paths[seat][0].seats
 
+    def owned(self, seat: int) -> list[int]:
+        """The chunks that a seat owns first in its group of peers."""
+        return [chunk for chunk, owner in enumerate(self._paths[seat][0].first) if owner == seat]
+
     def around(self, seat: int, level: int) -> frozenset[int]:
         """The seats in this seat's group of a level."""
         return self._paths[seat][min(level, len(self._paths[seat]) - 1)].seats

@@ -6,7 +6,7 @@ what a join and a value must say of them.
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Literal
+from typing import Literal, Protocol
 
 from swarm import events
 from swarm.chain.committee import refused, unproven
@@ -22,7 +22,7 @@ from swarm.net import wire
 from swarm.reduce.attempt import denial
 from swarm.reduce.delivery import Contribution, Delivery, Rounding, loss_of
 from swarm.reduce.judge import Judge
-from swarm.reduce.open_sums import GuardedOpenSums, OpenSums
+from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
 from swarm.reduce.plan import Owning, ReducePlan
 from swarm.reduce.reduction import Reduction, Sums
 from swarm.reduce.secure.circles import Circles, circles_of, members_in
@@ -101,6 +101,16 @@ def crossed(run: Run, decided: Decided) -> Literal["", "members", "few", "single
     return "members" if least >= CROSSING_MEMBERS else "few" if least > 1 else "single"
 
 
+class Examiner(Protocol):
+    """The rounds' side of audits (`swarm.node.audits`)."""
+
+    def verdicts(self) -> bytes | None:
+        """For this peer's next join."""
+        ...
+
+    def keeper(self, roster: Roster, plan: ReducePlan) -> KeepPart | None: ...
+
+
 class Aggregator:
     """This peer's side of the all-reduce, with what it remembers from one round to the next."""
 
@@ -110,6 +120,7 @@ class Aggregator:
         self.reduction: Reduction | None = None
         """This peer's reduction of the latest attempt with a roster. It serves other peers until the next one."""
         self.masks = Standing(replica.store, replica.archive)
+        self.examiner: Examiner | None = None
         self.forget_updates()
 
     def forget_updates(self) -> None:
@@ -155,8 +166,9 @@ class Aggregator:
         run = self._replica.run
         if run.secure is None:
             given = await self._contribution(roster, plan, offer)
-            open_sums = GuardedOpenSums(run, roster, self.judge, limits) if run.is_guarded else OpenSums(run, roster)
-            return Sums(Delivery(run, given, self._replica.residuals), open_sums)
+            keep = None if self.examiner is None else self.examiner.keeper(roster, plan)
+            sums = GuardedOpenSums(run, roster, self.judge, limits, keep) if run.is_guarded else OpenSums(run, roster)
+            return Sums(Delivery(run, given, self._replica.residuals), sums)
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
         taken = offer if offer is not None and masking.takes(offer) else None
         circle = masking.circles.summed_by(plan.neighbours(roster.index[self._peer.me]))

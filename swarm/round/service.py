@@ -129,7 +129,8 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wir
     if join.ballot.attempt < ctx.open.attempt:
         return wire.Refusal("late", f"this peer is in attempt {ctx.open.attempt} already")
     is_voter = stream.remote in ctx.electorate.voters
-    if len(sealed.payload) > _MOST_JOIN_BYTES + (len(join.accepted.value) if is_voter and join.accepted else 0):
+    vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
+    if len(sealed.payload) > _MOST_JOIN_BYTES + vote_bytes + len(join.verdicts or b""):
         raise ProtocolError(f"a join of more than {_MOST_JOIN_BYTES} bytes, beside a voter's earlier vote")
     if is_voter:
         check_accepted(ctx.replica, join.ballot, join.accepted)

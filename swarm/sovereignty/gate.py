@@ -324,6 +324,10 @@ class Gate:
         kind, ending = (Kind.CORPUS, permits.SHARDS_PERMIT) if is_text else (Kind.MODEL_FILES, "")
         return self._permit(f"{kind}/{corpus[:16]}{ending}", frozenset({kind}), frozenset({recipient}))
 
+    def check_audit(self, auditor: PeerId) -> Permit:
+        """For parts of peers that have named the run's open text as their source. Such a run has one region."""
+        return self._permit("audit", frozenset({Kind.AUDITED}), frozenset({auditor}))
+
     def check_figures(self, *, address: str) -> Permit | Denied:
         """Whether this peer's own figures may go to a metrics service outside the run. The decision is recorded."""
         denied = None

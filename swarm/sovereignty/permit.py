@@ -40,6 +40,8 @@ class Kind(StrEnum):
     """Files that travel like a corpus and hold no text: tokenizer, frozen weights, manifests and lists of files."""
     MASK = "mask"
     """A self-mask of a secure sum, this peer's own or one passed on. It opens the sum, and no single part."""
+    AUDITED = "audited"
+    """A few chunks of updates that other peers have made from the run's open text, on their way to an auditor."""
     SUM = "sum"
     RESULT = "result"
     UPDATE = "update"
@@ -48,6 +50,7 @@ class Kind(StrEnum):
 
 
 PROTOCOL_KINDS = frozenset(Kind) - {
+    Kind.AUDITED,
     Kind.RESULT,
     Kind.SUM,
     Kind.UPDATE,

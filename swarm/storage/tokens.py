@@ -10,7 +10,7 @@ import msgspec
 
 from swarm import growing
 from swarm.chain.records import LoadRecord, Record, Value, value_digest
-from swarm.chain.seat import claims_in
+from swarm.chain.seat import Standing, claims_in, standings
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
@@ -43,8 +43,10 @@ def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claim
         roster = wire.decode(value.roster.payload, wire.Roster)
         joins = {sealed.author: wire.decode(sealed.payload, wire.Join) for sealed in roster.joins}
         claims = {peer: join.tokens for peer, join in joins.items() if join.contributes} | claims_in(roster.short_seats)
+        standing = standings(claims, (join.verdicts for join in joins.values()))
     except (ProtocolError, StateError):
         return None
+    claims = {peer: tokens for peer, tokens in claims.items() if standing[peer] is not Standing.FAILED}
     claims = {} if value.keeps_base else {peer: tokens for peer, tokens in claims.items() if tokens > 0}
     by_peer = dict(zip(claims, limited(charter, list(claims.values())), strict=True))
     return Claims(by_peer, value_digest(encoded), value.previous)

@@ -1,5 +1,6 @@
 """Mixes a run's corpora by their shares, sequence by sequence, so that every peer trains on the same mixture."""
 
+from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from itertools import chain, islice
@@ -9,13 +10,14 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.shards.provided import NO_TEXT, NoShardError, ProvidedText
+from peers.data.shards.provided import NO_TEXT, NoShardError, ProvidedText, Start
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.node.training.link import TrainerEnd
 
 T = TypeVar("T")
 _LOOK_EVERY_BATCHES = 8
+_MOST_STARTS = 2**15
 
 
 class Mixture:
@@ -27,7 +29,9 @@ class Mixture:
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
         self._scratch = scratch
         self._batch_size = training.batch_size
-        self._text_in = cache(partial(ProvidedText, training=training, seed=seed))
+        self.starts = deque[Start | None](maxlen=_MOST_STARTS)
+        """Of the sequences drawn lately, for audits."""
+        self._text_in = cache(partial(ProvidedText, training=training, seed=seed, starts=self.starts))
         self._shares = self._offered_shares()
 
     @property

@@ -4,6 +4,7 @@ The trainer reads its portions (`swarm.corpora.shares`) one after the other. It 
 it reads spare shards in its own order, and without those it draws from the last shards again.
 """
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -14,13 +15,14 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from peers.data.shards.layout import Shard
+from peers.data.shards.layout import Shard, files_of
 from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Portion, Trained, Turn
+from swarm.corpora.mailbox import Portion, ShardId, Trained, Turn
 from swarm.errors import DataError, NetworkError, StateError
+from swarm.net.wire import TokenBytes
 from swarm.node.training.link import TrainerEnd
 from swarm.storage.disk import read_file, replace_file
 
@@ -32,6 +34,8 @@ _AGAIN = 2**32
 _MOST_SHORT = 20
 """Shards may be shorter than a sequence so many times in a row."""
 NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
+Start = tuple[ShardId, TokenBytes, int]
+"""Where a sequence begins, in tokens."""
 
 
 class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,7 +74,9 @@ class NoShardError(DataError):
 class ProvidedText:
     """The shards that the node offers in the scratch folder, as an endless stream of batches."""
 
-    def __init__(self, scratch: Path, training: Training, seed: int) -> None:
+    def __init__(self, scratch: Path, training: Training, seed: int, starts: deque[Start | None] | None = None) -> None:
+        """`starts` gets the place of every sequence that is drawn; None for one of conversations."""
+        self._starts = starts
         self.sentences: list[str] = []
         """Warnings on data that is cut or skipped. They come from the first shards that have any."""
         self._scratch = scratch
@@ -180,8 +186,12 @@ class ProvidedText:
         place = CorpusPosition(self._scratch, training, seed, named, _PORTION_NAME if portion else NAME)
         sampler.drawn = 0 if is_again else max(start, place.before())
         self._reading, batches = None if is_again else (place, sampler), sampler.batches()
+        shard_of = {files_of(path)[0]: turn.shard for path, turn in zip(paths, turns, strict=True)}
         while (left := stop - sampler.drawn) > 0:
-            yield next(batches)[: left if portion else None]
+            batch_BL = next(batches)[: left if portion else None]
+            if self._starts is not None:
+                self._starts.extend(at and (shard_of[at[0]], *at[1:]) for at in sampler.starts[: len(batch_BL)])
+            yield batch_BL
             coming = self._coming(portion) if sampler.drawn < stop else ()
             if coming and (is_again or coming[0].portion != portion):
                 with suppress(StateError):

@@ -57,6 +57,8 @@ class PackedSampler:
         """
         self.drawn = drawn
         """Sequences so far. The next sampler gets this number."""
+        self.starts: list[tuple[Path, Any, int] | None] = []
+        """For each sequence of the last batch: its file, a token's bytes, and its first token. None for conversations."""
         opened = [(path, shard.tokens_T) for path in shards if not (shard := Shard(path)).has_conversations]
         sizes_S = np.array([len(tokens_T) for _, tokens_T in opened], np.int64)
         self._held_S = held_out(sizes_S, sequence_length)
@@ -99,6 +101,7 @@ class PackedSampler:
         while True:
             numbers_B = np.arange(self.drawn, self.drawn + self._batch_size)
             self.drawn += self._batch_size
+            self.starts = []
             yield np.stack([self._sequence(*place) for place in self._places(numbers_B).tolist()])
 
     def held_out(self) -> NDArray[np.int64]:
@@ -129,6 +132,7 @@ class PackedSampler:
     def _sequence(self, place: int, first_cut: int) -> NDArray[np.int64]:
         """L+1 tokens. A sequence of plain text may go over the end of a shard."""
         if place >= self._of_text:
+            self.starts.append(None)
             return self._conversations.trained[place - self._of_text]
         start = first_cut + place * self._length
         sequence_L = np.empty(self._length + 1, np.int64)
@@ -137,6 +141,8 @@ class PackedSampler:
         while filled <= self._length:
             path, size, kind = self._shards[number]
             at = start + filled - (int(self._ends_S[number]) - size)
+            if not filled:
+                self.starts.append((path, kind.itemsize, at))
             count = min(size - at, len(sequence_L) - filled)
             sequence_L[filled : filled + count] = self._read(path, kind, at, count)
             filled += count

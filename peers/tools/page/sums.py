@@ -19,6 +19,7 @@ from swarm.chain.records import Decided, Record, Value, rules_after, value_diges
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
+from swarm.chain.seat import Standing
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError
@@ -40,6 +41,7 @@ class Share(NamedTuple):
     member: str
     country: str
     """Empty if the record has no passports."""
+    standing: Standing = Standing.UNCHECKED
 
 
 @dataclass(frozen=True)
@@ -118,7 +120,9 @@ class Records:
     def _round(self, decided: Decided, record: Record) -> Round:
         roster, charter = decided.roster, self.run.charter
         seats = () if decided.value.keeps_base else roster.seats
-        claims = {place: seat.tokens for place, seat in enumerate(seats) if seat.contributes and seat.tokens}
+        claims = {
+            place: seat.tokens for place, seat in enumerate(seats) if seat.contributes and roster.earned[seat.peer]
+        }
         tokens = counted(charter, list(claims.values()))
         # Equal weights say nothing about work, so the claims divide such a round.
         weights = {place: roster.weights[place] for place in claims} if charter.weights.policy == "tokens" else claims
@@ -126,7 +130,8 @@ class Records:
         for place in decided.trained:
             seat = roster.seats[place]
             country = seat.passport.payload.jurisdiction if seat.passport else ""
-            shares.append(Share(seat.peer, min(seat.tokens, tokens * weights[place] // whole), seat.member, country))
+            credit = min(roster.earned[seat.peer], tokens * weights[place] // whole) if place in claims else 0
+            shares.append(Share(seat.peer, credit, seat.member, country, roster.standing[seat.peer]))
         restart = read_restart(record.restarts[-1], self.run) if record.restarts else None
         return Round(decided.value.round, decided.digest, tokens, loss_in(roster), tuple(shares), restart)
 
@@ -150,6 +155,9 @@ class Credit(NamedTuple):
     last_round: int
     member: str
     country: str
+    checked_tokens: int = 0
+    """Those of rounds in which it stood as checked by audits."""
+    standing: Standing = Standing.UNCHECKED
 
 
 class Totals(msgspec.Struct):
@@ -217,9 +225,11 @@ class Sums(msgspec.Struct):
         now = self.now
         _extend(self.points, found, now.tokens)
         now.round, now.digest, now.tokens = found.number, found.digest, now.tokens + found.tokens
-        for peer, tokens, member, country in found.shares:
-            before, rounds, *_ = now.credit.get(peer, (0, 0))
-            now.credit[peer] = Credit(before + tokens, rounds + 1, now.round, member, country)
+        for peer, tokens, member, country, standing in found.shares:
+            old = now.credit.get(peer, Credit(0, 0, 0, member, country))
+            checked = old.checked_tokens + tokens * (standing is Standing.CHECKED)
+            rounds = old.rounds + (standing is not Standing.FAILED)
+            now.credit[peer] = Credit(old.tokens + tokens, rounds, now.round, member, country, checked, standing)
             now.trained_round = now.round
         if now.round % _COPY_EVERY == 0:
             # n & -n is the highest power of two in n: the rounder a round's number, the longer its copy stays.

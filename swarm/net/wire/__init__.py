@@ -6,6 +6,7 @@ re-encoding.
 """
 
 from swarm.net.wire.answers import *
+from swarm.net.wire.audits import *
 from swarm.net.wire.codec import *
 from swarm.net.wire.frame import *
 from swarm.net.wire.governance import *

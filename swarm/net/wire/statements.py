@@ -104,6 +104,8 @@ class Join(Frame, frozen=True):
     restart."""
     release: str = ""
     """Set in runs that earlier releases would run on another protocol (`swarm.compat.charters`)."""
+    verdicts: bytes | None = None
+    """Only from an examiner: its packed verdicts of audits (`swarm.chain.seat`)."""
 
 
 class Name(Frame, frozen=True):

@@ -14,6 +14,7 @@ import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
+from random import SystemRandom
 from typing import Any
 
 import uvloop
@@ -39,6 +40,7 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import Relayed
 from swarm.net.offered import parse_announced
 from swarm.node import proposals, provided
+from swarm.node.audits.examiner import Examiner
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.charters import ask_documents, governed
@@ -299,6 +301,8 @@ class Node:
         if not self._config.has_trainer and payload.member != OPEN_MEMBER:
             engine.hosted = HostedCorpora(self._state / HOSTED_NAME, engine.giver, lambda: run_now().rules, self._say)
             works.append(engine.hosted.keep())
+            assert engine.ctx is not None, "it has started"
+            works.append(Examiner(engine.ctx, engine.giver, SystemRandom()).run())
         if self._hosting is not None and self._hosting.watch is not None:
             works.append(self._hosting.watch(engine))
         for work in works:

@@ -1,0 +1,315 @@
+"""Audits trainers, on a member's auxiliary peer. It has their parts and the text, and borrows another trainer's device.
+
+    1. In a round it keeps a few chunks of the peers that are due.
+    2. It asks each of them for the sequences that it has trained on. It draws some, and controls from the same shards.
+    3. A trainer at another address gets the parts and the shuffled sequences, and answers with gradients' cosines.
+    4. The findings add up to a verdict (`evidence.py`), and this peer's joins put it on record (`swarm.chain.seat`).
+
+The auditor is told neither whose parts it has, nor which sequences are claimed. No round waits for any of this.
+"""
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from swarm import events
+from swarm.chain.records import Decided
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.chain.seat import LEAST_AUDITED, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
+from swarm.errors import ProtocolError, StateError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.transport import Buffer, StreamLostError
+from swarm.node.audits.evidence import KEPT_FINDINGS, PASSING_T, SEQUENCES, Finding, findings, t_statistics, verdict
+from swarm.node.audits.trainer_side import MOST_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks
+from swarm.reduce.open_sums import KeepPart
+from swarm.reduce.plan import ReducePlan
+from swarm.round.context import Context
+from swarm.sovereignty.permit import Permit
+
+SHARE = 0.02
+"""Of the trainers' tokens and of their bytes, audits take at most this."""
+_AGAIN_ROUNDS = 12
+"""A peer with a verdict is due again after so many rounds: an hour at 300 s a round."""
+_AT_ONCE, _FIRST_AUDITS = 8, 2
+_AUDITOR_ROUNDS, _LOOKS_A_ROUND = 6, 10
+_MOST_SILENCES = 3
+"""A checked peer that gives no claim so often in a row is a newcomer again."""
+_STATING_ALL = 2
+"""Examiners that repeat all verdicts in each join. Further ones state only their news."""
+_MOST_CASES = 4 * wire.MAX_PEERS
+
+
+class Text(Protocol):
+    """The tokens of the run's shards, as bytes."""
+
+    def shard_bytes(self, corpus: str, shard: int) -> int:
+        """0 if this peer knows no such shard."""
+        ...
+
+    def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
+        """Raises OSError if the shard is not here."""
+        ...
+
+
+@dataclass
+class _Case:
+    """The audits of one peer since its last verdict."""
+
+    due_round: int
+    found: deque[Finding] = field(default_factory=lambda: deque[Finding](maxlen=KEPT_FINDINGS))
+    silences: int = 0
+    rests_until: int = 0
+    """A peer that could not audit is not asked again before this round."""
+
+
+class _Sample(NamedTuple):
+    """The parts that this peer keeps in one attempt, by seat and chunk, the most urgent seat first."""
+
+    roster: Roster
+    tokens: dict[PeerId, int]
+    """Of the trainers in its group that have not failed."""
+    chunks: tuple[int, ...]
+    parts: dict[int, dict[int, bytes]]
+
+
+def audit_bytes(run: Run, chunks: int) -> float:
+    text_bytes = wire.MAX_AUDITED_SEQUENCES * 4 * run.charter.training.sequence_length
+    return wire.MAX_AUDITED_PEERS * chunks * run.part_bytes(0) + text_bytes
+
+
+class Examiner:
+    """`swarm.round.aggregation.Examiner`. `run` lasts as long as the node."""
+
+    def __init__(self, ctx: Context, text: Text, random: Random) -> None:
+        self._ctx, self._text, self._random = ctx, text, random
+        self._cases = defaultdict[PeerId, _Case](lambda: _Case(ctx.round))
+        self._verdicts: dict[bytes, Verdict] = {}
+        self._sample: _Sample | None = None
+        self._busy = set[PeerId]()
+        """Auditors at work."""
+        self._audited = set[PeerId]()
+        self._allowed = float(_FIRST_AUDITS)
+        """Audits that the rounds so far have paid for."""
+        self._last: Roster | None = None
+        ctx.aggregator.examiner = self
+
+    def verdicts(self) -> bytes | None:
+        ctx = self._ctx
+        charter = ctx.run.charter
+        if not (charter.weights.audited and all(self._text.shard_bytes(one.digest, 0) for one in charter.data.corpora)):
+            return None
+        seats = () if (last := self._follow()) is None else last.seats
+        before = [seat for seat in seats if seat.verdicts is not None and seat.peer < ctx.me]
+        stated = newest_verdicts(seat.verdicts for seat in before) if len(before) >= _STATING_ALL else {}
+        keys = map(verdict_key, sorted({*(seat.peer for seat in seats), *ctx.peer.announced()}))
+        return pack_verdicts({key: one for key in keys if (one := self._verdicts.get(key)) and one != stated.get(key)})
+
+    def _follow(self) -> Roster | None:
+        """Takes over the verdicts on record: those of other examiners, and its own from before a restart."""
+        ctx, seen = self._ctx, 0 if self._last is None else self._last.round
+        if ctx.head.round < seen:  # a rollback
+            seen = 0
+            self._cases.clear()
+        for number in range(max(seen, ctx.head.round - ctx.run.kept_rounds) + 1, ctx.round):
+            if (decided := self._committed(number)) is not None:
+                self._last = decided.roster
+                for key, stated in newest_verdicts(seat.verdicts for seat in decided.roster.seats).items():
+                    self._verdicts[key] = max(stated, self._verdicts.pop(key, stated))
+        while len(self._verdicts) > _MOST_CASES:
+            del self._verdicts[next(iter(self._verdicts))]
+        if len(self._cases) > _MOST_CASES:
+            self._cases.clear()
+        return self._last
+
+    def _committed(self, round_number: int) -> Decided | None:
+        with suppress(ProtocolError, StateError):  # the rounds report a damaged record
+            return self._ctx.replica.archive.committed(round_number)
+
+    def _standing(self, peer: PeerId) -> Standing:
+        return self._verdicts.get(verdict_key(peer), Verdict()).standing
+
+    # --- choosing -----------------------------------------------------------------------------------------------------
+
+    def keeper(self, roster: Roster, plan: ReducePlan) -> KeepPart | None:
+        ctx, own = self._ctx, roster.index[self._ctx.me]
+        group = plan.neighbours(own)
+        givers = [seat for seat in sorted(group) if roster.seats[seat].contributes and roster.seats[seat].tokens]
+        # One examiner sees all findings of a group, so verdicts come sooner than if several shared the work.
+        examiners = (seat for seat in sorted(group) if roster.seats[seat].verdicts is not None and plan.owned(seat))
+        if len(givers) < LEAST_AUDITED or next(examiners, None) != own:
+            return None
+        chunks = self._random.sample(owned := plan.owned(own), min(len(owned), most_chunks(ctx.run)))
+        self._random.shuffle(givers)
+        givers.sort(key=lambda seat: self._cases[roster.peers[seat]].due_round)
+        parts = {seat: dict[int, bytes]() for seat in givers[: 2 * _AT_ONCE * wire.MAX_AUDITED_PEERS]}
+        tokens = {roster.peers[seat]: count for seat in givers if (count := roster.earned[roster.peers[seat]])}
+        self._sample = _Sample(roster, tokens, tuple(sorted(chunks)), parts)
+
+        def keep(chunk: int, seat: int, data: Buffer) -> None:
+            if seat in parts and chunk in chunks:
+                parts[seat][chunk] = bytes(data)
+
+        return keep
+
+    async def run(self) -> None:
+        ctx = self._ctx
+        async with asyncio.TaskGroup() as audits:
+            while True:
+                await ctx.news.changed.wait_within(self._look_s)
+                if (sample := self._sample) is None or sample.roster.round > ctx.head.round:
+                    continue
+                self._sample, decided = None, self._committed(sample.roster.round)
+                if decided is not None and decided.roster.digest == sample.roster.digest:
+                    self._allowed = min(_AT_ONCE, self._allowed + self._paid_for(sample))
+                    while self._allowed >= 1 and (drawn := self._draw(sample)):
+                        self._allowed -= 1
+                        audits.create_task(self._audit(sample, *drawn))
+
+    @property
+    def _look_s(self) -> float:
+        return max(0.5, self._ctx.run.charter.training.round_seconds / _LOOKS_A_ROUND)
+
+    def _paid_for(self, sample: _Sample) -> float:
+        run = self._ctx.run.of_round(sample.roster.round)
+        sequences = sum(sample.tokens.values()) / run.charter.training.sequence_length
+        sent_bytes = len(sample.tokens) * (run.part_bytes_total + run.encoded_bytes_total)
+        return SHARE * min(sequences / wire.MAX_AUDITED_SEQUENCES, sent_bytes / audit_bytes(run, len(sample.chunks)))
+
+    def _household(self, roster: Roster, peer: PeerId) -> PeerId:
+        """Peers at this machine's own address are its owner's, and each of them counts for itself."""
+        site = roster.sites.get(peer)
+        return peer if site is None or site == roster.sites[self._ctx.me] else roster.peers[site]
+
+    def _draw(self, sample: _Sample) -> tuple[PeerId, list[PeerId]] | None:
+        """An auditor, and the peers for it. Fast trainers audit more often, so that all lose the same share."""
+        roster, cases = sample.roster, self._cases
+        whole = (roster.peers[seat] for seat, parts in sample.parts.items() if len(parts) == len(sample.chunks))
+        waiting = [peer for peer in whole if peer not in self._audited]
+        if not waiting or cases[waiting[0]].due_round > roster.round:
+            return None
+        homes = {peer: self._household(roster, peer) for peer in roster.peers}
+        free = [peer for peer in sample.tokens if peer not in self._busy]
+        free = [peer for peer in free if homes[peer] != homes[waiting[0]] and cases[peer].rests_until <= roster.round]
+        heard = {each.household for each in cases[waiting[0]].found}
+        if not (free := [peer for peer in free if homes[peer] not in heard] or free):
+            return None
+        auditor = self._random.choices(free, [sample.tokens[peer] for peer in free])[0]
+        waiting = [peer for peer in waiting if homes[peer] != homes[auditor]]
+        peers = waiting[: wire.MAX_AUDITED_PEERS - 1]
+        # The last place goes to a peer that is likely to pass, since only then does a failure count.
+        peers += sorted(waiting[len(peers) :], key=lambda peer: (bool(cases[peer].found), -self._standing(peer)))[:1]
+        self._busy.add(auditor)
+        self._audited.update(peers)
+        return auditor, peers
+
+    # --- one audit ----------------------------------------------------------------------------------------------------
+
+    async def _audit(self, sample: _Sample, auditor: PeerId, peers: Sequence[PeerId]) -> None:
+        ctx, roster, found = self._ctx, sample.roster, list[Finding]()
+        try:
+            able, *claims = await asyncio.gather(*(self._claim(peer, roster.round) for peer in (auditor, *peers)))
+            rosters = [one.roster for one in map(self._committed, claimed_rounds(ctx.run, roster.round)) if one]
+            texts, tokens = dict[PeerId, list[tuple[str, bytes]]](), list[int]()
+            for peer, claim in zip(peers, claims, strict=True):
+                claimed = [one.seats[one.index[peer]].tokens for one in rosters if one.is_giver(peer)]
+                with suppress(OSError):  # this machine lacks a shard
+                    seed = self._random.random()
+                    if text := await asyncio.to_thread(self._sequences, claim, claimed, Random(seed)):
+                        texts[peer] = text
+                        tokens.append(max(1, sum(claimed)))
+                    else:
+                        self._take(peer, None)
+            if not (able.can_audit and texts):
+                self._allowed += 1
+            elif statistics := await self._statistics(sample, auditor, texts):
+                found = findings(self._household(roster, auditor), statistics, tokens)
+                shown = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
+                ctx.sink(events.Audited(round=roster.round, auditor=auditor, t=shown))
+            for peer, finding in zip(texts, found, strict=False):
+                self._take(peer, finding)
+            if texts and not found:
+                self._cases[auditor].rests_until = ctx.round + _AGAIN_ROUNDS
+        finally:
+            self._busy.discard(auditor)
+            self._audited.difference_update(peers)
+
+    async def _claim(self, peer: PeerId, round_number: int) -> wire.Claim:
+        caller, request = self._ctx.peer.caller, wire.GetClaim(round_number)
+        return await caller.try_ask(peer, request, wire.Claim, wire.MAX_CLAIM_BYTES, TRANSFER_LIMIT_S) or wire.Claim()
+
+    def _sequences(self, claim: wire.Claim, claimed: Sequence[int], random: Random) -> list[tuple[str, bytes]]:
+        """Claimed sequences and then their controls, each with its corpus; none for an empty claim. Raises OSError.
+
+        Tokens on record that the claim does not list are drawn too, as random text. So they lower the peer's t.
+        """
+        charter = self._ctx.run.charter
+        length, corpora = charter.training.sequence_length, {corpus.digest for corpus in charter.data.corpora}
+        listed: dict[tuple[str, int, int], tuple[wire.Sequences, int, int]] = {}
+        for read in (each for each in claim.read if each.corpus in corpora):
+            end = self._text.shard_bytes(read.corpus, read.shard) // read.token_bytes - length
+            listed |= {(read.corpus, read.shard, at // length): (read, at, end) for at in read.starts if at < end}
+        if not (places := list(listed.values())):
+            return []
+        count = max(SEQUENCES, len(places), sum(min(MOST_CLAIMED, tokens // length) for tokens in claimed))
+        drawn, found = random.sample(range(count), SEQUENCES), list[tuple[str, bytes]]()
+        for row, number in enumerate(2 * drawn):
+            read, at, end = places[number % len(places)]
+            at, size = at if row < SEQUENCES and number < len(places) else random.randrange(end), read.token_bytes
+            found.append((read.corpus, self._text.read_shard(read.corpus, read.shard, at * size, (length + 1) * size)))
+        return found
+
+    async def _statistics(
+        self, sample: _Sample, auditor: PeerId, texts: dict[PeerId, list[tuple[str, bytes]]]
+    ) -> list[float]:
+        """Each peer's t by the auditor's answer; none if no valid answer comes in time."""
+        ctx, rows = self._ctx, [row for text in texts.values() for row in text]
+        caller, gate, order = ctx.peer.caller, ctx.peer.gate, self._random.sample(range(len(rows)), len(rows))
+        opened = wire.OpenAudit(self._random.getrandbits(60), sample.roster.round, sample.chunks, len(texts), len(rows))
+        with suppress(StreamLostError, ProtocolError, TimeoutError):
+            async with asyncio.timeout(TRANSFER_LIMIT_S + _AUDITOR_ROUNDS * ctx.run.charter.training.round_seconds):
+                with closing(await caller.open_bulk(auditor, opened, TRANSFER_LIMIT_S)) as stream:
+                    for parts in (sample.parts[sample.roster.index[peer]] for peer in texts):
+                        frame = wire.AuditedParts(tuple(parts[chunk] for chunk in sample.chunks))
+                        await stream.send(frame, gate.check_audit(auditor))
+                    for corpus, data in (rows[row] for row in order):
+                        permit = gate.check_corpus(corpus=corpus, shared=ctx.run.charter.shared, recipient=auditor)
+                        if not isinstance(permit, Permit):  # the corpus was just withdrawn
+                            return []
+                        await stream.send(wire.CorpusPiece(0, data), permit)
+                    answer = await stream.receive(wire.Cosines, wire.MAX_REQUEST_BYTES)
+                while answer is None or answer.id != opened.id:
+                    await asyncio.sleep(self._look_s)
+                    asked = wire.GetCosines(), wire.Cosines, wire.MAX_REQUEST_BYTES, TRANSFER_LIMIT_S
+                    answer = await caller.try_ask(auditor, *asked)
+            if list(map(len, answer.rows)) == [len(texts)] * len(rows) and np.all(np.abs(answer.rows) <= 1):
+                return t_statistics(np.array(answer.rows)[np.argsort(order)])
+        return []
+
+    def _take(self, peer: PeerId, finding: Finding | None) -> None:
+        """Adds a finding, or None for a peer that gave no claim."""
+        case, before, now = self._cases[peer], self._standing(peer), self._ctx.round
+        case.due_round, case.silences = now + _AGAIN_ROUNDS, 0 if finding else case.silences + 1
+        if finding is None:
+            after = min(before, Standing.UNCHECKED) if case.silences >= _MOST_SILENCES else before
+        elif before is (Standing.CHECKED if finding.t > PASSING_T else Standing.FAILED):
+            after = before
+        else:
+            case.found.append(finding)
+            if (after := verdict(case.found)) is None:
+                # Open cases come before newcomers, but not for ever.
+                is_urgent = len(case.found) < KEPT_FINDINGS and any(each.expected_t for each in case.found)
+                case.due_round = 0 if is_urgent else now
+                return
+        if finding is not None:
+            case.found.clear()
+        if after is not before:
+            key = verdict_key(peer)
+            self._verdicts[key] = Verdict(self._verdicts.pop(key, Verdict()).serial + 1, after)
