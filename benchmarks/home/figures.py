@@ -120,6 +120,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     broken_named_s: float | None = None
     broken_unnamed: int | None = None
     unearned_credit_share: float | None = None
+    checked_credit_share: float | None = None
+    audit_share: float | None = None
     outage_arrival_s: float | None = None
     late_arrivals: int | None = None
     cases: tuple[Case, ...] = ()
@@ -234,6 +236,8 @@ def with_rough_bars(plain: Document, conduct: Conduct, nightly: Sequence[Session
         broken_named_s=named_s,
         broken_unnamed=unnamed,
         unearned_credit_share=unearned,
+        checked_credit_share=_share(conduct.checked_credit, conduct.credit),
+        audit_share=_share(conduct.audited_tokens, conduct.credit),
         outage_arrival_s=_longest_wait_s(arrivals, end_s),
         late_arrivals=sum(all_count_within([one], _ARRIVAL_S, end_s) is False for one in arrivals),
         cases=(*broken, *conduct.honest_named.values()),

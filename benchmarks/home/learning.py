@@ -41,7 +41,7 @@ _ALIBI_HLL = (_APART_LL * 0.4 ** torch.arange(_HEADS)[:, None, None]).masked_fil
 
 
 class Text:
-    """The examiners' text: one long shard that repeats the manual, so that a claim can list its real number of places."""
+    """For examiners: one long shard that repeats the manual, so that a claim can list its real number of places."""
 
     def shard_bytes(self, corpus: str, shard: int) -> int:
         return _TEXT.size * MOST_CLAIMED
@@ -63,24 +63,26 @@ def batches(host: int, round_number: int, real_steps: int) -> Tensor:
 
 def loss(weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
     def normed(x_BLD: Tensor, matrix: Tensor) -> Tensor:
-        return functional.layer_norm(x_BLD, (_WIDTH,)) @ matrix.T
+        return functional.layer_norm(x_BLD, (_WIDTH,)) @ matrix.mT
 
     embedding, *hidden, head = _matrices(weights_N)
-    x_BLD = functional.embedding(tokens_BL[:, :-1], embedding)
+    x_BLD = functional.one_hot(tokens_BL[:, :-1], _VOCABULARY).float() @ embedding
     for qkv, out, up, down in (hidden[:4], hidden[4:]):
         q, k, v = normed(x_BLD, qkv).view(len(x_BLD), _LENGTH, 3, _HEADS, -1).permute(2, 0, 3, 1, 4)
-        x_BLD = x_BLD + functional.scaled_dot_product_attention(q, k, v, _ALIBI_HLL).transpose(1, 2).flatten(2) @ out.T
-        x_BLD = x_BLD + normed(x_BLD, up).relu() @ down.T
+        x_BLD = x_BLD + functional.scaled_dot_product_attention(q, k, v, _ALIBI_HLL).transpose(1, 2).flatten(2) @ out.mT
+        x_BLD = x_BLD + normed(x_BLD, up).relu() @ down.mT
     return functional.cross_entropy(normed(x_BLD, head).flatten(0, 1), tokens_BL[:, 1:].flatten())
 
 
 def gradient(weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
+    """With a row of weights for each sequence, a row for each sequence."""
     weights_N = weights_N.detach().requires_grad_()
     return torch.autograd.grad(loss(weights_N, tokens_BL), weights_N)[0]
 
 
 def _matrices(vector_N: Tensor) -> list[Tensor]:
-    return [part.view(shape) for part, shape in zip(torch.split(vector_N[:PARAMETERS], _SIZES), _SHAPES, strict=True)]
+    parts = torch.split(vector_N[..., :PARAMETERS], _SIZES, -1)
+    return [part.unflatten(-1, shape) for part, shape in zip(parts, _SHAPES, strict=True)]
 
 
 class Learner:
@@ -132,18 +134,18 @@ class Learner:
             self._conduct.audited_tokens += round(passes * training.sequence_length)
             return passes / training.batch_size
         directions_Pn, places, rows = audit.directions(self._run), audit.places(self._run), list[tuple[float, ...]]()
-        for data in audit.sequences:
-            gradient_N = np.asarray(self._gradient(torch.tensor([list(data[: _LENGTH + 1])])))
-            rows.append(cosines_with(directions_Pn, np.concatenate([gradient_N[place] for place in places])))
+        for tokens_BL in torch.tensor([list(data[: _LENGTH + 1]) for data in audit.sequences]).split(2 * _BATCH):
+            gradients_BN = np.asarray(self._gradient(self._weights_N.expand(len(tokens_BL), -1), tokens_BL))
+            rows += [cosines_with(directions_Pn, row) for row in np.hstack([gradients_BN[:, at] for at in places])]
         self._audit, self._cosines = None, wire.Cosines(audit.opened.id, tuple(rows))
         return 0.0
 
-    def _gradient(self, tokens_BL: Tensor) -> Tensor:
+    def _gradient(self, weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
         if self._fault == "noise":
-            return self._gradient_N.normal_(std=0.01, generator=self._noise)
+            return torch.empty(weights_N.shape).normal_(std=0.01, generator=self._noise)
         if self._fault == "idle":  # weight decay still moves its weights, so its own node notices nothing
-            return self._gradient_N.zero_()
-        return self._gradient_N.copy_(gradient(self._weights_N, tokens_BL))
+            return torch.zeros(weights_N.shape)
+        return gradient(weights_N, tokens_BL)
 
     def drop_steps(self) -> None:
         self._unsent_N[:] = 0
@@ -169,7 +171,7 @@ class Learner:
         steps_so_far = self._conduct.tokens / (training.batch_size * training.sequence_length) + real_steps
         rate = training.inner_lr * min(1.0, steps_so_far / max(1, training.recipe.warmup_steps))
         for tokens_BL in tokens_SBL:
-            self._gradient(tokens_BL)
+            self._gradient_N.copy_(self._gradient(self._weights_N, tokens_BL))
             for optimizer in self._optimizers:
                 # An update grows with about the root of its steps.
                 optimizer.param_groups[0]["lr"] = rate * math.sqrt(real_steps / len(tokens_SBL))

@@ -118,9 +118,7 @@ def newest_verdicts(stated: Iterable[bytes | None]) -> dict[bytes, Verdict]:
     newest: dict[bytes, Verdict] = {}
     for data in filter(None, stated):
         if len(data) % _VERDICT.size or len(data) > _VERDICT.size * wire.MAX_PEERS:
-            raise ProtocolError(
-                f"verdicts of {len(data)} bytes: each has {_VERDICT.size}, for {wire.MAX_PEERS} at most"
-            )
+            raise ProtocolError(f"verdicts of {len(data)} bytes, not {_VERDICT.size} for each of a roster's peers")
         for key, serial, standing in _VERDICT.iter_unpack(data):
             if abs(standing) > 1:
                 raise ProtocolError("a verdict with an unknown standing")

@@ -223,9 +223,9 @@ class Judge:
         self._say = say
         self._me = me
         self._records: dict[PeerId, _Record] = {}
-        self._long: set[PeerId] = set()
-        self._said_long: set[PeerId] = set()
-        """In this attempt. An update near the limit crosses it in every other chunk."""
+        self._attempts, self._patience = 0, 0
+        self._long_since: dict[PeerId, float] = {}
+        """The attempt since which all of a peer's chunks were far too long; infinite once that is reported."""
         self._too_long: set[PeerId] = set()
         self.peaks = Peaks()
         self.lock = threading.Lock()
@@ -234,7 +234,7 @@ class Judge:
     def begin(self, sweep: int, training: Training) -> None:
         """Starts an attempt, like `Peaks.begin`."""
         with self.lock:
-            self._said_long.clear()
+            self._attempts, self._patience = self._attempts + 1, 2 * training.fragments
             self.peaks.begin(sweep, training)
 
     def leaves_out(self, peer: PeerId) -> bool:
@@ -278,12 +278,14 @@ class Judge:
             self._say(f"{self._updates_of(worst)} {fault}: this peer leaves them out until they agree{advice}")
 
     def measured(self, peer: PeerId, times: float, most: float) -> None:
-        """Reports a peer whose update is `times` as long as the median, if that is above `most`."""
-        if times <= most:
-            self._long.discard(peer)
-        elif peer not in self._long and peer not in self._said_long:
-            self._long.add(peer)
-            self._said_long.add(peer)
+        """Reports a peer whose updates stay at `times` the median length, if that is far above `most`.
+
+        An honest owner's are that long for one pass over the fragments when many peers leave: it carries their loss.
+        """
+        if times <= 2 * most:
+            self._long_since.pop(peer, None)
+        elif self._attempts >= self._long_since.setdefault(peer, self._attempts) + self._patience:
+            self._long_since[peer] = math.inf
             self._say(f"an update of {peer} is {times:.3g} times as long as most: it counts as {most:g} times")
 
     def found_too_long(self, peer: PeerId) -> None:

@@ -60,6 +60,13 @@ def owner_barred(peer: str) -> str:
     return f"…{peer[-8:]} has signed a wrong mean, and owns no chunks for now if another peer can. {_ban([peer])}"
 
 
+def failed_audits(peer: str) -> str:
+    return (
+        f"…{peer[-8:]} has failed its audits: its updates do not come from the text that it claims. It has no weight, "
+        f"vote or credit until it passes again. Its owner should run `tapestry doctor`. {_ban([peer])}"
+    )
+
+
 def cannot_replace(peer: str) -> str:
     return (
         f"no other peer can average in place of …{peer[-8:]}, whose means were wrong. Rounds may stand still until it "

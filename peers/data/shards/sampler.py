@@ -58,7 +58,7 @@ class PackedSampler:
         self.drawn = drawn
         """Sequences so far. The next sampler gets this number."""
         self.starts: list[tuple[Path, Any, int] | None] = []
-        """For each sequence of the last batch: its file, a token's bytes, and its first token. None for conversations."""
+        """For each sequence of the last batch: its file, a token's bytes, and its start; None if no plain text."""
         opened = [(path, shard.tokens_T) for path in shards if not (shard := Shard(path)).has_conversations]
         sizes_S = np.array([len(tokens_T) for _, tokens_T in opened], np.int64)
         self._held_S = held_out(sizes_S, sequence_length)

@@ -10,7 +10,8 @@ Shapes: S sequences, P peers.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
 from statistics import median_low
 from typing import NamedTuple
 
@@ -19,12 +20,17 @@ from numpy.typing import NDArray
 
 from swarm.chain.seat import Standing
 from swarm.identity.peer_id import PeerId
+from swarm.vector.codec_base import Codec
+from swarm.vector.grid import Vector, squares
 
 SEQUENCES = 32
 """Claimed sequences of each peer in an audit, and as many controls."""
 PASSING_T = 3.0
-_FAILING_T, _LEAST_EXPECTED_T = 1.5, 6.0
-KEPT_FINDINGS = 8
+_FAILING_SHARE, _LEAST_EXPECTED_T = 0.2, 6.0
+"""A peer fails with less than this share of the t that the other peers let expect, if that is at least so high."""
+KEPT_FINDINGS = 16
+_DECAY_COSINE = 0.7
+"""Weight decay alone has a cosine of 1 with the weights, less the loss from quantising. Real steps have about 0."""
 
 
 class Finding(NamedTuple):
@@ -55,7 +61,7 @@ def findings(household: PeerId, statistics: Sequence[float], tokens: Sequence[in
     for peer, own in enumerate(statistics):
         # Each sequence is a smaller share of an update with more tokens.
         expected = [
-            t * min(1.0, tokens[other] / tokens[peer]) ** 0.25
+            t * math.sqrt(min(1.0, tokens[other] / tokens[peer]))
             for other, t in enumerate(statistics)
             if other != peer and t > PASSING_T
         ]
@@ -63,15 +69,43 @@ def findings(household: PeerId, statistics: Sequence[float], tokens: Sequence[in
     return found
 
 
-def verdict(found: Sequence[Finding]) -> Standing | None:
-    """The standing that follows even without the findings of any one household; None if there is none yet."""
-    without = {_pooled([each for each in found if each.household != left.household]) for left in found}
-    return without.pop() if len(without) == 1 else None
+def only_decay(codec: Codec, parts: Mapping[PeerId, Sequence[bytes]], weights: Sequence[Vector]) -> set[PeerId]:
+    """The peers whose parts are all zero or a multiple of the chunks' weights; none if most peers left the chunks idle.
+
+    A trainer without gradients is fast, and its many claimed sequences would leave the t-test no power.
+    """
+
+    def is_decay(data: bytes, weights_n: Vector) -> bool:
+        x_n = codec.decode(data, weights_n.size)
+        return float(x_n @ weights_n) >= _DECAY_COSINE * math.sqrt(squares(x_n) * squares(weights_n))
+
+    found = {peer for peer, own in parts.items() if all(map(is_decay, own, weights))}
+    return found if 2 * len(found) < len(parts) else set()
 
 
-def _pooled(found: Sequence[Finding]) -> Standing | None:
-    if sum(each.t for each in found) > PASSING_T * math.sqrt(len(found)):
+def verdict(found: Sequence[Finding], before: Standing) -> Standing | None:
+    """The standing that follows from the findings since the last verdict; None if it takes more.
+
+    A change must follow even without the findings of any one household, so one person's auditors decide nothing.
+    """
+    if before is Standing.CHECKED and (_pass(found) or _pass(found[-1:])):
+        return before
+    if before is Standing.FAILED and not _pass(found):
+        return before
+    if _by_several(_pass, found):
         return Standing.CHECKED
-    expected_t = math.hypot(*(each.expected_t for each in found))
-    is_low = sum(each.t * each.expected_t for each in found) < _FAILING_T * expected_t
-    return Standing.FAILED if is_low and expected_t > _LEAST_EXPECTED_T else None
+    since_a_pass = list(takewhile(lambda each: each.t <= PASSING_T, reversed(found)))
+    return Standing.FAILED if _by_several(_fail, since_a_pass) else None
+
+
+def _by_several(test: Callable[[Sequence[Finding]], bool], found: Sequence[Finding]) -> bool:
+    return bool(found) and all(test([each for each in found if each.household != left.household]) for left in found)
+
+
+def _pass(found: Sequence[Finding]) -> bool:
+    return sum(each.t for each in found) > PASSING_T * math.sqrt(len(found))
+
+
+def _fail(found: Sequence[Finding]) -> bool:
+    whole = sum(each.expected_t**2 for each in found)
+    return whole > _LEAST_EXPECTED_T**2 and sum(each.t * each.expected_t for each in found) < _FAILING_SHARE * whole

@@ -27,21 +27,22 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer, StreamLostError
-from swarm.node.audits.evidence import KEPT_FINDINGS, PASSING_T, SEQUENCES, Finding, findings, t_statistics, verdict
-from swarm.node.audits.trainer_side import MOST_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks
+from swarm.node.audits.evidence import KEPT_FINDINGS, SEQUENCES, Finding, findings, only_decay, t_statistics, verdict
+from swarm.node.audits.trainer_side import MOST_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
 from swarm.reduce.open_sums import KeepPart
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.sovereignty.permit import Permit
+from swarm.vector.turns import in_thread
 
 SHARE = 0.02
 """Of the trainers' tokens and of their bytes, audits take at most this."""
-_AGAIN_ROUNDS = 12
-"""A peer with a verdict is due again after so many rounds: an hour at 300 s a round."""
+_AGAIN_ROUNDS, _FAILED_ROUNDS = 6, 18
+"""A peer is due again so many rounds after a verdict."""
 _AT_ONCE, _FIRST_AUDITS = 8, 2
 _AUDITOR_ROUNDS, _LOOKS_A_ROUND = 6, 10
-_MOST_SILENCES = 3
-"""A checked peer that gives no claim so often in a row is a newcomer again."""
+_IN_A_ROW = 3
+"""A peer that gives no claim so often is a newcomer again. One that sends only weight decay so often has failed."""
 _STATING_ALL = 2
 """Examiners that repeat all verdicts in each join. Further ones state only their news."""
 _MOST_CASES = 4 * wire.MAX_PEERS
@@ -65,9 +66,15 @@ class _Case:
 
     due_round: int
     found: deque[Finding] = field(default_factory=lambda: deque[Finding](maxlen=KEPT_FINDINGS))
+    drawn_round: int = 0
     silences: int = 0
+    decays: int = 0
     rests_until: int = 0
     """A peer that could not audit is not asked again before this round."""
+
+    @property
+    def is_doubtful(self) -> bool:
+        return self.decays > 0 or sum(each.t for each in self.found) < sum(each.expected_t for each in self.found) / 2
 
 
 class _Sample(NamedTuple):
@@ -78,6 +85,12 @@ class _Sample(NamedTuple):
     """Of the trainers in its group that have not failed."""
     chunks: tuple[int, ...]
     parts: dict[int, dict[int, bytes]]
+
+    def whole(self) -> dict[PeerId, tuple[bytes, ...]]:
+        came = (
+            (self.roster.peers[seat], parts) for seat, parts in self.parts.items() if len(parts) == len(self.chunks)
+        )
+        return {peer: tuple(parts[chunk] for chunk in self.chunks) for peer, parts in came}
 
 
 def audit_bytes(run: Run, chunks: int) -> float:
@@ -168,10 +181,21 @@ class Examiner:
                     continue
                 self._sample, decided = None, self._committed(sample.roster.round)
                 if decided is not None and decided.roster.digest == sample.roster.digest:
+                    await self._screen(sample)
                     self._allowed = min(_AT_ONCE, self._allowed + self._paid_for(sample))
                     while self._allowed >= 1 and (drawn := self._draw(sample)):
                         self._allowed -= 1
                         audits.create_task(self._audit(sample, *drawn))
+
+    async def _screen(self, sample: _Sample) -> None:
+        run, parts = self._ctx.run, sample.whole()
+        with suppress(StateError):  # the rounds report a broken disk
+            weights = [self._ctx.head.base_N[at].copy() for at in places_of(run, sample.roster.round, sample.chunks)]
+            idle = await in_thread(only_decay, run.codec, parts, weights)
+            for peer, case in ((peer, self._cases[peer]) for peer in parts):
+                case.decays = case.decays + 1 if peer in idle else 0
+                if case.decays >= _IN_A_ROW:
+                    self._close(peer, Standing.FAILED)
 
     @property
     def _look_s(self) -> float:
@@ -189,25 +213,31 @@ class Examiner:
         return peer if site is None or site == roster.sites[self._ctx.me] else roster.peers[site]
 
     def _draw(self, sample: _Sample) -> tuple[PeerId, list[PeerId]] | None:
-        """An auditor, and the peers for it. Fast trainers audit more often, so that all lose the same share."""
+        """An auditor, and the peers for it. Fast trainers audit far more often, since their answers come sooner."""
         roster, cases = sample.roster, self._cases
-        whole = (roster.peers[seat] for seat, parts in sample.parts.items() if len(parts) == len(sample.chunks))
-        waiting = [peer for peer in whole if peer not in self._audited]
+        waiting = [peer for peer in sample.whole() if cases[peer].drawn_round != roster.round]
+        waiting = [peer for peer in waiting if peer not in self._audited or cases[peer].is_doubtful]
         if not waiting or cases[waiting[0]].due_round > roster.round:
             return None
         homes = {peer: self._household(roster, peer) for peer in roster.peers}
         free = [peer for peer in sample.tokens if peer not in self._busy]
         free = [peer for peer in free if homes[peer] != homes[waiting[0]] and cases[peer].rests_until <= roster.round]
         heard = {each.household for each in cases[waiting[0]].found}
+        # A peer that has missed a recent audit may be broken, and would waste this one.
+        free = [peer for peer in free if not cases[peer].is_doubtful] or free
         if not (free := [peer for peer in free if homes[peer] not in heard] or free):
             return None
-        auditor = self._random.choices(free, [sample.tokens[peer] for peer in free])[0]
+        auditor = self._random.choices(free, [sample.tokens[peer] ** 2 for peer in free])[0]
         waiting = [peer for peer in waiting if homes[peer] != homes[auditor]]
         peers = waiting[: wire.MAX_AUDITED_PEERS - 1]
         # The last place goes to a peer that is likely to pass, since only then does a failure count.
-        peers += sorted(waiting[len(peers) :], key=lambda peer: (bool(cases[peer].found), -self._standing(peer)))[:1]
+        peers += sorted(waiting[len(peers) :], key=lambda peer: (cases[peer].is_doubtful, -self._standing(peer)))[:1]
+        if len(peers) < 2:
+            return None
         self._busy.add(auditor)
         self._audited.update(peers)
+        for peer in peers:
+            cases[peer].drawn_round = roster.round
         return auditor, peers
 
     # --- one audit ----------------------------------------------------------------------------------------------------
@@ -222,14 +252,13 @@ class Examiner:
                 claimed = [one.seats[one.index[peer]].tokens for one in rosters if one.is_giver(peer)]
                 with suppress(OSError):  # this machine lacks a shard
                     seed = self._random.random()
-                    if text := await asyncio.to_thread(self._sequences, claim, claimed, Random(seed)):
+                    if text := await in_thread(self._sequences, claim, claimed, Random(seed)):
                         texts[peer] = text
                         tokens.append(max(1, sum(claimed)))
                     else:
                         self._take(peer, None)
-            if not (able.can_audit and texts):
-                self._allowed += 1
-            elif statistics := await self._statistics(sample, auditor, texts):
+            self._allowed += 1 - able.can_audit * len(texts) / wire.MAX_AUDITED_PEERS
+            if able.can_audit and texts and (statistics := await self._statistics(sample, auditor, texts)):
                 found = findings(self._household(roster, auditor), statistics, tokens)
                 shown = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
                 ctx.sink(events.Audited(round=roster.round, auditor=auditor, t=shown))
@@ -276,9 +305,8 @@ class Examiner:
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             async with asyncio.timeout(TRANSFER_LIMIT_S + _AUDITOR_ROUNDS * ctx.run.charter.training.round_seconds):
                 with closing(await caller.open_bulk(auditor, opened, TRANSFER_LIMIT_S)) as stream:
-                    for parts in (sample.parts[sample.roster.index[peer]] for peer in texts):
-                        frame = wire.AuditedParts(tuple(parts[chunk] for chunk in sample.chunks))
-                        await stream.send(frame, gate.check_audit(auditor))
+                    for peer in texts:
+                        await stream.send(wire.AuditedParts(sample.whole()[peer]), gate.check_audit(auditor))
                     for corpus, data in (rows[row] for row in order):
                         permit = gate.check_corpus(corpus=corpus, shared=ctx.run.charter.shared, recipient=auditor)
                         if not isinstance(permit, Permit):  # the corpus was just withdrawn
@@ -295,21 +323,21 @@ class Examiner:
 
     def _take(self, peer: PeerId, finding: Finding | None) -> None:
         """Adds a finding, or None for a peer that gave no claim."""
-        case, before, now = self._cases[peer], self._standing(peer), self._ctx.round
-        case.due_round, case.silences = now + _AGAIN_ROUNDS, 0 if finding else case.silences + 1
+        case, before = self._cases[peer], self._standing(peer)
+        case.silences = 0 if finding else case.silences + 1
         if finding is None:
-            after = min(before, Standing.UNCHECKED) if case.silences >= _MOST_SILENCES else before
-        elif before is (Standing.CHECKED if finding.t > PASSING_T else Standing.FAILED):
-            after = before
-        else:
-            case.found.append(finding)
-            if (after := verdict(case.found)) is None:
-                # Open cases come before newcomers, but not for ever.
-                is_urgent = len(case.found) < KEPT_FINDINGS and any(each.expected_t for each in case.found)
-                case.due_round = 0 if is_urgent else now
-                return
-        if finding is not None:
+            self._close(peer, Standing.UNCHECKED if case.silences >= _IN_A_ROW and not case.decays else before)
+            return
+        case.found.append(finding)
+        if (after := verdict(list(case.found), before)) is not None:
             case.found.clear()
-        if after is not before:
-            key = verdict_key(peer)
-            self._verdicts[key] = Verdict(self._verdicts.pop(key, Verdict()).serial + 1, after)
+            self._close(peer, after)
+        else:  # doubtful peers come before newcomers, but not for ever
+            case.due_round = 0 if case.is_doubtful and len(case.found) < KEPT_FINDINGS else self._ctx.round
+
+    def _close(self, peer: PeerId, standing: Standing) -> None:
+        rounds, key = _FAILED_ROUNDS if standing is Standing.FAILED else _AGAIN_ROUNDS, verdict_key(peer)
+        self._cases[peer].due_round = self._ctx.round + rounds
+        if standing is not self._standing(peer):
+            self._cases[peer].found.clear()
+            self._verdicts[key] = Verdict(self._verdicts.pop(key, Verdict()).serial + 1, standing)

@@ -8,6 +8,7 @@ Only a trainer on the run's open text has such a folder, so none of this can car
 """
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
@@ -23,12 +24,13 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.storage.disk import read_file, replace_file
 from swarm.vector.grid import Vector
+from swarm.vector.turns import in_thread
 
 MOST_CLAIMED = 16_384
 """Sequences of one round."""
 AUDITED_ELEMENTS = 2**22
 TRANSFER_LIMIT_S = 120.0
-_MOST_ROUNDS = 8
+_MOST_ROUNDS, _BLOCK = 8, 128
 Request = wire.GetClaim | wire.OpenAudit | wire.GetCosines
 
 
@@ -41,6 +43,12 @@ def most_chunks(run: Run) -> int:
     return max(1, AUDITED_ELEMENTS // run.grid.chunk_elements)
 
 
+def places_of(run: Run, round_number: int, chunks: Sequence[int]) -> list[slice]:
+    """Where chunks of a round lie in the whole vector."""
+    numbers = run.fragments.chunks(run.fragments.of_round(round_number))
+    return [run.fragments.whole.bounds(numbers[chunk]) for chunk in chunks]
+
+
 class Audit(msgspec.Struct, frozen=True):
     """An auditor's work."""
 
@@ -49,25 +57,30 @@ class Audit(msgspec.Struct, frozen=True):
     sequences: list[bytes]
 
     def places(self, run: Run) -> list[slice]:
-        """Where the chunks lie in the whole vector."""
-        chunks = run.fragments.chunks(run.fragments.of_round(self.opened.round))
-        return [run.fragments.whole.bounds(chunks[chunk]) for chunk in self.opened.chunks]
+        return places_of(run, self.opened.round, self.opened.chunks)
 
     def directions(self, run: Run) -> Vector:
-        """[peers, elements of the places]: each peer's parts, at length 1."""
+        """Each peer's parts as a row, for `cosines_with`."""
         ends = np.cumsum([place.stop - place.start for place in self.places(run)])
         found_Pn = np.empty((len(self.parts), ends[-1]), np.float32)
         for row_n, parts in zip(found_Pn, self.parts, strict=True):
             for piece_n, data in zip(np.split(row_n, ends[:-1]), parts, strict=True):
                 run.codec.decode_into(data, piece_n)
-            row_n /= np.linalg.norm(row_n) or 1
-        return found_Pn
+        return np.stack([_levelled(row_n) for row_n in found_Pn])
 
 
 def cosines_with(directions_Pn: Vector, gradient_n: Vector) -> tuple[float, ...]:
     """Zeros for a gradient that is zero, or has overflowed."""
-    with np.errstate(all="ignore"):
-        return tuple(np.nan_to_num(directions_Pn @ gradient_n / np.linalg.norm(gradient_n)).clip(-1, 1).tolist())
+    return tuple((directions_Pn @ _levelled(gradient_n)).clip(-1, 1).tolist())
+
+
+def _levelled(values_n: Vector) -> Vector:
+    """At length 1, with blocks of equal length. Otherwise a few large rows that all text moves alike decide."""
+    blocks = np.append(values_n, np.zeros(-values_n.size % _BLOCK, np.float32)).reshape(-1, _BLOCK)
+    lengths = np.sqrt(np.einsum("ij,ij->i", blocks, blocks))[:, None]
+    if not np.isfinite(lengths).all():
+        return np.zeros(blocks.size, np.float32)
+    return (blocks / np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)).ravel()
 
 
 class AuditedTrainer(Protocol):
@@ -129,7 +142,7 @@ async def serve_audit(
     if trainer is not None and isinstance(request, wire.OpenAudit):
         async with asyncio.timeout(TRANSFER_LIMIT_S):
             audit = await _receive(run.of_round(request.round), stream, request)
-        await asyncio.to_thread(trainer.give, audit)
+        await in_thread(trainer.give, audit)
     await stream.send(trainer.cosines() if trainer else wire.Cosines())
 
 

@@ -115,7 +115,7 @@ def test_the_guards_notes_name_a_pc_and_lost_connections_do_not() -> None:
     async def main() -> None:
         conduct = conduct_of_two()
         judge = Judge(lambda text: conduct.heard(events.Note(text=text)))
-        judge.measured(SOUND, 3, 2)
+        judge.measured(SOUND, 5, 2)
         for agreement in (-1, 1, 1):  # it is left out, and then pardoned
             judge.see({SOUND: (agreement, 1)}, {})
         conduct.heard(events.Note(text=warnings.of_no_use(1, [SOUND], 2)))
