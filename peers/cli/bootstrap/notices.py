@@ -36,21 +36,22 @@ class Notices:
 
     def __init__(self, run_name: str, tell: Callable[[Notice], None]) -> None:
         self._name, self._send = run_name, tell
-        self._told_s: dict[type, float] = {}
+        self._told_s: dict[object, float] = {}
 
     def see(self, event: events.AnyEvent) -> None:
         lines = sentences(event)
         text = ". ".join(line for line, _ in lines)
         is_held_up = isinstance(event, events.Note) and event.is_warning and event.holds_up
         # A broken peer may cause the same alarm in every round.
-        is_new = monotonic_s() - self._told_s.get(type(event), -math.inf) >= _REPEAT_AFTER_S
+        subject = event.peer if isinstance(event, events.AuditVerdict) else type(event)
+        is_new = monotonic_s() - self._told_s.get(subject, -math.inf) >= _REPEAT_AFTER_S
         if isinstance(event, events.FinalLoss | events.RunEnded):
             self._tell("finished", text)
         elif isinstance(event, events.LossRecovered):
             self._told_s.clear()
             self._tell("recovered", text)
         elif is_new and (is_held_up or any("red" in style for _, style in lines)):
-            self._told_s[type(event)] = monotonic_s()
+            self._told_s[subject] = monotonic_s()
             self._tell("alarm", text)
 
     async def watch(self, engine: Engine) -> None:

@@ -8,6 +8,7 @@ import msgspec
 
 from peers.tools.page.sums import Credit, Point, Sums
 from swarm.chain.held_out import Curve, Jump
+from swarm.chain.seat import Standing
 from swarm.charter.countries import name_of
 from swarm.charter.epochs import Rules
 from swarm.charter.rules import UNNAMED_JURISDICTION
@@ -55,6 +56,9 @@ class Peer(msgspec.Struct, frozen=True):
     rounds: int
     is_training: bool
     is_banned: bool
+    checked_tokens: int = 0
+    """Those of rounds in which it had passed its latest audits."""
+    has_failed: bool = False
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,6 +97,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     countries: tuple[Country, ...]
     credit: tuple[Peer, ...]
     """The most tokens first."""
+    is_audited: bool = False
 
     @property
     def is_over(self) -> bool:
@@ -113,7 +118,8 @@ def figures_of(
         name = "" if stated is None or is_banned else stated.name
         country = credit.country or (UNNAMED_JURISDICTION if stated is None else stated.country)
         is_training = state == "training" and credit.last_round == now.trained_round and not is_banned
-        return Peer(peer, name, country, credit.tokens, credit.rounds, is_training, is_banned)
+        audits = credit.checked_tokens, credit.standing is Standing.FAILED
+        return Peer(peer, name, country, credit.tokens, credit.rounds, is_training, is_banned, *audits)
 
     peers = sorted((peer_of(*each) for each in now.credit.items()), key=lambda each: (-each.tokens, each.peer))
     curve = Curve()
@@ -153,6 +159,7 @@ def figures_of(
         peers=len(peers),
         training=sum(each.is_training for each in peers),
         countries=_countries(peers),
+        is_audited=charter.weights.audited,
         credit=tuple(peers[:MOST_PEERS]),
     )
 

@@ -43,6 +43,7 @@ _STATES = {
 _CREDIT_RULE = (
     "Tokens are the peers' own claims, as the commit records weigh them. Rounds that were rolled back count for nobody."
 )
+_AUDIT_RULE = " Checked tokens came while the peer passed audits by other peers, which begin with four trainers."
 
 
 class _Axes:
@@ -264,7 +265,7 @@ def _credit(figures: Figures) -> str:
     legend = '<i class="on"></i>Training now. ' * bool(figures.training)
     return f"""<table><thead><tr><th class="rank">#<th>Peer<th class="number">Tokens<th class="number share">Share\
 <th class="number">Rounds</thead><tbody>{rows}</tbody></table>
-<p class="note">{legend}{_CREDIT_RULE}</p>"""
+<p class="note">{legend}{_CREDIT_RULE}{_AUDIT_RULE * figures.is_audited}</p>"""
 
 
 def _row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
@@ -272,9 +273,11 @@ def _row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
     dot = '<i class="on" role="img" aria-label="training now"></i>' * peer.is_training
     place = "" if peer.country == UNNAMED_JURISDICTION else f" <span>{country}</span>"
     share = escape(in_percent(peer.tokens / max(1, figures.tokens)))
+    checked = f"{100 * peer.checked_tokens // max(1, peer.tokens)} % checked" if peer.checked_tokens else "unchecked"
+    checked = f"<small>{'fails audits' if peer.has_failed else checked}</small>" * figures.is_audited
     return (
         f"<tr><td>{rank}<th scope=row>{name}<small>{dot}<code>{escape(peer.peer[-SHORT_ID:])}</code>{place}</small>"
-        f"<td>{in_short(peer.tokens)}<td class=share>{share}<td>{peer.rounds:,}"
+        f"<td>{in_short(peer.tokens)}{checked}<td class=share>{share}<td>{peer.rounds:,}"
     )
 
 

@@ -66,7 +66,8 @@ class _Case:
 
     due_round: int
     found: deque[Finding] = field(default_factory=lambda: deque[Finding](maxlen=KEPT_FINDINGS))
-    drawn_round: int = 0
+    waits_until: int = 0
+    """While its audit is unanswered, a peer is not drawn again before this round."""
     silences: int = 0
     decays: int = 0
     rests_until: int = 0
@@ -108,7 +109,6 @@ class Examiner:
         self._sample: _Sample | None = None
         self._busy = set[PeerId]()
         """Auditors at work."""
-        self._audited = set[PeerId]()
         self._allowed = float(_FIRST_AUDITS)
         """Audits that the rounds so far have paid for."""
         self._last: Roster | None = None
@@ -215,8 +215,7 @@ class Examiner:
     def _draw(self, sample: _Sample) -> tuple[PeerId, list[PeerId]] | None:
         """An auditor, and the peers for it. Fast trainers audit far more often, since their answers come sooner."""
         roster, cases = sample.roster, self._cases
-        waiting = [peer for peer in sample.whole() if cases[peer].drawn_round != roster.round]
-        waiting = [peer for peer in waiting if peer not in self._audited or cases[peer].is_doubtful]
+        waiting = [peer for peer in sample.whole() if cases[peer].waits_until <= roster.round]
         if not waiting or cases[waiting[0]].due_round > roster.round:
             return None
         homes = {peer: self._household(roster, peer) for peer in roster.peers}
@@ -235,9 +234,8 @@ class Examiner:
         if len(peers) < 2:
             return None
         self._busy.add(auditor)
-        self._audited.update(peers)
         for peer in peers:
-            cases[peer].drawn_round = roster.round
+            cases[peer].waits_until = roster.round + (1 if cases[peer].is_doubtful else _AUDITOR_ROUNDS // 2)
         return auditor, peers
 
     # --- one audit ----------------------------------------------------------------------------------------------------
@@ -265,10 +263,11 @@ class Examiner:
             for peer, finding in zip(texts, found, strict=False):
                 self._take(peer, finding)
             if texts and not found:
-                self._cases[auditor].rests_until = ctx.round + _AGAIN_ROUNDS
+                self._cases[auditor].rests_until = ctx.round + _FAILED_ROUNDS
         finally:
             self._busy.discard(auditor)
-            self._audited.difference_update(peers)
+            for peer in peers:
+                self._cases[peer].waits_until = 0
 
     async def _claim(self, peer: PeerId, round_number: int) -> wire.Claim:
         caller, request = self._ctx.peer.caller, wire.GetClaim(round_number)

@@ -252,11 +252,11 @@ def test_many_peers_of_a_capped_member_are_not_the_median() -> None:
     assert updates.merge().length < 2
 
 
-def test_an_update_near_the_limit_is_reported_once_in_an_attempt() -> None:
+def test_long_updates_are_reported_once_and_only_if_they_last() -> None:
     said: list[str] = []
     judge = Judge(said.append)
-    for attempt in (1, 2):
-        judge.begin(1, Training())
-        for times in [1.9, 2.1] * 100:
-            judge.measured(PeerId("loud"), times, 2.0)
-        assert len(said) == attempt
+    for attempt in range(12):
+        judge.begin(1, Training(fragments=4))
+        for peer, times in ("near", 2.1), ("owner", 25 if attempt < 4 else 1), ("loud", 25):
+            judge.measured(PeerId(peer), times, 2.0)
+        assert said == ["an update of loud is 25 times as long as most: it counts as 2 times"] * (attempt >= 8)

@@ -1,0 +1,199 @@
+"""Audits between real engines. A sequence's gradient is a random vector, and an update is the sum of some."""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from random import Random
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.home.charters import TEXT
+from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
+from swarm import events
+from swarm.chain.roster import Roster
+from swarm.chain.seat import Standing
+from swarm.charter.manifest import Charter, Data, Quorum, Weights
+from swarm.charter.needs import stated
+from swarm.errors import ProtocolError
+from swarm.net import wire
+from swarm.net.transport import StreamLostError
+from swarm.node.audits import examiner
+from swarm.node.audits.trainer_side import Audit, cosines_with
+from swarm.node.training.interface import Update
+from swarm.storage.head import Head
+from swarm.storage.tokens import read_claims
+from tests.simulation import REGIONS, Simulation, clocked, make_charter
+
+ELEMENTS, LENGTH, READ, ROUND_S = 3072, 7, 40, 5.0
+CHECKED, UNCHECKED, FAILED = Standing.CHECKED, Standing.UNCHECKED, Standing.FAILED
+
+
+def charter() -> Charter:
+    made = clocked(make_charter(1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S, is_guarded=True)
+    made = replace(made, training=replace(made.training, sequence_length=LENGTH), data=Data(corpora=(TEXT,)))
+    weights, quorum = Weights(policy="tokens", audited=True), Quorum(kind="committee", spread=True)
+    return stated(replace(made, weights=weights, quorum=quorum))
+
+
+def gradient(start: int) -> np.ndarray:
+    return np.random.default_rng(start).standard_normal(ELEMENTS, np.float32)
+
+
+class Text:
+    """Each sequence spells its own place."""
+
+    def shard_bytes(self, corpus: str, shard: int) -> int:
+        return 0 if shard else 2**40
+
+    def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
+        return start.to_bytes(count)
+
+
+class Pc:
+    def __init__(self, sim: Simulation, number: int, fault: str) -> None:
+        self._sim, self._number, self.fault = sim, number, fault
+        self._answer = wire.Cosines()
+
+    def _starts(self, round_number: int) -> list[int]:
+        return Random(f"{self._number} {round_number}").sample(range(2**39), READ * (1 + (self.fault == "fast")))
+
+    def made(self, head: Head) -> Update:
+        starts = self._starts(0 if self.fault == "repeats" else head.round + 1)
+        update_N = head.base_N[:] * np.float32(0.01) if self.fault == "idle" else sum(map(gradient, starts)) / 1000
+        return Update(update_N, len(starts) * LENGTH * (50 if self.fault in ("idle", "boasts") else 1))
+
+    def claim(self, round_number: int) -> wire.Claim:
+        if self.fault == "own text":
+            return wire.Claim()
+        false = wire.Sequences("f" * 64, 0, 1, (1,)), wire.Sequences(TEXT.digest, 9, 4, (2**50,))
+        return wire.Claim((wire.Sequences(TEXT.digest, 0, 1, tuple(self._starts(round_number))), *false), True)
+
+    def give(self, audit: Audit) -> None:
+        directions_Pn, places = audit.directions(self._sim.run_info), np.r_[*audit.places(self._sim.run_info)]
+        rows = [cosines_with(directions_Pn, gradient(int.from_bytes(data))[places]) for data in audit.sequences]
+        spoilt = {"slanders": [(0.0, *row[1:]) for row in rows], "nan": [(math.nan,) * len(rows[0])] * len(rows)}
+        if self.fault != "hangs":
+            self._answer = wire.Cosines(audit.opened.id, tuple((spoilt | {"torn": rows[1:]}).get(self.fault, rows)))
+
+    def cosines(self) -> wire.Cosines:
+        return self._answer
+
+
+class Town:
+    """Peer 0 is the server."""
+
+    def __init__(self) -> None:
+        self.sim, self.pcs = Simulation(charter()), dict[int, Pc]()
+
+    async def start_server(self) -> None:
+        engine = (await self.sim.start(0, trains=False)).engine
+        while engine.ctx is None or not engine.keeping:  # noqa: ASYNC110 - in virtual time
+            await asyncio.sleep(0.01)
+        engine.keeping.append(asyncio.create_task(examiner.Examiner(engine.ctx, Text(), Random(0)).run()))
+        self.examining = engine.keeping[-1]
+
+    async def start(self, *faults: str) -> None:
+        await self.start_server()
+        for number, fault in enumerate(faults, 1):
+            pc = self.pcs[number] = Pc(self.sim, number, fault)
+            (await self.sim.start(number)).engine.audited = pc
+            while number not in self.sim.trainers:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            self.sim.trainers[number].made = pc.made
+
+    async def after(self, rounds: int) -> list[Standing]:
+        """The PCs' standings. Rounds must keep their pace."""
+        await self.sim.until_round(self.sim.committed(0) + rounds, 0, within_s=(rounds + 2) * 1.1 * ROUND_S)
+        assert not self.examining.done(), self.examining.exception()
+        return [self.roster.standing[self.sim.peers[number].id] for number in self.pcs]
+
+    @property
+    def roster(self) -> Roster:
+        return self.sim.decided(0, self.sim.committed(0)).roster
+
+    def weights(self) -> list[int]:
+        return [self.roster.weights[self.roster.index[self.sim.peers[n].id]] // (READ * LENGTH) for n in self.pcs]
+
+    def named(self, at: int = 0) -> set[int]:
+        failed = {event.peer for event in self.sim.peers[at].of(events.AuditVerdict) if not event.has_passed}
+        return {number for number in self.pcs if self.sim.peers[number].id in failed}
+
+
+def play(story: Callable[[Town], Awaitable[None]], share: float = 2.0) -> None:
+    """These rounds have so few tokens that the usual share would pay for hardly any audit."""
+
+    async def main() -> None:
+        await story(town := Town())
+        await town.sim.finish()
+
+    with memoised(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(examiner, "SHARE", share)
+        run_virtual(main())
+
+
+def test_weight_and_votes_are_earned_lost_and_earned_again() -> None:
+    async def story(town: Town) -> None:
+        await town.start("", "", "", "fast", "idle")
+        await town.after(2)
+        assert town.weights() == [1] * 5
+        assert await town.after(10) == [CHECKED] * 4 + [FAILED] and town.weights() == [1, 1, 1, 2, 0]
+        server = town.sim.peers[0]
+        assert len(read_claims(charter(), server.engine.load_record, town.roster.round).tokens) == 4
+        voter = next(n for n in (1, 2, 3) if town.sim.peers[n].id in server.engine.head.electorate.voters)
+        town.pcs[voter].fault, town.pcs[5].fault = "repeats", ""
+        assert await town.after(24) == [FAILED if number == voter else CHECKED for number in town.pcs]
+        assert town.sim.peers[voter].id not in server.engine.head.electorate.voters
+        assert (town.named(), town.named(at=voter), town.named(at=4)) == ({voter, 5}, {voter}, set())
+
+    play(story)
+
+
+@pytest.mark.parametrize("fault", ["slanders", "nan", "torn", "hangs"])
+def test_a_household_of_broken_auditors_fails_nobody_and_delays_no_round(fault: str) -> None:
+    async def story(town: Town) -> None:
+        await town.start("", "", "", fault, fault)
+        ids = [town.sim.peers[number].id for number in (4, 5)]
+        town.sim.network.households = dict.fromkeys(ids, 1)
+        assert FAILED not in (found := await town.after(16)) and found.count(CHECKED) >= 3 and not town.named()
+        audits = [each for each in town.sim.peers[0].of(events.Audited) if each.auditor in ids]
+        assert bool(audits) == (fault == "slanders") and not any(each.t.keys() & ids for each in audits)
+
+    play(story)
+
+
+def test_false_tokens_and_unknown_text_earn_nothing() -> None:
+    async def story(town: Town) -> None:
+        await town.start("", "", "", "", "boasts")
+        *honest, boaster = await town.after(8)
+        assert honest == [CHECKED] * 4 and boaster is not CHECKED and max(town.weights()) == 1
+        town.pcs[4].fault = "own text"
+        assert (await town.after(24))[3] is UNCHECKED and town.named() <= {5}
+
+    play(story)
+
+
+def test_a_restarted_server_takes_its_verdicts_from_the_records() -> None:
+    async def story(town: Town) -> None:
+        await town.start("", "", "", "repeats")
+        assert (before := await town.after(12)) == [CHECKED] * 3 + [FAILED]
+        town.sim.kill(0)
+        await town.sim.until_round(town.sim.committed(1) + 3, 1)
+        await town.start_server()
+        assert await town.after(2) == before
+
+    play(story)
+
+
+@pytest.mark.parametrize(("pcs", "audits"), [(3, range(1)), (5, range(2, 4))])
+def test_audits_keep_to_their_share_and_leave_three_friends_alone(pcs: int, audits: range) -> None:
+    async def story(town: Town) -> None:
+        await town.start("boasts", *[""] * (pcs - 1))
+        await town.after(15)
+        assert len(town.sim.peers[0].of(events.Audited)) in audits and (town.weights()[0] == 1) == (pcs > 3)
+        with pytest.raises((StreamLostError, ProtocolError)):  # a volunteer is no examiner
+            await town.sim.peers[2].engine.caller.ask(town.sim.peers[1].id, wire.GetClaim(9), wire.Claim, 2**20, 5)
+
+    play(story, examiner.SHARE)

@@ -1,0 +1,84 @@
+"""The statistics of audits, and the parsers of verdicts and of the trainer's files."""
+
+import math
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarm.chain.seat import Standing, Verdict, newest_verdicts, pack_verdicts
+from swarm.errors import ProtocolError
+from swarm.net import wire
+from swarm.node.audits.evidence import KEPT_FINDINGS, Finding, findings, t_statistics, verdict
+from swarm.node.audits.trainer_side import AuditFiles, cosines_with
+
+
+def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> None:
+    random = np.random.default_rng(0)
+    found = [t_statistics(random.normal(size=(256, 4)) + random.normal(5, 3, (256, 1))) for _ in range(500)]
+    assert abs(np.mean(found)) < 0.1 and 0.95 < np.std(found) < 1.1
+
+
+@pytest.mark.parametrize("value", [0.0, 1.0, 1e-300])
+def test_constant_cosines_pass_nobody(value: float) -> None:
+    assert max(map(abs, t_statistics(np.full((128, 2), value)))) < 0.1
+
+
+@pytest.mark.parametrize("value", [0.0, math.inf, math.nan, 1e30])
+def test_a_gradient_without_a_direction_agrees_with_nothing(value: float) -> None:
+    assert cosines_with(np.ones((2, 256), np.float32), np.full(200, value, np.float32)) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("found", "standing"),
+    [
+        ([("a", 9, 9)] * 9, None),
+        ([("a", 9, 0), ("b", 4, 0)], Standing.CHECKED),
+        ([("a", 0, 99)] * 9, None),
+        ([("a", 0, 9), ("b", 1, 9)], Standing.FAILED),
+        ([(name, 0, 0) for name in "abcdefgh"], None),
+        ([("a", -99, 99), ("b", 2.9, 7)], None),
+        ([("a", 99, 9), ("b", 0, 9)], None),
+        ([(name, 2, 0) for name in "abcd"], Standing.CHECKED),
+    ],
+)
+def test_no_household_decides_alone(found: list[tuple[str, float, float]], standing: Standing | None) -> None:
+    assert verdict([Finding(*each) for each in found], Standing.UNCHECKED) is standing
+
+
+@pytest.mark.parametrize("slowest_t", [1.0, 3.0, 6.0, 12.0])
+def test_an_honest_peer_of_ten_times_the_speed_does_not_fail_in_months_of_audits(slowest_t: float) -> None:
+    random, found, tokens = Random(0), list[Finding](), [10, 1, 2, 5]
+    for _ in range(2000):
+        statistics = [random.gauss(slowest_t / math.sqrt(each)) for each in tokens]
+        found = [*found, findings(random.choice("abcdefgh"), statistics, tokens)[0]][-KEPT_FINDINGS:]
+        assert (standing := verdict(found, Standing.CHECKED)) is not Standing.FAILED
+        found = [] if standing else found
+
+
+def test_the_newest_verdict_holds() -> None:
+    old, new = ({bytes(8): each} for each in (Verdict(1, Standing.CHECKED), Verdict(2, Standing.FAILED)))
+    assert newest_verdicts([pack_verdicts(new), None, pack_verdicts(old)]) == new
+    for wrong in (bytes(12), b"\x07" * 13, bytes(13) * (wire.MAX_PEERS + 1)):
+        with pytest.raises(ProtocolError, match="verdict"):
+            newest_verdicts([wrong])
+
+
+@given(st.lists(st.binary(min_size=12, max_size=13), max_size=3).map(b"".join))
+def test_any_bytes_are_verdicts_or_refused(data: bytes) -> None:
+    with suppress(ProtocolError):
+        assert newest_verdicts([pack_verdicts(found := newest_verdicts([data]))]) == found
+
+
+def test_an_old_or_torn_claim_is_none(tmp_path: Path) -> None:
+    files, claim = AuditFiles(tmp_path), wire.Claim((wire.Sequences("a", 0, 2, (5, 70_000)),), True)
+    files.keep_claim(1, claim)
+    assert (files.claim(1), files.claim(17)) == (claim, wire.Claim())
+    whole = (path := next(tmp_path.iterdir())).read_bytes()
+    for size in range(len(whole)):
+        path.write_bytes(whole[:size])
+        assert files.claim(1) == wire.Claim()
