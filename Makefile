@@ -231,6 +231,9 @@ rungs: setup #: each rung's fall in held-out loss beside float32's, on small mod
 muon: setup #: guards and limits on real updates of Muon, from scratch and in several languages
 	$(BIN)/python -m tests.lab.languages.muon --out benchmarks/results/faults/guards-muon.json
 
+audits: setup #: four real trainers audit each other: their statistics, and the time and bytes that audits take
+	$(BIN)/python -m tests.lab.audits --out benchmarks/results/faults/audits.json
+
 lengths: setup #: the limits on owners' means, on real updates of an honest run whose roster and rate change
 	$(BIN)/python -m tests.lab.lengths --out benchmarks/results/faults/lengths.json
 

@@ -33,6 +33,8 @@ _SIZES = [rows * columns for rows, columns in _SHAPES]
 PARAMETERS = sum(_SIZES)
 _REAL_STEPS, _MOST_STEPS = 8, 16
 """A step here stands for so many real ones, or for more if an update would take too many."""
+_AUDIT_SLOWDOWN = 1.25
+"""Assumed time of a sequence in an audit, over that of one in a step."""
 _IDLE_CLAIMS = 16
 """An idle PC claims this many times the tokens of its GPU: the most that a guarded run weighs."""
 _TEXT = np.frombuffer(" ".join(" ".join(topics.values()).upper().split()).encode(), np.uint8) % _VOCABULARY
@@ -125,19 +127,20 @@ class Learner:
     def cosines(self) -> wire.Cosines:
         return self._cosines
 
-    def audit_beside(self, steps: int) -> float:
+    def audit_beside(self, steps: int, step_s: float) -> float:
         if (audit := self._audit) is None:
             return 0.0
         training = self._run.charter.training
+        pass_s = _AUDIT_SLOWDOWN * step_s / training.batch_size
         if passes := min(self._passes_left, steps * training.batch_size / 2):
             self._passes_left -= passes
-            self._conduct.audited_tokens += round(passes * training.sequence_length)
-            return passes / training.batch_size
+            self._conduct.audited_tokens += round(_AUDIT_SLOWDOWN * passes * training.sequence_length)
+            return passes * pass_s
         directions_Pn, places, rows = audit.directions(self._run), audit.places(self._run), list[tuple[float, ...]]()
         for tokens_BL in torch.tensor([list(data[: _LENGTH + 1]) for data in audit.sequences]).split(2 * _BATCH):
             gradients_BN = np.asarray(self._gradient(self._weights_N.expand(len(tokens_BL), -1), tokens_BL))
             rows += [cosines_with(directions_Pn, row) for row in np.hstack([gradients_BN[:, at] for at in places])]
-        self._audit, self._cosines = None, wire.Cosines(audit.opened.id, tuple(rows))
+        self._audit, self._cosines = None, wire.Cosines(audit.opened.id, tuple(rows), len(rows) * pass_s)
         return 0.0
 
     def _gradient(self, weights_N: Tensor, tokens_BL: Tensor) -> Tensor:

@@ -59,7 +59,7 @@ ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "broken_unnamed": ("broken PCs that were never named", str),
     "unearned_credit_share": ("credit that is unearned", _percent),
     "checked_credit_share": ("credit that is checked", _percent),
-    "audit_share": ("audited tokens, beside those with credit", _percent),
+    "audit_share": ("GPU work for audits, beside that with credit", _percent),
     "outage_arrival_s": ("longest wait with a server dead", _minutes),
     "late_arrivals": ("arriving PCs that missed that bar", str),
     **{name: FIGURES[name] for name in ("errors", "decay_day", "rounds", "on_time_share", "server_bytes_per_day")},

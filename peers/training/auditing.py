@@ -17,6 +17,7 @@ from peers.data.shards.provided import Start
 from peers.machine.device import NoMemoryError
 from peers.training.step import InnerStep
 from swarm.chain.run import Run
+from swarm.clock import process_s
 from swarm.diloco.buffers import vector_by_config
 from swarm.net import wire
 from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, AuditFiles, cosines_with
@@ -57,17 +58,20 @@ class Auditing:
             deque(islice(self._work, -(-self._step.rows // 2)), maxlen=0)
 
     def _passes(self, audit: Audit) -> Iterator[None]:
-        run, step, rows = self._run, self._step, list[tuple[float, ...]]()
+        run, step, seconds, rows = self._run, self._step, 0.0, list[tuple[float, ...]]()
         wanted, directions_Pn = audit.places(run), audit.directions(run)
         spans = places(vector_by_config(step.model, run.charter.model)[0])
         vocabulary = step.model.get_input_embeddings().num_embeddings
         for data in audit.sequences:
             yield
+            torch.zeros((), device=step.device.kind).item()  # the device may still be at the last step
+            began_s = process_s()
             tokens_L = np.frombuffer(data, f"<u{len(data) // (step.training.sequence_length + 1)}").astype(np.int64)
             # A false claim can name bytes that are no tokens.
             step.accumulator.backward(torch.from_numpy(tokens_L % vocabulary)[None])
             rows.append(cosines_with(directions_Pn, np.concatenate([_gradient(spans, place) for place in wanted])))
-        self._files.keep_cosines(wire.Cosines(audit.opened.id, tuple(rows)))
+            seconds += process_s() - began_s
+        self._files.keep_cosines(wire.Cosines(audit.opened.id, tuple(rows), seconds))
 
 
 def _gradient(spans: Sequence[TensorSpan], place: slice) -> Vector:

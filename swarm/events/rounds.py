@@ -333,6 +333,8 @@ class Audited(Event, frozen=True, kw_only=True):
     round: int
     auditor: str
     t: dict[str, float]
+    seconds: float
+    """Of the auditor's device, by its own word."""
 
 
 class AuditVerdict(Event, frozen=True, kw_only=True):

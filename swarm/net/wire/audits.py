@@ -60,3 +60,5 @@ class Cosines(Frame, frozen=True):
 
     id: int = 0
     rows: tuple[tuple[float, ...], ...] = ()
+    seconds: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 0.0
+    """The time that they have taken from its training."""

@@ -24,7 +24,7 @@ from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Vector, squares
 
 SEQUENCES = 32
-"""Claimed sequences of each peer in an audit, and as many controls."""
+"""Controls for each peer in an audit. It gets as many claimed sequences, if its update has so many."""
 PASSING_T = 3.0
 _FAILING_SHARE, _LEAST_EXPECTED_T = 0.2, 6.0
 """A peer fails with less than this share of the t that the other peers let expect, if that is at least so high."""
@@ -43,13 +43,13 @@ class Finding(NamedTuple):
     """That of an honest update with as many tokens, by the other peers of the audit; 0 if none of them has passed."""
 
 
-def t_statistics(cosines_SP: NDArray[np.float64]) -> list[float]:
-    """Each peer's t. The rows are the first peer's claimed sequences, its controls, and so on for the other peers."""
+def t_statistics(cosines_SP: NDArray[np.float64], rows: Sequence[int]) -> list[float]:
+    """Each peer's t. The peers have so many `rows` one after the other: controls, and then claimed sequences."""
     found: list[float] = []
-    for peer, own_SP in enumerate(np.split(cosines_SP, cosines_SP.shape[1])):
+    for peer, own_SP in enumerate(np.split(cosines_SP, np.cumsum(rows[:-1], dtype=int))):
         # Some sequences agree with all updates. The other peers' cosines take that variance out.
         common = np.column_stack([np.ones(len(own_SP)), np.delete(own_SP, peer, axis=1)])
-        both_S2 = np.column_stack([np.arange(len(own_SP)) < SEQUENCES, own_SP[:, peer]])
+        both_S2 = np.column_stack([np.arange(len(own_SP)) >= SEQUENCES, own_SP[:, peer]])
         is_claimed_S, rest_S = (both_S2 - common @ np.linalg.lstsq(common, both_S2)[0]).T
         along, lengths = float(is_claimed_S @ rest_S), float((is_claimed_S @ is_claimed_S) * (rest_S @ rest_S))
         found.append(along * math.sqrt((len(own_SP) - common.shape[1] - 1) / max(1e-18, lengths - along**2)))

@@ -35,8 +35,10 @@ from swarm.round.context import Context
 from swarm.sovereignty.permit import Permit
 from swarm.vector.turns import in_thread
 
-SHARE = 0.02
-"""Of the trainers' tokens and of their bytes, audits take at most this."""
+SHARE = 0.025
+"""Of the trainers' time and of their bytes, audits take at most this."""
+_MOST_SLOWDOWN = 8
+"""An auditor that states a longer time must not use up the audits of hours."""
 _AGAIN_ROUNDS, _FAILED_ROUNDS = 6, 18
 """A peer is due again so many rounds after a verdict."""
 _AT_ONCE, _FIRST_AUDITS = 8, 2
@@ -252,14 +254,12 @@ class Examiner:
                     seed = self._random.random()
                     if text := await in_thread(self._sequences, claim, claimed, Random(seed)):
                         texts[peer] = text
-                        tokens.append(max(1, sum(claimed)))
+                        tokens.append(max(SEQUENCES * ctx.run.charter.training.sequence_length, sum(claimed)))
                     else:
                         self._take(peer, None)
             self._allowed += 1 - able.can_audit * len(texts) / wire.MAX_AUDITED_PEERS
             if able.can_audit and texts and (statistics := await self._statistics(sample, auditor, texts)):
                 found = findings(self._household(roster, auditor), statistics, tokens)
-                shown = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
-                ctx.sink(events.Audited(round=roster.round, auditor=auditor, t=shown))
             for peer, finding in zip(texts, found, strict=False):
                 self._take(peer, finding)
             if texts and not found:
@@ -274,7 +274,7 @@ class Examiner:
         return await caller.try_ask(peer, request, wire.Claim, wire.MAX_CLAIM_BYTES, TRANSFER_LIMIT_S) or wire.Claim()
 
     def _sequences(self, claim: wire.Claim, claimed: Sequence[int], random: Random) -> list[tuple[str, bytes]]:
-        """Claimed sequences and then their controls, each with its corpus; none for an empty claim. Raises OSError.
+        """Controls and then claimed sequences, each with its corpus; none for an empty claim. Raises OSError.
 
         Tokens on record that the claim does not list are drawn too, as random text. So they lower the peer's t.
         """
@@ -286,11 +286,11 @@ class Examiner:
             listed |= {(read.corpus, read.shard, at // length): (read, at, end) for at in read.starts if at < end}
         if not (places := list(listed.values())):
             return []
-        count = max(SEQUENCES, len(places), sum(min(MOST_CLAIMED, tokens // length) for tokens in claimed))
-        drawn, found = random.sample(range(count), SEQUENCES), list[tuple[str, bytes]]()
-        for row, number in enumerate(2 * drawn):
+        count = max(len(places), sum(min(MOST_CLAIMED, tokens // length) for tokens in claimed))
+        drawn, found = random.sample(range(count), min(count, SEQUENCES)), list[tuple[str, bytes]]()
+        for row, number in enumerate((drawn * SEQUENCES)[:SEQUENCES] + drawn):
             read, at, end = places[number % len(places)]
-            at, size = at if row < SEQUENCES and number < len(places) else random.randrange(end), read.token_bytes
+            at, size = at if row >= SEQUENCES and number < len(places) else random.randrange(end), read.token_bytes
             found.append((read.corpus, self._text.read_shard(read.corpus, read.shard, at * size, (length + 1) * size)))
         return found
 
@@ -301,8 +301,11 @@ class Examiner:
         ctx, rows = self._ctx, [row for text in texts.values() for row in text]
         caller, gate, order = ctx.peer.caller, ctx.peer.gate, self._random.sample(range(len(rows)), len(rows))
         opened = wire.OpenAudit(self._random.getrandbits(60), sample.roster.round, sample.chunks, len(texts), len(rows))
+        roster, training = sample.roster, ctx.run.charter.training
+        pace = roster.seats[roster.index[auditor]].tokens_per_s / training.sequence_length
+        rounds = _AUDITOR_ROUNDS * max(1, len(rows) * training.sequence_length / sample.tokens[auditor])
         with suppress(StreamLostError, ProtocolError, TimeoutError):
-            async with asyncio.timeout(TRANSFER_LIMIT_S + _AUDITOR_ROUNDS * ctx.run.charter.training.round_seconds):
+            async with asyncio.timeout(TRANSFER_LIMIT_S + rounds * training.round_seconds):
                 with closing(await caller.open_bulk(auditor, opened, TRANSFER_LIMIT_S)) as stream:
                     for peer in texts:
                         await stream.send(wire.AuditedParts(sample.whole()[peer]), gate.check_audit(auditor))
@@ -317,7 +320,13 @@ class Examiner:
                     asked = wire.GetCosines(), wire.Cosines, wire.MAX_REQUEST_BYTES, TRANSFER_LIMIT_S
                     answer = await caller.try_ask(auditor, *asked)
             if list(map(len, answer.rows)) == [len(texts)] * len(rows) and np.all(np.abs(answer.rows) <= 1):
-                return t_statistics(np.array(answer.rows)[np.argsort(order)])
+                statistics = t_statistics(np.array(answer.rows)[np.argsort(order)], [*map(len, texts.values())])
+                # Single sequences pass more slowly than a compiled batch, by a factor that depends on the device.
+                slowdown = min(_MOST_SLOWDOWN, max(1, answer.seconds * pace / len(rows)))
+                self._allowed -= (slowdown - 1) * len(rows) / wire.MAX_AUDITED_SEQUENCES
+                shown = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
+                ctx.sink(events.Audited(round=roster.round, auditor=auditor, t=shown, seconds=answer.seconds))
+                return statistics
         return []
 
     def _take(self, peer: PeerId, finding: Finding | None) -> None:

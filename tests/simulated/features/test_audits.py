@@ -58,7 +58,9 @@ class Pc:
         self._answer = wire.Cosines()
 
     def _starts(self, round_number: int) -> list[int]:
-        return Random(f"{self._number} {round_number}").sample(range(2**39), READ * (1 + (self.fault == "fast")))
+        return Random(f"{self._number} {round_number}").sample(
+            range(2**39), {"fast": 2 * READ, "slow": 2}.get(self.fault, READ)
+        )
 
     def made(self, head: Head) -> Update:
         starts = self._starts(0 if self.fault == "repeats" else head.round + 1)
@@ -166,7 +168,7 @@ def test_a_household_of_broken_auditors_fails_nobody_and_delays_no_round(fault: 
 
 def test_false_tokens_and_unknown_text_earn_nothing() -> None:
     async def story(town: Town) -> None:
-        await town.start("", "", "", "", "boasts")
+        await town.start("", "slow", "", "", "boasts")
         *honest, boaster = await town.after(8)
         assert honest == [CHECKED] * 4 and boaster is not CHECKED and max(town.weights()) == 1
         town.pcs[4].fault = "own text"

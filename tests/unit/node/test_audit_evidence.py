@@ -19,13 +19,13 @@ from swarm.node.audits.trainer_side import AuditFiles, cosines_with
 
 def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> None:
     random = np.random.default_rng(0)
-    found = [t_statistics(random.normal(size=(256, 4)) + random.normal(5, 3, (256, 1))) for _ in range(500)]
+    found = [t_statistics(random.normal(size=(256, 4)) + random.normal(5, 3, (256, 1)), [64] * 4) for _ in range(500)]
     assert abs(np.mean(found)) < 0.1 and 0.95 < np.std(found) < 1.1
 
 
 @pytest.mark.parametrize("value", [0.0, 1.0, 1e-300])
 def test_constant_cosines_pass_nobody(value: float) -> None:
-    assert max(map(abs, t_statistics(np.full((128, 2), value)))) < 0.1
+    assert max(map(abs, t_statistics(np.full((128, 2), value), [64, 64]))) < 0.1
 
 
 @pytest.mark.parametrize("value", [0.0, math.inf, math.nan, 1e30])
@@ -56,7 +56,8 @@ def test_an_honest_peer_of_ten_times_the_speed_does_not_fail_in_months_of_audits
     for _ in range(2000):
         statistics = [random.gauss(slowest_t / math.sqrt(each)) for each in tokens]
         found = [*found, findings(random.choice("abcdefgh"), statistics, tokens)[0]][-KEPT_FINDINGS:]
-        assert (standing := verdict(found, Standing.CHECKED)) is not Standing.FAILED
+        standing = verdict(found, Standing.CHECKED)
+        assert standing is not Standing.FAILED
         found = [] if standing else found
 
 

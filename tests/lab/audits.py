@@ -1,0 +1,63 @@
+"""Four real trainers audit each other on fortunes in three languages: `python -m tests.lab.audits`. Needs `apt-get`.
+
+Fails if an honest trainer fails, or if audits take more than 3 % of the trainers' time or of all bytes. The first two
+audits of a server are not paid for, and are listed apart.
+"""
+
+import argparse
+import json
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+from benchmarks.harness import commit, fingerprint
+from swarm import events
+from tests.lab.languages.updates import fortunes
+from tests.processes.processes import done
+from tests.processes.test_audits import audited_run
+from tests.summary import write_summary
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps the text")
+    parser.add_argument("--minutes", type=float, default=8)
+    parser.add_argument("--out", type=Path, help="a JSON file for the result")
+    given = parser.parse_args()
+    given.cache.mkdir(parents=True, exist_ok=True)
+    machine, _ = fingerprint(), commit()  # the code may change meanwhile
+    text = "\n".join(one for language in ("de", "ru", "zh") for one in fortunes(language, given.cache.resolve()))
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        server, *pcs = peers = audited_run(folder := Path(name), stack, text)
+        for pc in pcs:
+            pc.wait_for(events.FirstCounted)
+        before, began_s = server.happened(events.BytesOut)[-1].by_kind, time.monotonic()
+        while (took_s := time.monotonic() - began_s) < 60 * given.minutes:
+            server.wait_for_round(server.round + 5)
+            print(f"round {server.round}:", *server.happened(events.Audited)[-1:], flush=True)
+        done("page", folder / "server", "--out", folder / "page")
+        credit = json.loads((folder / "page" / "credit.json").read_text())["credit"]
+        audits, sent = (
+            server.happened(events.Audited),
+            [Counter(one.happened(events.BytesOut)[-1].by_kind) for one in peers],
+        )
+        audit_bytes = sent[0]["audited"] + sent[0]["corpus"] - before["corpus"]
+        figures = {
+            "rounds": server.round,
+            "t": [list(each.t.values()) for each in audits],
+            "failed": sum(not each.has_passed for each in server.happened(events.AuditVerdict)),
+            "checked_on_the_page": sum(each["checked_tokens"] > 0 for each in credit),
+            "first_two_audits_s": sum(each.seconds for each in audits[:2]),
+            "time_share": sum(each.seconds for each in audits[2:]) / (len(pcs) * took_s),
+            "bytes_share": audit_bytes / sum(each["update"] + each["result"] for each in sent),
+        }
+    print(figures)
+    write_summary(given.out, machine, "python -m tests.lab.audits", figures)
+    return int(figures["failed"] or max(figures["time_share"], figures["bytes_share"]) > 0.03)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
