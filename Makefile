@@ -233,6 +233,7 @@ muon: setup #: guards and limits on real updates of Muon, from scratch and in se
 
 audits: setup #: four real trainers audit each other: their statistics, and the time and bytes that audits take
 	$(BIN)/python -m tests.lab.audits --out benchmarks/results/faults/audits.json
+	$(BIN)/python -m tests.lab.audit_power --out benchmarks/results/faults/audit-power.json
 
 lengths: setup #: the limits on owners' means, on real updates of an honest run whose roster and rate change
 	$(BIN)/python -m tests.lab.lengths --out benchmarks/results/faults/lengths.json

@@ -47,12 +47,11 @@ def t_statistics(cosines_SP: NDArray[np.float64], rows: Sequence[int]) -> list[f
     """Each peer's t. The peers have so many `rows` one after the other: controls, and then claimed sequences."""
     found: list[float] = []
     for peer, own_SP in enumerate(np.split(cosines_SP, np.cumsum(rows[:-1], dtype=int))):
-        # Some sequences agree with all updates. The other peers' cosines take that variance out.
-        common = np.column_stack([np.ones(len(own_SP)), np.delete(own_SP, peer, axis=1)])
-        both_S2 = np.column_stack([np.arange(len(own_SP)) >= SEQUENCES, own_SP[:, peer]])
-        is_claimed_S, rest_S = (both_S2 - common @ np.linalg.lstsq(common, both_S2)[0]).T
-        along, lengths = float(is_claimed_S @ rest_S), float((is_claimed_S @ is_claimed_S) * (rest_S @ rest_S))
-        found.append(along * math.sqrt((len(own_SP) - common.shape[1] - 1) / max(1e-18, lengths - along**2)))
+        # The other peers' cosines must not enter: whoever copies an update could then lower its author's t.
+        groups = controls, claimed = own_SP[:SEQUENCES, peer], own_SP[SEQUENCES:, peer]
+        variance = sum(each.size * each.var() for each in groups) / (len(own_SP) - 2)
+        error = math.sqrt(variance / controls.size + variance / claimed.size)
+        found.append(float(claimed.mean() - controls.mean()) / max(1e-9, error))
     return found
 
 

@@ -51,14 +51,21 @@ def test_no_household_decides_alone(found: list[tuple[str, float, float]], stand
 
 
 @pytest.mark.parametrize("slowest_t", [1.0, 3.0, 6.0, 12.0])
-def test_an_honest_peer_of_ten_times_the_speed_does_not_fail_in_months_of_audits(slowest_t: float) -> None:
-    random, found, tokens = Random(0), list[Finding](), [10, 1, 2, 5]
+@pytest.mark.parametrize("tokens", [[10, 1, 2, 5], [4] * 4])
+def test_an_honest_peer_does_not_fail_in_weeks_of_weak_or_strong_audits(slowest_t: float, tokens: list[int]) -> None:
+    random, found = Random(0), list[Finding]()
     for _ in range(2000):
         statistics = [random.gauss(slowest_t / math.sqrt(each)) for each in tokens]
         found = [*found, findings(random.choice("abcdefgh"), statistics, tokens)[0]][-KEPT_FINDINGS:]
         standing = verdict(found, Standing.CHECKED)
         assert standing is not Standing.FAILED
         found = [] if standing else found
+
+
+def test_a_copy_fails_and_its_author_passes() -> None:
+    cosines_S = np.random.default_rng(0).normal(size=128) + 2 * (np.arange(128) // 32 == 1)
+    author, copier = t_statistics(np.column_stack([cosines_S] * 2), [64, 64])
+    assert copier < 3 < author
 
 
 def test_the_newest_verdict_holds() -> None:

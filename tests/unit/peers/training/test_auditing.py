@@ -1,0 +1,72 @@
+"""The built-in trainer claims the very sequences of its steps, and its gradients tell them from other text."""
+
+import json
+from pathlib import Path
+from pydoc_data.topics import topics
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+
+from benchmarks.home.charters import draft
+from peers.data.shards.mixture import Mixture
+from peers.machine.accelerator import Rung
+from peers.machine.device import probe
+from peers.training.auditing import Auditing
+from peers.training.feed import Feed
+from peers.training.step import InnerStep, StepOptions, model_for
+from swarm.chain.run import Run
+from swarm.charter.manifest import Reduce, Training
+from swarm.corpora import mailbox
+from swarm.net import wire
+from swarm.node.audits.evidence import PASSING_T, SEQUENCES, t_statistics
+from swarm.node.audits.trainer_side import Audit, AuditFiles, places_of
+from swarm.vector.flatten import gather, named_parameters
+from tests.processes.papers import MODEL, write_data
+from tests.processes.processes import done
+
+TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)
+
+
+@pytest.fixture(scope="module")
+def shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("audited")
+    (write_data(folder / "text", "ada") / "text.txt").write_text("\n".join(topics.values()))
+    done("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
+    return next((folder / "packed").glob("*.tokens.bin"))
+
+
+@pytest.mark.parametrize("rung", ["float32", "lean"])
+def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: Path, rung: Rung) -> None:
+    torch.manual_seed(0)
+    model = model_for(json.dumps(MODEL | {"vocab_size": 512, "hidden_size": 64, "intermediate_size": 256}))
+    run = Run(
+        replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
+    )
+    step, files = InnerStep(model, TRAINING, probe(), StepOptions(rung=rung)), AuditFiles(tmp_path)
+    mailbox.offer(tmp_path, mailbox.Offered(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),)))
+    text, weights_RN = Mixture(tmp_path, TRAINING, 0), np.zeros((41, run.grid.elements), np.float32)
+    auditing, tokens_T = Auditing(run, step, files, text.starts), np.fromfile(shard, np.uint16)
+    with Feed(text.batches(), step.device) as feed:
+        for number, weights_N in enumerate(weights_RN):
+            for batch_BL in (batches := [feed.take(size) for size in (8, 8, 8, 5)]):
+                step(batch_BL)
+            auditing.claim(number, feed.taken)
+            gather(named_parameters(model), weights_N)
+    (read,) = files.claim(40).read
+    assert (read.corpus, read.shard, read.token_bytes) == ("text", 3, 2)
+    assert np.array_equal([tokens_T[at : at + 33] for at in read.starts], torch.cat(batches))
+
+    starts = [*np.random.default_rng(0).integers(len(tokens_T) - 33, size=SEQUENCES), *read.starts]
+    opened = wire.OpenAudit(7, 40, (0, 2, 3, 4), 2, len(starts) + 1)
+    places, updates = places_of(run, opened.round, opened.chunks), -np.diff(weights_RN[-3:], axis=0)
+    parts = [tuple(bytes(run.codec.encode(update_N[at])) for at in places) for update_N in updates]
+    files.give(Audit(opened, parts, [*(tokens_T[at : at + 33].tobytes() for at in starts), b"\xff" * 4 * 33]))
+    for _ in range(16):
+        assert files.cosines() == wire.Cosines(), "half a batch at a time"
+        auditing.advance()
+    (before,), (own,) = (t_statistics(one[:-1, None], [len(starts)]) for one in np.array(files.cosines().rows).T)
+    assert before < PASSING_T < own and files.cosines().seconds > 0
+    gather(named_parameters(model), weights_RN[0])
+    assert np.array_equal(weights_RN[0], weights_RN[-1])
