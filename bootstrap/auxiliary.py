@@ -8,10 +8,15 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
+from bootstrap.mirror import keep_mirroring
 from bootstrap.node import Announce, Entrance, offered_by
 from swarm import events
 from swarm.clock import process_s
-from swarm.identity.key import Identity
+from swarm.net.invite import Invite
+from swarm.net.offered import Offered
+from swarm.net.tasks import first_of
+from swarm.node.discovery.servers import with_servers
+from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.full_disk import outlast_full_disk
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
@@ -21,20 +26,34 @@ from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF
 from swarm.node.provided import Hosting
 from swarm.storage.store import snapshot_rounds
 
+_LOOK_EVERY_S = 1.0
+
 
 def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events.Sink) -> None:
-    """Serves until it is told to stop. A second signal cuts the hand-over off. Raises as `Node.run`."""
-    is_announced = False
+    """Serves until it is told to stop. A second signal cuts the hand-over off. Raises as `Node.run`.
 
-    def opened(own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
-        nonlocal is_announced
-        assert config.charter and config.identity and config.run_id, "a bootstrap node has its papers"
+    `announce` is called again whenever another server comes or goes.
+    """
+    announced: tuple[str, ...] = ()
+
+    async def opened(engine: Engine, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
+        assert config.charter, "a bootstrap node has its papers"
         _remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
-        if not is_announced:  # `--json` prints one document, also if the node starts again after a full disk
-            is_announced = True
-            offered = offered_by(Identity.load(Path(config.identity)).peer_id, own, outside)
-            has_zero = 0 in snapshot_rounds(Path(config.state))
-            announce(Entrance(run_id=config.run_id, offered=offered, serves_state_0=has_zero, is_witness=False))
+        await first_of(
+            keep_announcing(engine, offered_by(engine.caller.peer_id, own, outside)),
+            keep_mirroring(engine, Path(config.state), {corpus.digest for corpus in hosting.corpora}),
+        )
+
+    async def keep_announcing(engine: Engine, own: Offered) -> None:
+        nonlocal announced
+        run_id = engine.run_info.id
+        while True:
+            addresses = with_servers(Invite(run_id, own.addresses), engine.announced()).addresses
+            if addresses != announced:
+                announced, offered = addresses, replace(own, addresses=addresses)
+                has_zero = 0 in snapshot_rounds(Path(config.state))
+                announce(Entrance(run_id=run_id, offered=offered, serves_state_0=has_zero, is_witness=False))
+            await asyncio.sleep(_LOOK_EVERY_S)
 
     async def run(config: NodeConfig, on_stop: Callable[[], None]) -> None:
         asked_s: float | None = None

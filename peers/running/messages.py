@@ -233,6 +233,10 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.ShardReady():
             size = f"{event.bytes / 1e6:,.1f} MB in {event.seconds:.1f} s"
             return [(f"text to train on is here: shard {event.shard} of {event.corpus}, {size}", "dim")]
+        case events.TextSupply(cause=""):
+            return [(f"this peer no longer repeats text of corpus {event.corpus}", "yellow")]
+        case events.TextSupply():
+            return [(f"this peer repeats text of corpus {event.corpus}, because {event.cause}", "bold yellow")]
         case events.Note():
             return [(event.text, "yellow" if event.is_warning else "dim")]
         case events.NodeStopped():

@@ -37,18 +37,19 @@ class Waits:
 
     def __init__(self) -> None:
         self._causes: dict[str, str] = {}
+        self._repeats: dict[str, str] = {}
         self._is_in = False
         """Whether this peer has the Shared Base."""
 
     def instead_of(self, work: str) -> str:
         """The causes, or else the work."""
-        causes = self._causes
+        causes, repeats = self._causes, self._repeats.values()
         # The node knows why files do not come, while the trainer only knows that it waits for them.
         of_trainer = causes.get("budget") or causes.get("files") or causes.get("trainer")
         of_peer = causes.get("quorum") or causes.get("peer")
         # A clock may be off by minutes without harm, so it is named only beside another wait for peers.
         clock = causes.get("clock") if of_peer or not self._is_in else None
-        return "; ".join(filter(None, (of_peer or (None if of_trainer else work), of_trainer, clock)))
+        return "; ".join(filter(None, (of_peer or (None if of_trainer else work), of_trainer, clock, *repeats)))
 
     def see(self, event: events.AnyEvent) -> None:
         match event:
@@ -69,6 +70,8 @@ class Waits:
                 self._end("files", "trainer")
             case events.UpdateReady() if event.steps:
                 self._end("files", "trainer")
+            case events.TextSupply():
+                self._repeats[event.corpus] = event.cause and sentences(event)[0][0]
             case events.ShardReady():
                 self._end("files")
             case events.StateProgress():

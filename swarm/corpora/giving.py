@@ -43,6 +43,9 @@ class Giver:
         """Serves the files that are whole in this folder, now or later."""
         self._folders[folder.digest] = folder
 
+    def has(self, digest: str) -> bool:
+        return digest in self._folders
+
     async def answer(
         self, stream: AuditedStream, request: wire.GetCorpus | wire.GetCorpusPieces, shared: Collection[str]
     ) -> None:

@@ -3,7 +3,7 @@
     STATE/corpora/DIGEST/   a corpus of the charter, as much of it as there is room for (`folder.py`)
 
 One shard is fetched at a time, from several donors. An error is reported once, and the fetch tried again. Meanwhile the
-trainer goes on with the shards that are here.
+trainer goes on with the shards that are here. `TextSupply` tells when it has read them all.
 """
 
 import asyncio
@@ -39,6 +39,7 @@ _TRY_AGAIN_S = 10.0
 _FULL_PAUSE_S = 60.0
 PATIENCE_S = 60.0
 """How long no donor may give anything before that is reported."""
+_NO_DONOR = "no peer gives other shards: check the connection, or ask the founder to start a server with the corpus"
 
 
 @dataclass(frozen=True)
@@ -95,6 +96,11 @@ class ShardSupply:
         self._since_s = monotonic_s()
         """When a shard last came, or none was missing."""
         self._said = ""
+        self._read = set[ShardId]()
+        """Shards that the trainer has finished since they came."""
+        self._is_used_up = False
+        self._repeated = ""
+        """The name of the corpus, while the user has been told that its text repeats."""
         self._reported = set[tuple[PeerId, str]]()
 
     async def run(self) -> None:
@@ -104,6 +110,7 @@ class ShardSupply:
                 pause_s = await self.step()
             except StateError as error:
                 self._say(f"{error}: this peer trains on with the shards it has")
+                self._tell_repeats(f"no other shard can be saved ({error}): make room on the disk")
                 pause_s = _FULL_PAUSE_S
             await asyncio.sleep(pause_s)
 
@@ -143,12 +150,18 @@ class ShardSupply:
         partial = {turn.portion for turn in missing if turn.portion}
         here = tuple(turn for turn in coming if turn not in missing and turn.portion not in partial)
         self._offer(Offered(turns=here, at_once=at_once, held_out=scored[0].path if scored else ""))
+        self._read.update(trained.done, (shard for _, shard in trained.portions))
+        self._is_used_up = bool(trained.now) and all(not turn.portion and turn.shard in self._read for turn in here)
         for turn in missing:
             if not self._make_room(turn.shard, {*trained.now, *(other.shard for other in (*coming, *scored))}):
                 break
             if await self._fetch(turn):
                 return 0.0
             self._absent.add(turn.shard)
+        self._tell_repeats(_NO_DONOR if self._absent else "")
+        if self._repeated and not missing:  # every shard was asked for, and a server may be back by now
+            self._absent.clear()
+            return _TRY_AGAIN_S
         if missing:
             self._wait_for(f"shards of corpus {self._name(missing[0].shard)}")
             return _TRY_AGAIN_S
@@ -282,6 +295,8 @@ class ShardSupply:
         if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), donors[:_MOST_DONORS]):
             return False
         self._since_s, self._said = monotonic_s(), ""
+        self._read.discard(turn.shard)
+        self._tell_repeats("")
         name, number = self._name(turn.shard), turn.shard[1]
         size, seconds = folder.shard_bytes(number), monotonic_s() - began_s
         self.sink(events.ShardReady(corpus=name, shard=number, epoch=turn.epoch, bytes=size, seconds=seconds))
@@ -295,6 +310,16 @@ class ShardSupply:
         return True
 
     # --- telling --------------------------------------------------------------------------------------------------
+
+    def _tell_repeats(self, cause: str) -> None:
+        """Tells once that the trainer repeats text for this cause, if it does. No cause takes that back."""
+        if cause and self._is_used_up and not self._repeated:
+            self._repeated = ", ".join(self._name((digest, 0)) for digest in self._folders)
+            self.sink(events.TextSupply(corpus=self._repeated, cause=cause))
+        elif self._repeated and not cause:
+            self.sink(events.TextSupply(corpus=self._repeated, cause=""))
+            self._repeated = ""
+            self._absent.clear()
 
     def _wait_for(self, what: str) -> None:
         if monotonic_s() - self._since_s >= PATIENCE_S:

@@ -8,7 +8,8 @@ member's signature. So the text is there before the amendment counts. It stays i
 
 import asyncio
 import shutil
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, amendment_signers
 from swarm.charter.manifest import Corpus
 from swarm.corpora.contents import MAX_CONTENTS_BYTES, PIECE_BYTES, decode, digest_of
+from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.errors import CharterError, DataError, ProtocolError, StateError
@@ -77,7 +79,7 @@ async def _answer(stream: AuditedStream) -> wire.Missing | wire.FilesWanted:
 
 
 class HostedCorpora:
-    """The corpora that members have handed to this peer."""
+    """The corpora that members have handed to this peer, or that it has copied from other servers."""
 
     def __init__(self, folder: Path, giver: Giver, rules: Callable[[], Rules], say: Callable[[str], None]) -> None:
         """`rules` gives those in force."""
@@ -86,6 +88,7 @@ class HostedCorpora:
         self._rules = rules
         self._say = say
         self._busy = set[str]()
+        self._failures = Counter[tuple[str, int]]()
         self._offered_in: dict[str, int] = {}
         """The epoch in which a corpus came. It may be one that was withdrawn, and that the next epoch names again."""
 
@@ -118,6 +121,29 @@ class HostedCorpora:
             await stream.send(wire.Refusal("not_kept", str(error)))
         finally:
             self._busy.discard(entry.digest)
+
+    async def copy(self, entry: Corpus, caller: Caller, donors: Sequence[PeerId]) -> bool:
+        """Fetches the missing files; False if an upload or a withdrawal comes between. Raises DataError, StateError."""
+        if (digest := entry.digest) in self._busy:
+            return False
+        self._busy.add(digest)
+        try:
+            found = await fetch_contents(caller, donors, digest, self._folder / digest, lambda _, __: None)
+            if found is None:
+                raise DataError("nobody gives it: use `tapestry bootstrap --corpus DIR`")
+            folder, wanted = await asyncio.to_thread(self._begin, entry, found.encoded)
+            if wanted and not self._failures:
+                self._say(f"copying corpus {entry.name}, {entry.bytes / 1e6:,.1f} MB, to {folder.path}")
+            # A file that nobody has goes last in the next try, so that it holds up no other.
+            for number in sorted(wanted, key=lambda number: self._failures[digest, number]):
+                if digest not in self._rules().charter.shared:
+                    return False
+                if not await FileFetch(caller, folder, number, set(), lambda _, __: None).run(donors):
+                    self._failures[digest, number] += 1
+                    raise DataError(f"nobody gives {folder.files[number].name}: use `tapestry bootstrap --corpus DIR`")
+            return True
+        finally:
+            self._busy.discard(digest)
 
     def _named(self, request: wire.GiveCorpus) -> Corpus | None:
         rules = self._rules()

@@ -78,6 +78,14 @@ class ShardReady(Event, frozen=True, kw_only=True):
     seconds: float
 
 
+class TextSupply(Event, frozen=True, kw_only=True):
+    """The trainer has read its shards of a corpus and repeats them; or, without a cause, fresh ones come again."""
+
+    corpus: str
+    cause: str
+    """Why no other shards come, with the remedy."""
+
+
 class StateProgress(Event, frozen=True, kw_only=True):
     """Progress of a download of the Shared Base and its outer state."""
 

@@ -136,7 +136,7 @@ class Engine:
         self._evidence = evidence
         self._partials = Partials(run, downloads, self._say, store.chunks)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
-        self._history, self._restorer = history, Restorer(run, store, wall_clock, self._say)
+        self.history, self.restorer = history, Restorer(run, store, wall_clock, self._say)
         self._following = ChainSync(
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
         )
@@ -193,9 +193,9 @@ class Engine:
             is_part_time=self._is_part_time,
         )
         self.ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head))
-        self._chains = ChainSwitch(self.ctx, self.caller, self._partials, self.checkpoints, self._restorer, self._sink)
+        self._chains = ChainSwitch(self.ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._sink)
         self._loop = RoundLoop(
-            self.ctx, self._presence, self._following, self._chains, self.checkpoints, self._donor, self._history
+            self.ctx, self._presence, self._following, self._chains, self.checkpoints, self._donor, self.history
         )
         self.membership.ctx, self._donor.on_damage = self.ctx, self.ctx.news.suspect_state
         await lost_votes.settle(self.ctx.peer, self.ctx.replica)
@@ -212,9 +212,9 @@ class Engine:
             asyncio.create_task(self._chains.keep_comparing()),
             asyncio.create_task(self.membership.keep(self.ctx)),
         ]
-        if self._history is not None:
-            self._sink(self._history.budget)
-            self.keeping.append(asyncio.create_task(self._history.keep(lambda: self.run_now)))
+        if self.history is not None:
+            self._sink(self.history.budget)
+            self.keeping.append(asyncio.create_task(self.history.keep(lambda: self.run_now)))
         return head
 
     async def come_up(self) -> None:
@@ -357,7 +357,7 @@ class Engine:
             case _ if self.ctx is None:
                 await stream.send(wire.Refusal("joining", "this peer has no state yet"))
             case wire.GetRestorable() | wire.OfferRestart():
-                await serve_rollback(self.ctx.peer, self.ctx.replica, self._restorer, stream, request)
+                await serve_rollback(self.ctx.peer, self.ctx.replica, self.restorer, stream, request)
             case wire.GetState():
                 await self._donor.give_state(stream, request, self.ctx.head)
             case _:

@@ -229,7 +229,8 @@ class Downloads:
                 text = f"nobody gives the model's tokenizer so far ({why}): {remedy}"
                 self.sink(events.Note(text=text, is_warning=True, holds_up="files" if self.config.has_trainer else ""))
             await asyncio.sleep(_ASK_AGAIN_S)
-        self.engine.giver.offer(folder)
+        if not self.engine.giver.has(folder.digest):  # a tokenizer must not take the place of its whole corpus
+            self.engine.giver.offer(folder)
         mailbox.offer_model_files(state / SCRATCH_NAME, are_whole=True)
 
     async def frozen_weights(self) -> None:
@@ -296,8 +297,8 @@ class Hosting:
     """A bootstrap node's duties beyond an auxiliary peer's: it gives what a run begins with, and keeps state 0."""
 
     corpora: Sequence[CorpusFolder]
-    opened: Callable[[Sequence[Multiaddr], Sequence[Multiaddr]], None] = lambda own, outside: None
-    """Gets the node's own addresses and `Network.outside`, once the node has its state and answers."""
+    opened: Callable[[Engine, Sequence[Multiaddr], Sequence[Multiaddr]], Coroutine[None, None, None]] | None = None
+    """Runs once the node has its state and answers. It gets the node's own addresses and `Network.outside`."""
     stays: bool = False
     """Whether the node goes on after the run's last round, to give the model."""
     watch: "Callable[[Engine], Coroutine[None, None, None]] | None" = None

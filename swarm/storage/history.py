@@ -7,7 +7,7 @@ They lie in STATE/snapshots with the newest ones, so a restart, a donor and an e
 import asyncio
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, pairwise, zip_longest
 
@@ -16,7 +16,7 @@ from swarm.chain.held_out import loss_near
 from swarm.chain.position import kept_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 
@@ -149,6 +149,16 @@ class History:
             self._sink(events.CheckpointsGivenUp(rounds=tuple(sorted(gone)), left=len(self._store.snapshots())))
         return self._free_bytes() >= needed_bytes
 
+    async def most_wanted(self, offered: Collection[int]) -> int | None:
+        """The best of another peer's checkpoints that this one lacks and would keep. Raises StateError without room."""
+        lacking = set(offered).difference(self._store.snapshots())
+        worthy = (await self._ranked(lacking - {0}))[: self._count]
+        wanted = next((number for number in (*worthy, 0) if number in lacking), None)
+        # The download, its checkpoint, and this peer's own next one.
+        if wanted is not None and self._free_bytes() < 3 * self._run.state_bytes + room_for_rounds(self._run):
+            raise StateError("its disk is nearly full: make room there")
+        return wanted
+
     @property
     def _round_s(self) -> float:
         return self._run.charter.training.round_seconds or _ASSUMED_ROUND_S
@@ -157,9 +167,10 @@ class History:
         """The checkpoints that count against the budget."""
         return [number for number in self._store.snapshots()[self._newest :] if number or not self._store.keeps_zero]
 
-    async def _ranked(self) -> list[int]:
-        """The older checkpoints that are worth keeping, the most valuable first."""
-        rounds, older, losses = self._store.snapshots(), set(self._older()), dict[int, float]()
+    async def _ranked(self, more: Collection[int] = ()) -> list[int]:
+        """The older checkpoints that are worth keeping if `more` were here too, the most valuable first."""
+        rounds = sorted({*self._store.snapshots(), *more}, reverse=True)
+        older, losses = {*self._older(), *more}, dict[int, float]()
         digests = {number: kept_digest(self._store.load_record, number) for number in rounds}
         for number, digest in digests.items():
             if digest in self._losses:

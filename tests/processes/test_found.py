@@ -60,8 +60,9 @@ def three_vote(run: Founded) -> tuple[Peer, Peer, Peer]:
     return server, helper, trainer
 
 
+@LAB
 def test_a_server_with_the_founders_passport_is_the_members_auxiliary_peer(run: Founded) -> None:
-    """The commands of docs/running.md."""
+    """The passport comes as a file. test_second_server.py has the usual way."""
     key, passport, founder = (run.folder / name for name in ("second.key", "second.pass", "run-founder.key"))
     named = ("--peer", done("keys", "new", key)["peer_id"], "--jurisdiction", "DE")
     done("passport", "issue", passport, "--charter", run.folder / "run" / "charter.toml", "--identity", founder, *named)

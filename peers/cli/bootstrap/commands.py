@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from peers.cli.invite import invite_to
 from peers.cli.long_work import FinalModel, ended_by_signals
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 def bootstrap(
     final_model: FinalModel,
-    charter: Annotated[Path, typer.Option(help="The charter or its draft; its state 0 file is looked for beside it.")],
+    charter: Annotated[Path | None, typer.Option(help="The charter or its draft, with its state 0 beside it.")] = None,
     listen: Annotated[
         str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")
     ] = paths.BOOTSTRAP_ADDRESS,
@@ -68,7 +69,7 @@ def bootstrap(
     ] = None,
     join: Annotated[
         list[str] | None,
-        typer.Option(metavar="INVITE", help="Invite or multiaddr of a peer with the model, if the state was lost."),
+        typer.Option(metavar="INVITE", help="Be a second server of this run. With --charter: fetch a lost state."),
     ] = None,
     checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
     memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
@@ -98,12 +99,15 @@ def bootstrap(
     In a run of `tapestry found` it is an auxiliary peer: it averages, votes, and keeps the model while all others rest.
     Prints its multiaddr, and the line with which others join. Then serves until Ctrl+C.
 
+    With `--join INVITE` in place of `--charter` it is a second server, which copies the run's text and checkpoints.
+
     For a draft of `found --member`, it first prints each member's invitation, and collects their signatures.
     """
 
     import uvloop
 
     from bootstrap.node import BootstrapNode, Entrance
+    from peers.cli.bootstrap.admission import await_admission
     from peers.cli.bootstrap.draft import serve_draft
     from peers.cli.bootstrap.hook import Hook, parse_hook
     from peers.cli.bootstrap.notices import Notices
@@ -129,6 +133,23 @@ def bootstrap(
     chosen = parse_announced(announce or ())
     founder = Hook(parse_hook(hook), _say) if hook else None
     budget_bytes, granted_bytes = options.checkpoint_bytes(checkpoint_disk), options.memory_limit_bytes(memory_gb)
+    ways, passport = ways_in(join or ()), None
+    config = NodeConfig(
+        join=ways.addresses,
+        state="",
+        listen=(listen,),
+        announce=tuple(announce or ()),
+        forward_port=forward_port,
+        has_trainer=False,
+        checkpoint_bytes=budget_bytes,
+    )
+    if charter is None:
+        if ways.run_id is None or plain:
+            raise UsageError("give --charter FILE, or for a second server --join INVITE without --plain; see --help")
+        state = state or paths.default_state().with_name(f"server-{ways.run_id[: paths.RUN_CHARACTERS]}")
+        config = replace(config, state=str(state), identity=identity and str(identity), run_id=ways.run_id)
+        with ended_by_signals():
+            charter, passport = await_admission(config, _say, anyway=anyway)
     founded, was_draft = charter.with_name(paths.BOOTSTRAP_KEY_NAME), is_draft(charter)
     if was_draft:
         try:
@@ -158,7 +179,7 @@ def bootstrap(
             notices.see(event)
         _log(me, event)
 
-    joins = ways_in(join or (), run.id).addresses
+    joins = tuple(each for each in ways_in(join or (), run.id).addresses if not each.endswith(me))
     start = StartingNode(
         path=charter,
         charter=run.charter,
@@ -167,6 +188,7 @@ def bootstrap(
         plain=plain,
         anyway=anyway,
         joins=bool(join),
+        passport=passport,
         granted_bytes=granted_bytes,
     )
     is_peer = is_auxiliary(start, _say)
@@ -176,17 +198,23 @@ def bootstrap(
     # A second start must not touch the files that a running peer is writing.
     lock_fd = StateLock(folder).descriptor if is_peer else -1
     named = asyncio.run(governed(run, (), DiskStore(folder))).charter.data.corpora
-    served = _read_corpora(named, charter, corpus or [], folder / HOSTED_NAME)
+    served = _read_corpora(named, charter, corpus or [], folder / HOSTED_NAME) if corpus or not passport else {}
     has_frozen = point_to_frozen(charter, run.charter.model, adopt, folder, _say)
+
+    printed: list[str] = []
 
     def open_door(entrance: Entrance) -> None:
         offered = entrance.offered
         join, invite = offered.addresses[0], invite_to(entrance.run_id, offered)
         with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
             replace_file(folder / paths.INVITE_NAME, [invite.encode()])
+        printed.append(invite)
+        if len(printed) > 1:  # `--json` prints one document
+            _say(f"the run's servers have changed. This invite names those that are online:\ntapestry join {invite}")
+            return
         document = {"join": join, "run_id": entrance.run_id, "invite": invite, "corpora": list(map(str, served))}
         roles = {"serves_state_0": entrance.serves_state_0, "auxiliary": is_peer, "witness": entrance.is_witness}
-        state0 = " and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it"
+        state0 = " and state 0" if entrance.serves_state_0 else "" if passport else "; no state 0 file lies beside it"
         notes = [f"serves the charter{state0}"]
         notes += [f"gives the shards of {each.name}" for each in served]
         if has_frozen:
@@ -199,10 +227,11 @@ def bootstrap(
             _say(limits_of(offered))
         shown = folder if is_peer else invite  # a plain node may have no records
         way_in = f"tapestry join {invite}" if run.charter.model.config_json else f'swarm.join("{invite}")'
+        second = f"a second server joins with: tapestry bootstrap --stay --join {invite}\n" if is_peer else ""
         text = (
             f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
             f"the run's public page: tapestry page {shlex.quote(str(shown))} --serve 8471\n"
-            f"others take part with this line:\n{way_in}"
+            f"{second}others take part with this line:\n{way_in}"
         )
         if was_draft:  # the invitations were this command's result
             _say(f"{', '.join(notes)}. Ctrl+C to stop.\nthe run's invite: {invite}")
@@ -216,18 +245,14 @@ def bootstrap(
         if join and has_lost_state(start):
             asyncio.run(lost_votes.suspend(DiskStore(folder)))
 
-        config = NodeConfig(
+        config = replace(
+            config,
             join=joins,
             state=str(folder),
-            listen=(listen,),
-            announce=tuple(announce or ()),
-            forward_port=forward_port,
             identity=str(key),
-            passport=str(charter.with_name(paths.BOOTSTRAP_PASSPORT_NAME)),
+            passport=str(passport or charter.with_name(paths.BOOTSTRAP_PASSPORT_NAME)),
             charter=str(charter),
             run_id=run.id,
-            has_trainer=False,
-            checkpoint_bytes=budget_bytes,
             placement=start.needs.placement,
             lock_fd=lock_fd,
         )

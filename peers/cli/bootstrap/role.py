@@ -44,6 +44,8 @@ class StartingNode:
     anyway: bool = False
     joins: bool = False
     """Whether the node was given the address of a peer."""
+    passport: Path | None = None
+    """That of a second server, which the charter does not name."""
     granted_bytes: int | None = None
     """The value of `--memory-gb`."""
 
@@ -66,11 +68,12 @@ def has_lost_state(start: StartingNode) -> bool:
 def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     """Raises a TapestryError, with the remedy, if the node can have neither role."""
     beside = start.path.with_name
-    if start.me not in seated_servers(start.charter):
+    if start.passport is None and start.me not in seated_servers(start.charter):
         return False
     store = DiskStore(start.state, read_only=True)
     has_state = bool(store.snapshots())
-    may_be_plain = not has_state and (beside(OPENING_KEY_NAME).exists() or bool(load_restarts(store)))
+    can_open = start.passport is None and (beside(OPENING_KEY_NAME).exists() or bool(load_restarts(store)))
+    may_be_plain = can_open and not has_state
     if start.plain:
         if not may_be_plain:
             raise UsageError(f"--plain is for the first start of a run that `tapestry found` made: by now {_VOTER}")
@@ -85,10 +88,10 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     found = compare(start.needs, start.room)
     short = "; ".join(each.sentence for each in found if each.fit is Fit.TOO_SMALL)
     if short and not start.anyway:
-        move = f"move {start.path.parent} and {start.state} to a larger machine"
+        move = f"move {' and '.join(map(str, dict.fromkeys((start.path.parent, start.state))))} to a larger machine"
         cause = f"{short}: {'raise --memory-gb, ' * start.room.is_granted}{move}, or try --anyway"
         if not may_be_plain:
-            raise DeviceError(f"{cause}; {_VOTER}")
+            raise DeviceError(cause if start.passport else f"{cause}; {_VOTER}")
         warn(f"{cause}. Until then {_PLAIN}")
         return False
     for each in found:
@@ -97,7 +100,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     if start.needs.placement != IN_MEMORY:  # nobody is asked: a server starts unattended, and the run hangs on it
         warn(f"{wear.wear(start.needs, wear.least_round_s(start.charter, start.needs))}; {wear.remedy(start.needs)}")
     state0 = [] if has_state or start.joins else [start.path.with_suffix(".state0.safetensors")]
-    for path in (beside(BOOTSTRAP_PASSPORT_NAME), *state0):
+    for path in (start.passport or beside(BOOTSTRAP_PASSPORT_NAME), *state0):
         if not path.exists():
             raise UsageError(f"{path} does not exist, and the run's first voter needs it: copy the run's whole folder")
     return True

@@ -100,7 +100,7 @@ def page(
         publishing = Publishing(
             source=origin,
             place=place,
-            invite=line,
+            invite=invite and line,  # the source's own changes with the run's servers
             out=out,
             listening=listening,
             follows=follows,

@@ -59,6 +59,7 @@ class Heard:
     """False if the DHT shows none."""
     last_round: int = wire.MAX_ROUND
     """Later records in the folder do not count: founders have taken them back."""
+    invite: str | None = None
 
 
 def rest_s(run: Run) -> float:
@@ -112,7 +113,7 @@ class Page:
         is_over = 0 < on_record.last_round <= self._sums.now.round
         state = "finished" if is_over else self._state(rules, heard, now_s)
         names = self._names.newest(heard.names)
-        return figures_of(self._sums, rules, names, state=state, invite=self._invite, now_s=now_s)
+        return figures_of(self._sums, rules, names, state=state, invite=self._invite or heard.invite, now_s=now_s)
 
     def _state(self, rules: Rules, heard: Heard, now_s: float) -> State:
         charter, now = rules.charter, self._sums.now

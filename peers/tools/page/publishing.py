@@ -32,6 +32,7 @@ from swarm.net.tasks import first_of
 from swarm.node.discovery.charters import governed
 from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network, fresh_identity, from_outside
+from swarm.node.discovery.servers import with_servers
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
 from swarm.observer.entrance import Entrance, Visitor, enter
 from swarm.observer.visitor_chain import VisitorChain
@@ -52,7 +53,7 @@ class Mirror:
 
     def __init__(self, invite: Invite, folder: Path, member: Identity | None, say: Callable[[str], None]) -> None:
         """`member` signs the visitor's passport in a members' run. `say` gets the current work."""
-        self._invite = invite
+        self._invite = self._widened = invite
         self._store = DiskStore(folder)
         self._member = member
         self._say = say
@@ -65,7 +66,7 @@ class Mirror:
     @property
     def heard(self) -> Heard:
         names = [sealed for kept in self._names.values() for sealed in kept.names]
-        return Heard(names, self._has_trainers, self._last_round)
+        return Heard(names, self._has_trainers, self._last_round, encode(self._widened))
 
     async def fetch(self) -> Run:
         """Brings the folder up to date, and returns the run. Raises a TapestryError that names the remedy."""
@@ -98,7 +99,7 @@ class Mirror:
             visitor = Visitor(key, lambda run: new_passport(run, Identity.load(key), self._member))
 
             async def inside(network: Network) -> Run:
-                entrance = await enter(network, self._invite, visitor)
+                entrance = await enter(network, self._widened, visitor)
                 run, self._look_at_s = entrance.run.genesis, 0.0
                 await work(entrance, VisitorChain(run, entrance.caller, self._say, self._store))
                 return run
@@ -114,6 +115,7 @@ class Mirror:
             with suppress(TimeoutError, OSError):
                 await entrance.look()
                 self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
+                self._widened = with_servers(self._invite, known) if known else self._widened
         others = few_of([peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}")
         await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *others])))
         if not chain.donors:
@@ -143,6 +145,10 @@ class Folder:
 
     run: Run
     path: Path
+
+    @property
+    def heard(self) -> Heard:
+        return Heard(kept_names(self.path), invite=invite_of(self, self.run.id, None, lambda _: None))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,8 +190,7 @@ class Publishing:
                     replace_file(self.out / name, [data])
 
         async def refresh() -> Figures | None:
-            heard = Heard(kept_names(source.path)) if isinstance(source, Folder) else source.heard
-            figures = await page.refresh(heard, self.say)
+            figures = await page.refresh(source.heard, self.say)
             if figures is not None:
                 await asyncio.to_thread(hand_on, figures)
             return figures

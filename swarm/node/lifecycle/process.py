@@ -123,9 +123,11 @@ class Node:
             if ready is None:
                 self._sink(events.NodeStopped(round=0, saved="nothing new: this peer had not taken part yet"))
                 return
-            if self._hosting is not None:
-                self._hosting.opened(await network.transport.addresses(), network.outside)
             engine, link = ready
+            if self._hosting is not None and self._hosting.opened is not None:
+                serving = self._hosting.opened(engine, await network.transport.addresses(), network.outside)
+                self._keeping.append(asyncio.create_task(serving))
+                self._stack.callback(self._keeping[-1].cancel)
             await self.stopping.after(self._rounds(engine, link), engine, link, watching, self._keeping)
 
     async def _come_up(self, network: Network) -> tuple[Engine, NodeEnd | None]:

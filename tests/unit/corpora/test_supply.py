@@ -169,6 +169,36 @@ def test_shards_that_nobody_has_are_said_after_a_minute_and_asked_for_again(
     run_virtual(scenario())
 
 
+@pytest.mark.parametrize("room", [4, 100])
+def test_a_peer_says_that_it_repeats_text_until_a_server_is_back(
+    source: CorpusFolder, tmp_path: Path, room: int
+) -> None:
+    async def scenario() -> None:
+        town = Town(source)
+        home = Home(town, tmp_path / "home", donors := [await town.add(1, source)], room=room)
+
+        async def causes_after(trained: Trained) -> list[str]:
+            mailbox.note(home.scratch, trained)
+            await asyncio.sleep(300)
+            return [event.cause for event in home.seen if isinstance(event, events.TextSupply)]
+
+        await home.steps()
+        server, held = donors.pop(), _ids(source, home.offered())
+        running = asyncio.create_task(home.supply.run())
+        assert not await causes_after(Trained(done=held[:-2], now=held[-2:]))
+        (cause,) = await causes_after(Trained(done=held, now=held[-2:]))
+        assert "start a server" in cause
+        assert await causes_after(again := Trained(epoch=1, done=held[-2:], now=held[-2:])) == [cause]
+        donors.append(server)
+        assert await causes_after(again) == [cause, ""]
+        assert set(_ids(source, home.offered())) - set(held)
+        # A second epoch of a corpus that was read whole is no fault.
+        assert await causes_after(Trained(epoch=1, done=_ids(source, range(SHARDS)), now=held[-2:])) == [cause, ""]
+        running.cancel()
+
+    run_virtual(scenario())
+
+
 def test_shards_that_are_gone_do_not_keep_others_from_coming(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)

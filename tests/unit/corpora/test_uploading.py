@@ -15,7 +15,7 @@ from swarm.charter.manifest import Data
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.corpora.uploading import HostedCorpora, upload
-from swarm.errors import ProtocolError
+from swarm.errors import DataError, ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sync.upload import free_upload
@@ -66,6 +66,24 @@ def test_one_signature_brings_the_text_and_a_second_try_sends_only_missing_files
 
     host.run(work)
     assert all((host.kept / one.name).read_bytes() == (host.new.path / one.name).read_bytes() for one in host.new.files)
+
+
+def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        town = Town(source := make_folder(tmp_path / "source", 10, 20, 30))
+        giver, (entry,) = Giver(town.gate(), free_upload(), town.said.append), town.run.charter.data.corpora
+        hosted = HostedCorpora(tmp_path / "hosted", giver, lambda: town.run.rules, town.said.append)
+        caller, donors, lost = town.caller(), [await town.add(1, source)], source.numbers_of(0)[0]
+        aside = (path := source.path / source.files[lost].name).rename(tmp_path / "aside")
+        for _ in range(2):
+            with pytest.raises(DataError, match=path.name):
+                await hosted.copy(entry, caller, donors)
+        copy = CorpusFolder.open(tmp_path / "hosted" / entry.digest, entry.digest)
+        assert copy is not None and copy.lacking() == [lost]
+        aside.rename(path)
+        assert await hosted.copy(entry, caller, donors) and not copy.lacking()
+
+    run_virtual(scenario())
 
 
 @pytest.mark.parametrize("fault", ["no member has signed", "does not hold what", "make room there"])

@@ -53,6 +53,12 @@ class Shown:
     ("begin", "cause", "meanwhile", "end"),
     [
         (NO_TEXT, "nobody gives corpus x", reported(Busy("the trainer waits for the run's text")), STEP),
+        (
+            events.TextSupply(corpus="x", cause="nobody"),
+            "because nobody",
+            STEP,
+            events.TextSupply(corpus="x", cause=""),
+        ),
         (reported(Busy("the trainer compiles")), "compiles", committed(1, OTHER), STEP),
         (
             reported(Warned("the GPU is full", holds_up=True)),
