@@ -55,6 +55,9 @@ class Giver:
         with (folder.path / folder.contents.shards[shard][0].name).open("rb") as file:
             return os.pread(file.fileno(), count, start)
 
+    def has(self, digest: str) -> bool:
+        return digest in self._folders
+
     async def answer(
         self, stream: AuditedStream, request: wire.GetCorpus | wire.GetCorpusPieces, shared: Collection[str]
     ) -> None:
