@@ -15,11 +15,19 @@ _MOST_MARKS = 6
 """Combining marks in a row. Tibetan and Burmese stack five; a higher stack covers other lines."""
 _BLANK = re.compile("[\u115f\u1160\u2800\u3164\uffa0]")
 """Letters and symbols that draw nothing."""
+_ALIKE = str.maketrans("авекмнорстухіјѕαβεζηικμνορτυχ01i", "abekmhopctyxljsabezhlkmnoptyxoll")  # noqa: RUF001
+"""Cyrillic and Greek letters, and digits, that pass for Latin letters in one case or the other."""
 
 
 def tidied(text: str) -> str:
     """A typed name in NFC, with single spaces between its words."""
     return unicodedata.normalize("NFC", " ".join(text.split()))
+
+
+def skeleton(name: str) -> str:
+    """The same text for names that differ only in case, accents, spaces, invisible marks or common look-alikes."""
+    folded = unicodedata.normalize("NFKD", _BLANK.sub("", name)).casefold()
+    return "".join(filter(_is_visible, folded)).translate(_ALIKE)
 
 
 def fault_of(name: str) -> str | None:

@@ -30,17 +30,21 @@ from swarm.node.discovery.address_book import addresses_of
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_charter, ask_documents, governed
 from swarm.node.discovery.entry import by_peer, connects, no_way_in, reach
+from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network, strangers_door
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.name_book import MAX_BOOK_BYTES, MOST_NAMES
 from swarm.storage.store import DiskStore, Store
 
 PLACE_VARIABLE = "TAPESTRY_RECORD_CACHE"
 _FOLDERS = 3
-ASK_LIMIT_S = 10.0
+ASK_LIMIT_S, _NAMES_LIMIT_S = 10.0, 30.0
 F = TypeVar("F")
+Books = dict[PeerId, wire.NamesAre | None]
+"""The unverified names at each keeper; None if it has not answered."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +56,8 @@ class Visitor:
     """Gives the key's passport for the run under the rules in force, or raises the reason not to go on."""
     ledger: Path | None = None
     """The ledger of a key that also runs a peer: every frame under that key is on its record."""
+    records: Store | None = None
+    """A store of its own, so that a long visit leaves the cached records to the founder's commands."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +100,19 @@ class Entrance:
         await chain.look(peers)
         await chain.update()
 
+    async def names(self, chain: VisitorChain, held: Books) -> Books:
+        """Asks the keepers and the invite's nodes for names that differ from the last result, `held`."""
+
+        async def ask(peer: PeerId) -> wire.NamesAre | None:
+            request = wire.GetNames(kept.digest if (kept := held.get(peer)) else b"")
+            answer = await self.caller.try_ask(peer, request, wire.NamesAre, MAX_BOOK_BYTES, _NAMES_LIMIT_S)
+            return answer if answer and len(answer.names) <= MOST_NAMES else kept
+
+        keepers = keepers_of(self.run, chain.decided(chain.end.round).roster if chain.end.round else None)
+        await self.dial(asked := list(dict.fromkeys([*self.seeds, *keepers])))
+        books = zip(asked, await asyncio.gather(*map(ask, asked)), strict=True)
+        return {peer: book for peer, book in books if book or peer in keepers}
+
     async def dial(self, peers: Collection[PeerId]) -> None:
         """Connects to those of the peers that are known, or to their relays."""
         entries = [self.known[peer] for peer in peers if peer in self.known]
@@ -127,7 +146,7 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     known: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: known
     caller = Caller(strangers_door(relayed, ledger, least_release(charter)), hello)
-    records = network.stack.enter_context(cached_records(run.id))
+    records = visitor.records or network.stack.enter_context(cached_records(run.id))
     return Entrance(run, data, seeds, caller, known, records, transport, dht)
 
 

@@ -29,6 +29,7 @@ from swarm.round.due import poll_s
 from swarm.round.handover import limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.name_book import Names
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 
@@ -106,6 +107,12 @@ class Steering:
         recent = kept_chain(self._genesis, self._chain.record, first)
         found = {seat.peer: seat.member for _, decided in recent for seat in decided.roster.seats}
         return found | {peer: self._entrance.member(peer) for peer in self._announced}
+
+    async def names(self) -> tuple[dict[PeerId, str], bool]:
+        """The names on the run's page, and whether all their keepers have answered."""
+        books = (await self._entrance.names(self._chain, {})).values()
+        stated = Names(self._genesis.id).newest(sealed for book in books if book for sealed in book.names)
+        return {peer: each.name for peer, each in stated.items()}, all(books)
 
     def tokens(self) -> int:
         """The tokens on record."""

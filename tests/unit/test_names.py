@@ -7,11 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from peers.running import consent
-from peers.tools.page.page import Names
 from swarm import names
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
-from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, kept_names, read_name
+from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, Names, kept_names, read_name
 from tests.processes.processes import in_process
 from tests.simulation import peer_identity
 from tests.unit.peers.page.made_up import HOSTILE

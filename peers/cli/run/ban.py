@@ -16,6 +16,7 @@ from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
+from swarm.names import skeleton, tidied
 
 SHORTEST = 4
 """Letters of a short id. Screens show the last eight."""
@@ -25,7 +26,7 @@ _MOST_LISTED = 30
 def ban(
     invite: InviteArgument,
     peers: Annotated[
-        list[str], typer.Argument(metavar="PEER...", help="Peer ids, or their last letters as screens show them.")
+        list[str], typer.Argument(metavar="PEER...", help="Names on the page, peer ids, or their last letters.")
     ],
     identity: KeyOption,
     reason: Annotated[str, typer.Option(help="Why, in a sentence that the banned peers show.")] = "no reason given",
@@ -43,10 +44,11 @@ def ban(
 
 
 async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: bool = False) -> Outcome:
-    """Raises UsageError for an id that is unknown or ambiguous, and for a server. Nobody is banned then."""
+    """Raises UsageError for a peer that is unknown or ambiguous, and for a server. Nobody is banned then."""
     steering = await steering_of(at)
     known, rules = await steering.peers(), steering.rules
-    named = list(dict.fromkeys(_named(text, known) for text in typed))
+    names, has_all = await steering.names()
+    named = list(dict.fromkeys(_named(tidied(text), known, names, has_all) for text in typed))
     if not anyway and (server := next((peer for peer in at.servers if peer in named), None)):
         raise UsageError(
             f"{server} is a server of the run: with it go its checkpoints and the invites to it, for good. "
@@ -57,6 +59,7 @@ async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: boo
     for peer in named:
         revocation = _revocation(rules, peer, known[peer], reason)
         whose = "a volunteer" if known[peer] == OPEN_MEMBER else f"a peer of {known[peer]}"
+        whose += f" named {names[peer]!r}" if names.get(peer) else ""
         outcome.add(f"ban {peer}, {whose}" if revocation else f"{peer}, {whose}, is banned already")
         documents += [SignedRevocation(revocation=revocation)] if revocation else []
     if documents:
@@ -73,19 +76,28 @@ async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: boo
     return outcome
 
 
-def _named(text: str, known: Mapping[PeerId, str]) -> PeerId:
-    short = text.strip().lstrip("….").rstrip(",")
-    if len(short) < SHORTEST:
-        raise UsageError(f"{text!r} is too short for a peer: give at least the last {SHORTEST} letters of its id")
-    found = sorted(peer for peer in known if peer.endswith(short))
-    if len(found) == 1:
+def _named(text: str, known: Mapping[PeerId, str], names: Mapping[PeerId, str], has_all: bool) -> PeerId:
+    """A name may imitate another name or the end of an id, so neither kind wins. A whole id is too long for a name."""
+    short, look = text.lstrip("….").rstrip(","), skeleton(text)
+    by_id = {peer for peer in {*known, *names} if len(short) >= SHORTEST and peer.endswith(short)}
+    found = sorted(by_id | {peer for peer, name in names.items() if name and skeleton(name) == look})
+    if len(found) > 1:
+        cause = f"{text!r} fits {len(found)} peers"
+    elif found and found[0] not in known:
+        raise UsageError(f"{found[0]} is in no recent record: `tapestry passport revoke` bans it. Nobody was banned")
+    elif not found:
+        cause = f"no peer online or in recent records is named {text!r}, or ends so ({SHORTEST} letters at least)"
+    elif by_id or (has_all and names[found[0]] == text):
         return found[0]
-    cause = (
-        f"{len(found)} peers end with {short}" if found else f"no peer online or in recent records ends with {short}"
+    else:
+        cause = f"no peer is named exactly {text!r}" if has_all else "a peer that keeps the names does not answer"
+    error = UsageError(f"{cause}: give the id of one of the peers above. Nobody was banned")
+    near = found or sorted(
+        known, key=lambda peer: (-len({*short} & {*peer[-len(short) :], *names.get(peer, "")}), peer)
     )
-    error = UsageError(f"{cause}: name one of the peers above. Nobody was banned")
-    near = found or sorted(known, key=lambda peer: (-len({*short} & {*peer[-len(short) :]}), peer))
-    error.add_note("\n".join(f"{peer}  {known[peer]}" for peer in near[:_MOST_LISTED]))
+    error.add_note(
+        "\n".join(f"{peer}  {known.get(peer, 'away')}  {names.get(peer, '')}" for peer in near[:_MOST_LISTED])
+    )
     if len(near) > _MOST_LISTED:
         error.add_note(f"and {len(near) - _MOST_LISTED:,} less similar ones")
     raise error

@@ -79,6 +79,8 @@ def page(
 
         def ready(figures: Figures) -> None:
             nonlocal is_ready
+            if is_ready:
+                return
             is_ready = True
             doing.say("")
             document = {"folder": out and str(out), "url": url, "run_id": run_id, "state": figures.state}

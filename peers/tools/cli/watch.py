@@ -20,7 +20,7 @@ RunId = Annotated[str | None, typer.Option(help="Refuse any other run than this 
 Passport = Annotated[
     Path | None, typer.Option(help="Passport of an observer (or a peer), for what a run shows to its members only.")
 ]
-IdentityKey = Annotated[Path | None, typer.Option(help="Key file that the passport was issued to.")]
+IdentityKey = Annotated[Path | None, typer.Option(help="The passport's key file, or a member's key.")]
 
 
 def watch(
@@ -33,9 +33,9 @@ def watch(
         bool, typer.Option("--once", help="Print the present state as text and end, as without a terminal.")
     ] = False,
 ) -> None:
-    """See a swarm in this terminal: regions, peers, rounds, losses, what crosses borders.
+    """See a swarm in this terminal: held-out loss, progress, alarms, peers, rounds, what crosses borders.
 
-    It takes no part and can see no update. Without a passport a members' run shows its charter and DHT entries only.
+    It takes no part and can see no update. Without --identity a members' run shows its charter and DHT entries only.
     """
     from peers.tools.watch.app import WatchApp, as_text
     from peers.tools.watch.source import Source

@@ -43,6 +43,8 @@ _STATES = {
 _CREDIT_RULE = (
     "Tokens are the peers' own claims, as the commit records weigh them. Rounds that were rolled back count for nobody."
 )
+Tile = tuple[str, str, str, float | None]
+"""A label, a figure, the words after it, and the share that is done."""
 
 
 class _Axes:
@@ -188,7 +190,8 @@ def _alarm(figures: Figures) -> str:
     return f'<section id="alarm" role="alert"><h2>{title}</h2>{text}</section>'
 
 
-def _tiles(figures: Figures) -> str:
+def tiles_of(figures: Figures) -> tuple[Tile, ...]:
+    """Loss, tokens, time and peers, in the words of the page, `watch` and the dashboard."""
     label, loss, since = "Held-out loss", "\N{EN DASH}", "none on record"
     if figures.loss is not None:
         first, last = figures.curve[0], figures.curve[-1]
@@ -196,22 +199,26 @@ def _tiles(figures: Figures) -> str:
         if figures.is_loss_old:
             why = "the final model has no score" if figures.is_over else f"the run is at round {figures.round:,}"
             label, since = "Old held-out loss", f"in round {last.round:,}; {why}"
-    of_plan, plan_bar = f"in {counted(figures.round, 'round')}", ""
+    of_plan, share = f"in {counted(figures.round, 'round')}", None
     if figures.planned_tokens:
         share = figures.tokens / figures.planned_tokens
-        of_plan, plan_bar = f"{in_percent(share)} of {in_short(figures.planned_tokens)}", _bar(share)
+        of_plan = f"{in_percent(share)} of {in_short(figures.planned_tokens)}"
     planned_s = figures.expires - figures.created
     passed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
     time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, to {in_date(figures.expires)}")
-    time_bar = _bar(passed_s / planned_s)
+    passed = passed_s / planned_s
     if figures.is_over:
-        time, time_bar = ("Rounds", f"{figures.round:,}", f"since {in_date(figures.created)}"), ""
-    tiles = (
-        (label, loss, since, ""),
-        ("Tokens", in_short(figures.tokens), of_plan, plan_bar),
-        (*time, time_bar),
-        ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", ""),
+        time, passed = ("Rounds", f"{figures.round:,}", f"since {in_date(figures.created)}"), None
+    return (
+        (label, loss, since, None),
+        ("Tokens", in_short(figures.tokens), of_plan, share),
+        (*time, passed),
+        ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", None),
     )
+
+
+def _tiles(figures: Figures) -> str:
+    tiles = ((*words, "" if share is None else _bar(share)) for *words, share in tiles_of(figures))
     cells = (f"<div><dt>{name}</dt><dd><b>{big}</b>{escape(small)}{bar}</dd></div>" for name, big, small, bar in tiles)
     return f'<dl id="tiles">{"".join(cells)}</dl>'
 

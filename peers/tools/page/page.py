@@ -6,8 +6,7 @@
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,9 +19,8 @@ from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError, StateError
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.storage.name_book import read_name
+from swarm.storage.name_book import Names
 
 _AT_ONCE = 200
 """Records that are read between two reports of progress."""
@@ -30,24 +28,6 @@ _SAVE_EVERY_S = 60.0
 _PAUSED_ROUNDS, _LEAST_PAUSE_S, _UNTIMED_PAUSE_S = 3, 60.0, 1800.0
 _SHOWN_S = 60
 """The page names the minute of its making."""
-
-
-class Names:
-    """Verifies the names that keepers hold, each statement once, and picks the newest of every peer."""
-
-    def __init__(self, run_id: str) -> None:
-        self._run_id = run_id
-        self._verified: dict[wire.Sealed, wire.Name] = {}
-
-    def newest(self, statements: Iterable[wire.Sealed]) -> dict[PeerId, wire.Name]:
-        """Leaves out statements that do not verify."""
-        verified: dict[wire.Sealed, wire.Name] = {}
-        for sealed in statements:
-            with suppress(ProtocolError):
-                verified[sealed] = self._verified.get(sealed) or read_name(sealed, self._run_id)
-        self._verified = verified
-        in_order = sorted(verified.items(), key=lambda each: (each[1].at, not each[1].name))
-        return {sealed.author: stated for sealed, stated in in_order}
 
 
 @dataclass(frozen=True)

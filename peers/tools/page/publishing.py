@@ -25,18 +25,16 @@ from swarm.chain.run import Run
 from swarm.clock import monotonic_s, unix_s
 from swarm.errors import NetworkError, StateError, UsageError
 from swarm.identity.key import Identity
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.invite import Invite, decode, encode
 from swarm.net.tasks import first_of
 from swarm.node.discovery.charters import governed
-from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network, fresh_identity, from_outside
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
-from swarm.observer.entrance import Entrance, Visitor, enter
+from swarm.observer.entrance import Books, Entrance, Visitor, enter
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.disk import disk_errors, read_file, replace_file
-from swarm.storage.name_book import MAX_BOOK_BYTES, MOST_NAMES, kept_names
+from swarm.storage.name_book import kept_names
 from swarm.storage.store import DiskStore
 
 _ASK_LIMIT_S = 30.0
@@ -56,7 +54,7 @@ class Mirror:
         self._store = DiskStore(folder)
         self._member = member
         self._say = say
-        self._names: dict[PeerId, wire.NamesAre] = {}
+        self._names: Books = {}
         self._documents: tuple[bytes, ...] = ()
         self._has_trainers = False
         self._last_round = 0
@@ -64,7 +62,7 @@ class Mirror:
 
     @property
     def heard(self) -> Heard:
-        names = [sealed for kept in self._names.values() for sealed in kept.names]
+        names = [sealed for kept in self._names.values() if kept for sealed in kept.names]
         return Heard(names, self._has_trainers, self._last_round)
 
     async def fetch(self) -> Run:
@@ -95,7 +93,7 @@ class Mirror:
 
     async def _visit(self, work: Callable[[Entrance, VisitorChain], Awaitable[None]]) -> Run:
         with fresh_identity() as key:
-            visitor = Visitor(key, lambda run: new_passport(run, Identity.load(key), self._member))
+            visitor = Visitor(key, lambda run: new_passport(run, Identity.load(key), self._member), None, self._store)
 
             async def inside(network: Network) -> Run:
                 entrance = await enter(network, self._invite, visitor)
@@ -124,17 +122,7 @@ class Mirror:
             if held is not None and held.documents != self._documents:
                 await governed(run, held.documents, self._store)
                 self._documents = held.documents
-        roster = chain.decided(chain.end.round).roster if chain.end.round else None
-        keepers = list(dict.fromkeys([*entrance.seeds, *keepers_of(run, roster)]))
-        await entrance.dial(keepers)
-        await asyncio.gather(*(self._ask_names(entrance, keeper) for keeper in keepers))
-        self._names = {keeper: kept for keeper, kept in self._names.items() if keeper in keepers}
-
-    async def _ask_names(self, entrance: Entrance, keeper: PeerId) -> None:
-        request = wire.GetNames(self._names[keeper].digest if keeper in self._names else b"")
-        answer = await entrance.caller.try_ask(keeper, request, wire.NamesAre, MAX_BOOK_BYTES, _ASK_LIMIT_S)
-        if answer is not None and len(answer.names) <= MOST_NAMES:
-            self._names[keeper] = answer
+        self._names = await entrance.names(chain, self._names)
 
 
 @dataclass(frozen=True)
@@ -147,20 +135,20 @@ class Folder:
 
 @dataclass(frozen=True, kw_only=True)
 class Publishing:
-    """One run of the command."""
+    """One run of the command. `watch` and the dashboard take only the figures."""
 
     source: Folder | Mirror
     place: Path
     """The page's own folder, for the sums and for a mirror's records."""
-    invite: str | None
-    out: Path | None
-    listening: socket.socket | None
+    invite: str | None = None
+    out: Path | None = None
+    listening: socket.socket | None = None
     follows: bool
     say: Callable[[str], None]
     """Gets the current work."""
     warn: Callable[[str], None]
     ready: Callable[[Figures], None]
-    """Gets the figures of the first page."""
+    """Gets the figures of each page, once it is published."""
 
     async def run(self) -> None:
         """Ends after the first page, unless it follows the run. Raises a TapestryError that names the remedy."""
@@ -176,19 +164,19 @@ class Publishing:
         page = Page(folder.run, folder.path, kept, self.invite, unix_s)
 
         def hand_on(figures: Figures) -> None:
-            files = files_of(figures)
+            files = files_of(figures) if self.listening or self.out else {}
             if self.listening:
                 server.show(files)
             if self.out is not None:
                 for name, data in files.items():  # no file needs another of the same round
                     replace_file(self.out / name, [data])
 
-        async def refresh() -> Figures | None:
+        async def refresh() -> None:
             heard = Heard(kept_names(source.path)) if isinstance(source, Folder) else source.heard
             figures = await page.refresh(heard, self.say)
             if figures is not None:
                 await asyncio.to_thread(hand_on, figures)
-            return figures
+                self.ready(figures)
 
         async def keep_refreshing() -> None:
             trouble = ""
@@ -202,9 +190,7 @@ class Publishing:
                         self.warn(f"{error}; the page keeps its last figures, and tries again")
                     trouble = str(error)
 
-        first = await refresh()
-        assert first is not None, "the first figures are new"
-        self.ready(first)
+        await refresh()
         if self.follows:
             works: list[Coroutine[None, None, None]] = [source.keep(self.warn)] if isinstance(source, Mirror) else []
             await first_of(keep_refreshing(), *works)

@@ -4,7 +4,8 @@
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress
 from typing import ClassVar
 
 from rich.text import Text
@@ -14,11 +15,12 @@ from textual.containers import Horizontal, VerticalScroll
 from textual.widgets import DataTable, Footer, Sparkline, Static
 
 from peers.terminal.figures import in_bytes, in_time
+from peers.tools.watch.overview import Overview
 from peers.tools.watch.source import Source
 from swarm.charter import countries
 from swarm.errors import TapestryError
 from swarm.printable import printable
-from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow, View
+from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow
 from swarm.telemetry.warnings import ALARM
 
 DRAWN_EVERY_S = 5.0
@@ -37,7 +39,7 @@ _STYLES = {
     "silent": "bold red",
 }
 
-_WHO = ("peer", "member", "region", "state")
+_WHO = ("peer", "name", "member", "region", "state")
 PEER_COLUMNS = (*_WHO, "round", "tok/s", "loss", "isolation", "sent", "refused", "ε", "heard")
 REGION_COLUMNS = ("region", "peers", "tok/s", "loss", "inside", "across")
 ROUND_COLUMNS = ("round", "record", "votes", "counted", "form", "average", "all", "inside", "across", "base")
@@ -75,19 +77,17 @@ class WatchApp(App[None]):
         yield Static(id="head")
         yield Static(id="remarks")
         with Horizontal(id="charts"):
-            yield Static("loss", classes="title")
+            yield Static(id="loss-title", classes="title")
             yield Sparkline([], id="loss")
             yield Static("seconds per round", classes="title")
             yield Sparkline([], id="seconds")
         with VerticalScroll():
             for name in ("peers", "regions", "links", "rounds"):
-                yield Static(name, classes="title")
-                yield DataTable[Text](id=name, cursor_type="none", zebra_stripes=True)
+                yield Static(name, classes=f"title {name}")
+                yield DataTable[Text](id=name, classes=name, cursor_type="none", zebra_stripes=True)
         yield Footer()
 
     def on_mount(self) -> None:
-        for name, columns in (("peers", PEER_COLUMNS), ("regions", REGION_COLUMNS), ("rounds", ROUND_COLUMNS)):
-            self.query_one(f"#{name}", DataTable).add_columns(*columns)
         self.run_worker(self._watch(), exit_on_error=False)
         self.run_worker(self._keep_drawing())
 
@@ -106,7 +106,7 @@ class WatchApp(App[None]):
             await changed
             await asyncio.sleep(LEAST_BETWEEN_S)
 
-    def draw(self, view: View) -> None:
+    def draw(self, view: Overview) -> None:
         """Shows one view."""
         self.query_one("#head", Static).update(headline(view, self._source.name))
         self.query_one("#remarks", Static).update(
@@ -114,49 +114,59 @@ class WatchApp(App[None]):
         )
         rounds = [row for row in view.rounds if row.committed]
         losses = [sum(row.loss.values()) / len(row.loss) for row in rounds if row.loss]
-        self.query_one("#loss", Sparkline).data = losses
+        self.query_one("#loss-title", Static).update("held-out loss" if view.curve else "training loss")
+        self.query_one("#loss", Sparkline).data = [point.loss for point in view.curve] or losses
+        self.query_one("#charts").display = bool(rounds or view.curve)
         self.query_one("#seconds", Sparkline).data = [row.seconds for row in rounds if row.seconds is not None]
-        self._fill("peers", [peer_cells(row) for row in view.peers])
-        self._fill("regions", [region_cells(row) for row in view.regions])
-        # The columns of this matrix change with the peers. Links across borders are coloured.
-        table = self.query_one("#links", DataTable).clear(columns=True)
-        if view.links.names:
-            table.add_columns("from \\ to", *view.links.names)
-        table.add_rows(link_cells(view.links))
-        self._fill("rounds", [round_cells(row) for row in reversed(view.rounds)])
-
-    def _fill(self, name: str, rows: Sequence[Sequence[Text]]) -> None:
-        self.query_one(f"#{name}", DataTable).clear().add_rows(rows)
+        for name, (columns, rows) in tables(view).items():
+            table = self.query_one(f"#{name}", DataTable).clear(columns=True)
+            table.add_columns(*map(Text, columns))
+            table.add_rows(rows)
+            self.query(f".{name}").set(display=bool(rows))
 
 
-def headline(view: View, name: str) -> Text:
-    """The figures of the whole swarm, in one line."""
+def tables(view: Overview) -> dict[str, tuple[list[str], list[list[Text]]]]:
+    """The columns and rows of each table, as far as the run uses them."""
+
+    def used(columns: Sequence[str], rows: Iterable[list[Text]]) -> tuple[list[str], list[list[Text]]]:
+        kept = [column not in view.unused for column in columns]
+        return [*compress(columns, kept)], [[*compress(row, kept)] for row in rows]
+
+    return {
+        "peers": used(PEER_COLUMNS, (peer_cells(row, view.names.get(row.peer, "")) for row in view.peers)),
+        "regions": used(REGION_COLUMNS, () if "regions" in view.unused else map(region_cells, view.regions)),
+        "links": (["from \\ to", *view.links.names], link_cells(view.links)),
+        "rounds": used(ROUND_COLUMNS, map(round_cells, reversed(view.rounds))),
+    }
+
+
+def headline(view: Overview, name: str) -> Text:
+    """The figures of the whole swarm in one line, and those of the page in a second."""
     totals = view.totals
     title = name if view.run is None else view.run.name
     parts = [
-        title,
+        printable(title) + (f" ({view.state})" if view.state else ""),
         f"round {view.head}",
         f"{totals.live} of {totals.peers} peers live",
         f"{totals.tokens_per_s:,.0f} tokens/s",
     ]
-    if totals.telling:
-        parts += [
-            f"{bytes_of(totals.inside_bytes)} inside regions",
-            f"{bytes_of(totals.across_bytes)} across borders",
-            f"{totals.refused} frames refused",
-        ]
+    if totals.telling and "across" not in view.unused:
+        parts += [f"{bytes_of(totals.inside_bytes)} inside regions", f"{bytes_of(totals.across_bytes)} across borders"]
+    if totals.refused:
+        parts.append(f"{totals.refused} frames refused")
     if totals.lost:
         parts.append(f"peers lost {totals.lost} times")
     if totals.denied:
         parts.append(f"{totals.denied} updates kept back")
     if totals.epsilon is not None:
         parts.append(f"ε {totals.epsilon:.2f} spent at most")
-    return Text(" · ".join(parts))
+    progress = " · ".join(f"{label} {value} ({more})" for label, value, more, _ in view.tiles)
+    return Text(f"{' · '.join(parts)}\n{progress}".rstrip())
 
 
-def peer_cells(row: PeerRow) -> list[Text]:
+def peer_cells(row: PeerRow, name: str) -> list[Text]:
     """A row of the table of peers."""
-    words = [row.name, row.member or UNKNOWN, row.region]
+    words = [row.name, name, row.member or UNKNOWN, row.region]
     numbers = [str(row.round), f"{row.tokens_per_s:,.0f}", figure(row.loss)]
     told = [bytes_of(row.sent_bytes), str(row.refused)] if row.tells else [UNKNOWN, UNKNOWN]
     rest = [*told, figure(row.epsilon, 2), ago(row.seen_s_ago)]
@@ -213,16 +223,12 @@ def _right(text: str) -> Text:
     return Text(text, justify="right")
 
 
-def as_text(view: View, name: str) -> str:
+def as_text(view: Overview, name: str) -> str:
     """The view in lines without control characters. `name` stands in for the run's, if that is unknown."""
-    lines = [headline(view, name).plain, *view.remarks]
-    for columns, rows in (
-        (PEER_COLUMNS, [peer_cells(row) for row in view.peers]),
-        (REGION_COLUMNS, [region_cells(row) for row in view.regions]),
-        (ROUND_COLUMNS, [round_cells(row) for row in reversed(view.rounds[-SHOWN_ROUNDS:])]),
-    ):
-        if rows:
-            lines += ["", *_table(columns, rows)]
+    lines = [*headline(view, name).plain.splitlines(), *view.remarks]
+    for title, (columns, rows) in tables(view).items():
+        if rows and title != "links":
+            lines += ["", *_table(columns, rows[:SHOWN_ROUNDS] if title == "rounds" else rows)]
     return "\n".join(map(printable, lines))
 
 

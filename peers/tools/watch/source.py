@@ -8,28 +8,34 @@ records is reported, and skipped from then on.
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from importlib import import_module
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from peers.tools.lineage.history import read_run
+from peers.tools.page.figures import Figures
+from peers.tools.page.publishing import Folder, Mirror, Publishing
+from peers.tools.watch.overview import Overview, overview
 from swarm import events
 from swarm.charter import files, signing
 from swarm.clock import WallClock, unix_s
-from swarm.errors import CharterError, LineageError, UsageError, disk_errors
+from swarm.errors import CharterError, LineageError, TapestryError, UsageError, disk_errors
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_join_address
-from swarm.net.invite import ways_in
-from swarm.net.tasks import Signal
+from swarm.net.invite import Invite, ways_in
+from swarm.net.tasks import Signal, first_of
+from swarm.observer import observer
+from swarm.observer.entrance import cached_records
+from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import PeerEvents, remarker, run_seen
+from swarm.storage.name_book import kept_names
+from swarm.sync.client import ChainClient
+from swarm.sync.folder import folder_source
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Announced, Logged, RunSeen, Seen
-from swarm.telemetry.view import SILENT_AFTER_S, View, view
-
-if TYPE_CHECKING:
-    from swarm.sync.client import ChainClient
+from swarm.telemetry.view import SILENT_AFTER_S
 
 OWN_KEY = (
     "this is the key of a peer that takes part, which cannot answer itself: watch with a key of its own and "
@@ -37,7 +43,7 @@ OWN_KEY = (
 )
 _LOOKS = 3
 """Looks at a swarm that show its present state: the first finds the peers, the next ones their figures and records."""
-LOOK_EVERY_S = 0.5
+LOOK_EVERY_S, _AGAIN_S = 0.5, 30.0
 _RECORDS_AT_ONCE = 64
 """Of one folder, before the logs are read again."""
 _MOST_LOGS = 256
@@ -86,14 +92,14 @@ class Logs:
             has_more |= tail.has_more
         return has_more
 
+    def best_folder(self) -> Folder | None:
+        """Of the folders with records, a keeper of names if there is one, and then the furthest."""
+        ranked = [(len(kept_names(path)), len([*path.glob("records/*[0-9]")]), path) for path in self._with_records]
+        return Folder(self._client.stored.run, max(ranked)[-1]) if self._client and ranked else None
+
     def _look_for_records(self, folder: Path) -> None:
         if not (folder / "records").is_dir():
             return
-        # Verifying takes two seconds of imports.
-        from peers.tools.lineage.history import read_run
-        from swarm.observer.observed_chain import ObservedChain
-        from swarm.sync.client import ChainClient
-
         with suppress(LineageError, UsageError):  # its logs are shown without verified records
             run = read_run(folder, None if self._client is None else self._client.stored.run.id)
             self._client = self._client or ChainClient(ObservedChain(run, self._take))
@@ -103,8 +109,6 @@ class Logs:
         """Hands on new records. Returns whether there were any."""
         if (client := self._client) is None:
             return False
-        from swarm.sync.folder import folder_source
-
         before = client.end
         for folder in tuple(self._with_records):
             if fault := await client.follow(folder_source(folder, client.end.round + _RECORDS_AT_ONCE)):
@@ -130,6 +134,7 @@ class Scene:
         self._is_replay = is_replay
         self._last_at = 0.0
         self._facts = Facts()
+        self.figures: Figures | None = None
         self.changed = Signal()
         self.version = 0
         """Grows by one with every new fact."""
@@ -142,10 +147,10 @@ class Scene:
         self.changed.fire()
 
     @property
-    def view(self) -> View:
+    def view(self) -> Overview:
         now_s = self._wall_clock()
         is_over = self._is_replay and now_s - self._last_at > SILENT_AFTER_S
-        return view(self._facts, self._last_at if is_over and self._last_at else now_s)
+        return overview(self._facts, self.figures, self._last_at if is_over and self._last_at else now_s)
 
 
 class Source:
@@ -175,32 +180,56 @@ class Source:
 
     async def watch(self) -> None:
         """Fills the scene. Raises TapestryError for problems that the user must solve."""
-        if self._logs is None:
-            await self._observe()
-            return
-        while True:
-            has_more = await self._logs.read()
-            await asyncio.sleep(0.0 if has_more else LOOK_EVERY_S)
+        await first_of(self._observe(None), self._keep_figures())
 
     async def look(self) -> None:
         """Fills the scene with the present state. Raises like `watch`."""
-        if self._logs is None:
-            await self._observe(_LOOKS)
+        await self._observe(_LOOKS)
+        await self._read_figures(follows=False)
+
+    async def _observe(self, looks: int | None) -> None:
+        """Looks at the swarm so many times, or reads the logs to their end. With None it goes on until cancelled."""
+        if self._logs is not None:
+            while (has_more := await self._logs.read()) or looks is None:  # noqa: ASYNC110 - files do not signal
+                await asyncio.sleep(0.0 if has_more else LOOK_EVERY_S)
             return
-        while await self._logs.read():
-            pass
-
-    async def _observe(self, looks: int | None = None) -> None:
-        """Looks at the swarm so many times, or until cancelled."""
-        assert self._joins, "there are no logs"
-        self._remark("doing", "loading")
-        await asyncio.to_thread(import_module, "swarm.observer.observer")  # takes seconds; the screen is drawn
-        from swarm.observer.observer import observe
-
         self._remark("doing", f"looking for {self.name}: this takes some seconds, on a busy machine a minute")
-        await observe(
+        await observer.observe(
             self._joins, self._take, run_id=self._run_id, passport=self._passport, identity=self._identity, looks=looks
         )
+
+    async def _keep_figures(self) -> None:
+        while True:
+            has_failed = await self._read_figures(follows=True)
+            await asyncio.sleep(_AGAIN_S if has_failed else LOOK_EVERY_S)
+
+    async def _read_figures(self, *, follows: bool) -> bool:
+        """Gets the figures as `tapestry page` does; a failure is only a remark. False while they have no source."""
+        run, folder = self.scene.view.run, self._logs and self._logs.best_folder()
+        key, warn = None if self._passport else self._identity, partial(self._remark, "figures")
+        if run is None or not (folder if self._logs else key or run.admission != "member"):
+            return False
+
+        def say(work: str) -> None:
+            if self.scene.figures is None:
+                warn(work)
+
+        def ready(figures: Figures) -> None:
+            if self.scene.figures is None or figures.round != self.scene.figures.round:  # so any trouble is over
+                warn("")
+            self.scene.figures = figures
+            self.scene.changed.fire()
+
+        invite = Invite(run.run_id, tuple(map(str, self._joins)))
+        try:
+            with cached_records(f"{run.run_id}-watch") as store:
+                source = folder or Mirror(invite, store.folder, key and Identity.load(key), say)
+                await Publishing(
+                    source=source, place=store.folder, follows=follows, say=say, warn=warn, ready=ready
+                ).run()
+        except TapestryError as error:
+            warn(f"the held-out loss, progress and names cannot be read: {error}")
+        return True
 
     def _take(self, seen: Seen) -> None:
         """Hands a fact on. Adds a remark if the user should know more about it."""

@@ -60,7 +60,7 @@ class RealRun:
         again.wait_for(events.Note, lambda note: "keeps no name" in note.text)
         self._await("the withdrawal", lambda shown: sum(bool(peer.name) for peer in shown.credit) == 2)
         founder = (self.invite, "--identity", self._found["identity"])
-        done("run", "ban", *founder, banned.id)
+        done("run", "ban", *founder, MACHINES[1][0])
         self._await("the ban", lambda shown: [peer.peer for peer in shown.credit if peer.is_banned] == [banned.id])
         back = done("run", "rollback", *founder, "--before", self._server.round - 5)
         self._await("the rollback", lambda shown: [each.round for each in shown.rollbacks] == [back["round"]])

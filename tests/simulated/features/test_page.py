@@ -3,18 +3,20 @@
 import asyncio
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
+from peers.cli.run.ban import ban_peers
 from peers.running.consent import remember_name
 from peers.tools.page.figures import Figures
 from peers.tools.page.page import Heard, Page
 from swarm.charter.manifest import Corpus, Data
 from swarm.charter.restart import new_restart
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.naming import Naming
@@ -24,8 +26,9 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.governing import amendment, revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.test_loss_alarm import score
+from tests.simulated.features.test_steering import end
 from tests.simulated.home import ROUND_S, context, counted, home_run, more_rounds, until
-from tests.simulated.steering import signed
+from tests.simulated.steering import command, signed
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
@@ -97,6 +100,29 @@ def test_keepers_hold_the_newest_name_of_each_peer_that_has_counted(tmp_path: Pa
                 await caller.ask(keeper, wire.TellName(sealed), wire.NameTaken, 10_000, 5.0)
         named.stop()
         await sim.finish()
+
+    run_virtual(main())
+
+
+def test_a_name_bans_only_if_it_fits_one_peer_and_all_keepers_answer(tmp_path: Path) -> None:
+    async def main() -> None:
+        sim = await home_run(3, rounds=1)
+        await sim.start(4, trains=False)
+        named, names = Named(sim, tmp_path), {1: "attic", 2: "Attic", 3: "<b>"}
+        for number in range(4):
+            named.start(number, names.get(number))
+        await until(lambda: named.kept(0) == names)
+        await more_rounds(sim, 2)
+        with pytest.raises(UsageError, match="keeps the names does not answer"):
+            await command(sim, partial(ban_peers, ["<b>"], "why"))
+        named.start(4)
+        with pytest.raises(UsageError, match="'attic' fits 2 peers") as refused:
+            await command(sim, partial(ban_peers, ["<b>", "attic"], "why"))
+        assert f"{sim.peers[2].id}  open  Attic" in refused.value.__notes__[0]
+        said = await command(sim, partial(ban_peers, [" <b> "], "why"))
+        assert said.fields["in_force"] and said.lines[0] == f"ban {sim.peers[3].id}, a volunteer named '<b>'"
+        named.stop()
+        await end(sim)
 
     run_virtual(main())
 

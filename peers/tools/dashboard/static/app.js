@@ -1,6 +1,6 @@
 // Draws the view that the server streams. The only state is the last view; everything on the page follows from it.
 
-import { bars, lines, nothing } from "./charts.js";
+import { bars, lines } from "./charts.js";
 import { ago, bytes, clock, countries, fixed, number, plural, seconds } from "./words.js";
 
 const $ = (id) => document.getElementById(id);
@@ -17,13 +17,21 @@ function h(tag, attributes = {}, ...children) {
   return node;
 }
 
+const uses = (name) => !last.unused.includes(name.toLowerCase());
+
+/** Shows a box's card only if it has something to show, and returns that. */
+function card(id, content) {
+  $(id).closest("section").hidden = !content;
+  return content;
+}
+
 /** A table: columns [{name, n}] and rows of cells. A stacked one is a list of its rows where the page is narrow. */
 function table(caption, columns, rows, isStacked = false) {
-  const head = h("tr", {}, ...columns.map((each) => h("th", { scope: "col", class: each.n ? "n" : null }, each.name)));
+  const head = h("tr", {}, ...columns.filter((each) => uses(each.name)).map((each) => h("th", { scope: "col", class: each.n ? "n" : null }, each.name)));
   const body = rows.map((row) =>
     h("tr", {}, ...row.map((cell, at) => {
       const { name, n } = columns[at];
-      return h(at ? "td" : "th", { class: n ? "n" : null, scope: at ? null : "row", "data-name": name }, cell);
+      return uses(name) ? h(at ? "td" : "th", { class: n ? "n" : null, scope: at ? null : "row", "data-name": name }, cell) : "";
     })),
   );
   return h("table", { class: isStacked ? "stack" : null }, h("caption", { class: "sr" }, caption), h("thead", {}, head), h("tbody", {}, ...body));
@@ -44,7 +52,6 @@ function key(entries) {
 const colours = (view) => Object.fromEntries(view.regions.map((each, at) => [each.name, `s${at % COLOURS}`]));
 
 function crossing(run) {
-  if (Object.keys(run.regions).length < 2) return "one region";
   if (run.min_contributors === 1) return "single updates may cross a border";
   return `aggregates of ${run.min_contributors} members cross a border`;
 }
@@ -60,8 +67,8 @@ function masthead(view) {
           ? `an adapter of ${number(run.parameters)} parameters on ${number(run.frozen_parameters)} frozen ones`
           : `${number(run.parameters)} parameters`,
         run.admission === "member" ? "members only" : `${run.admission} admission`,
-        crossing(run),
-      ].join(" · ")
+        uses("regions") && crossing(run),
+      ].filter(Boolean).join(" · ")
     : "";
   const remarks = $("remarks");
   remarks.hidden = !view.remarks.length;
@@ -70,46 +77,49 @@ function masthead(view) {
 
 function tiles(view) {
   const t = view.totals;
-  const told = (text) => (t.telling ? text : "–");
+  const crosses = t.telling && uses("across");
   const some = t.telling && t.telling < t.peers ? `of ${t.telling} of ${t.peers} peers` : "";
-  const isSeen = view.rounds.some((row) => row.committed);
   const tile = (name, value, more = "", css = null) =>
     h("div", { class: css }, h("dt", {}, name), h("dd", {}, value, more ? h("small", {}, ` ${more}`) : ""));
+  $("progress").replaceChildren(...view.tiles.map(([name, value, more, share]) => {
+    const made = tile(name, value, more);
+    if (share !== null) made.lastChild.append(h("meter", { value: share, "aria-label": name }));
+    return made;
+  }));
   $("tiles").replaceChildren(
-    tile(isSeen || !view.head ? "rounds committed" : "latest round", number(view.head)),
+    tile("latest round", number(view.head), view.state),
     tile("peers live", t.live, `of ${t.peers}`),
     tile("tokens per second", number(Math.round(t.tokens_per_s))),
-    tile("inside regions", told(bytes(t.inside_bytes)), some),
-    tile("across borders", told(bytes(t.across_bytes)), some),
-    tile("frames refused", told(number(t.refused)), "", t.refused ? "bad" : null),
-    tile("updates kept back", told(number(t.denied))),
-    tile("ε spent, at most", t.epsilon === null ? "–" : fixed(t.epsilon, 2), t.telling && t.epsilon === null ? "no DP" : ""),
+    crosses ? tile("inside regions", bytes(t.inside_bytes), some) : "",
+    crosses ? tile("across borders", bytes(t.across_bytes), some) : "",
+    t.refused ? tile("frames refused", number(t.refused), "", "bad") : "",
+    t.denied ? tile("updates kept back", number(t.denied)) : "",
+    uses("ε") ? tile("ε spent, at most", fixed(t.epsilon, 2)) : "",
   );
 }
 
+/** The held-out loss on record. A run without one shows what peers report: that loss, and training losses by region. */
 function losses(view, colour) {
-  const names = [...new Set(view.rounds.flatMap((row) => Object.keys(row.loss)))].sort();
-  const series = names.map((name) => ({
-    name,
-    css: colour[name] || "rest",
-    points: view.rounds.filter((row) => name in row.loss).map((row) => [row.round, row.loss[name]]),
-  }));
-  const heldOut = view.rounds.filter((row) => row.held_out !== null);
-  if (heldOut.length) {
-    series.push({ name: "held out", css: "rest", points: heldOut.map((row) => [row.round, row.held_out]) });
-  }
-  if (!series.length) return nothing($("loss"), "No peer has published a loss yet.");
-  const ends = series.map((each) => `${each.name} ${fixed(each.points[each.points.length - 1][1])}`).join(", ");
-  lines($("loss"), `Loss by round: in training by region, and of the base on text that is held out; now ${ends}`, series, (value) => value.toFixed(2));
-  const rows = newest(view).map((row) => [row.round, ...names.map((name) => fixed(row.loss[name])), fixed(row.held_out)]);
-  return fill($("loss-table"), table("Loss by round", [{ name: "Round" }, ...[...names, "held out"].map((name) => ({ name, n: 1 }))], rows));
+  const reported = (name, css, of) => ({ name, css, points: view.rounds.map((row) => [row.round, of(row)]).filter(([, loss]) => loss != null) });
+  const series = view.curve.length
+    ? [{ name: "held out", css: "s0", points: view.curve.map((each) => [each.round, each.loss]) }]
+    : [
+        ...view.regions.map(({ name }) => reported(uses("regions") ? name : "training", colour[name], (row) => row.loss[name])),
+        reported("held out", "rest", (row) => row.held_out),
+      ].filter((each) => each.points.length);
+  if (!card("loss", series.length)) return;
+  const ends = series.map(({ name, points }) => `${name} ${fixed(points.at(-1)[1])} in round ${points.at(-1)[0]}`).join(", ");
+  lines($("loss"), `Loss by round: ${ends}`, series, (value) => String(+value.toFixed(4)));
+  const rounds = [...new Set(series.flatMap((each) => each.points.map(([round]) => round)))].sort((a, b) => b - a);
+  const rows = rounds.slice(0, TABLE_ROUNDS).map((round) => [round, ...series.map((each) => fixed(new Map(each.points).get(round)))]);
+  fill($("loss-table"), table("Loss by round", [{ name: "Round" }, ...series.map(({ name }) => ({ name, n: 1 }))], rows));
 }
 
 const newest = (view) => view.rounds.slice(-TABLE_ROUNDS).reverse();
 
 function timeline(view) {
   const rows = view.rounds.filter((row) => row.committed && row.seconds !== null);
-  if (!rows.length) return nothing($("time"), "No round is committed yet, or nobody tells how long one took.");
+  if (!card("time", rows.length)) return;
   const parts = rows.map((row) => {
     const form = row.form_s || 0;
     const reduce = row.reduce_s || 0;
@@ -121,24 +131,23 @@ function timeline(view) {
   $("time").prepend(key([["s0", "forming"], ["s2", "averaging"], ["rest", `voting and the step · median ${seconds(middle)}`]]));
   const columns = ["Form", "Average", "All"].map((name) => ({ name, n: 1 }));
   const cells = newest(view).map((row) => [row.round, seconds(row.form_s), seconds(row.reduce_s), seconds(row.seconds)]);
-  return fill($("time-table"), table("Seconds by round", [{ name: "Round" }, ...columns], cells));
+  fill($("time-table"), table("Seconds by round", [{ name: "Round" }, ...columns], cells));
 }
 
 function traffic(view) {
   const rows = view.rounds.filter((row) => row.inside_bytes !== null);
-  if (!rows.length) return nothing($("traffic"), "No peer has told what it sent in a round yet.");
-  if (rows.every((row) => row.inside_bytes + row.across_bytes === 0)) return nothing($("traffic"), "Peers have sent each other nothing in these rounds.");
+  if (!card("traffic", rows.some((row) => row.inside_bytes + row.across_bytes))) return;
   const parts = rows.map((row) => ({ round: row.round, parts: [row.inside_bytes, row.across_bytes] }));
-  bars($("traffic"), "Bytes per round, inside regions and across borders", parts, ["s0", "s1"], bytes);
-  $("traffic").prepend(key([["s0", "inside regions"], ["s1", "across borders"]]));
-  const columns = ["Inside", "Across"].map((name) => ({ name, n: 1 }));
+  bars($("traffic"), "Bytes per round", parts, ["s0", "s1"], bytes);
+  if (uses("across")) $("traffic").prepend(key([["s0", "inside regions"], ["s1", "across borders"]]));
+  const columns = [uses("inside") ? "Inside" : "Bytes", "Across"].map((name) => ({ name, n: 1 }));
   const cells = newest(view).map((row) => [row.round, bytes(row.inside_bytes), bytes(row.across_bytes)]);
-  return fill($("traffic-table"), table("Bytes by round", [{ name: "Round" }, ...columns], cells));
+  fill($("traffic-table"), table("Bytes by round", [{ name: "Round" }, ...columns], cells));
 }
 
 function links(view) {
   const { names, regions, bytes: cells } = view.links;
-  if (!names.length) return nothing($("links"), "Who sent to whom is told to holders of a passport, after a round.");
+  if (!card("links", names.length)) return;
   const most = Math.max(...cells.flat(), 1);
   const head = h("tr", {}, h("td", {}), ...names.map((name) => h("th", { scope: "col" }, h("code", {}, name))));
   const senders = cells.map((row, from) => [row, from]).filter(([row]) => row.some((count) => count > 0));
@@ -151,7 +160,7 @@ function links(view) {
     })),
   );
   fill($("links"), h("div", {}, h("table", { class: "matrix" }, h("caption", { class: "sr" }, "Bytes sent, row to column"), h("thead", {}, head), h("tbody", {}, ...body))));
-  $("links").append(h("p", { class: "quiet" }, "An orange edge marks a link across a border."));
+  if (uses("across")) $("links").append(h("p", { class: "quiet" }, "An orange edge marks a link across a border."));
 }
 
 const STATES = { training: "good", ready: "good", auxiliary: "good", joining: "warn", leaving: "warn", silent: "bad" };
@@ -162,12 +171,13 @@ function named(css, text) {
 
 function peers(view, colour) {
   const columns = [
-    { name: "Peer" }, { name: "Member" }, { name: "Region" }, { name: "State" }, { name: "Round", n: 1 }, { name: "Tokens/s", n: 1 },
+    { name: "Peer" }, { name: "Name" }, { name: "Member" }, { name: "Region" }, { name: "State" }, { name: "Round", n: 1 }, { name: "Tokens/s", n: 1 },
     { name: "Loss", n: 1 }, { name: "Isolation" }, { name: "Reached" }, { name: "Sent", n: 1 }, { name: "Refused", n: 1 }, { name: "ε", n: 1 },
     { name: "Heard", n: 1 },
   ];
   const rows = view.peers.map((row) => [
     h("code", { title: row.peer }, row.name),
+    h("bdi", {}, view.names[row.peer] || ""),
     row.member || "–",
     named(colour[row.region] || "", row.region),
     h("span", { class: `tag ${STATES[row.state] || ""}` }, row.state),
@@ -181,8 +191,8 @@ function peers(view, colour) {
     row.epsilon === null ? "–" : fixed(row.epsilon, 2),
     ago(row.seen_s_ago),
   ]);
-  if (!rows.length) return nothing($("peers"), "Nobody has been heard of yet.");
-  return fill($("peers"), table("Peers", columns, rows, true));
+  if (!card("peers", rows.length)) return;
+  fill($("peers"), table("Peers", columns, rows, true));
 }
 
 function regions(view, colour) {
@@ -197,14 +207,14 @@ function regions(view, colour) {
     bytes(row.inside_bytes),
     bytes(row.across_bytes),
   ]);
-  fill($("regions"), table("Regions", columns, rows, true));
+  if (card("regions", uses("regions"))) fill($("regions"), table("Regions", columns, rows, true));
 }
 
 function kinds(view) {
   const entries = Object.entries(view.totals.by_kind).slice(0, 9);
-  if (!entries.length) return nothing($("kinds"), "Nothing is known of what peers sent.");
+  if (!card("kinds", entries.length)) return;
   const most = Math.max(...entries.map(([, count]) => count), 1);
-  return $("kinds").replaceChildren(
+  $("kinds").replaceChildren(
     ...entries.map(([kind, count]) =>
       h("div", { class: "bar" }, h("span", {}, kind), h("meter", { min: 0, max: most, value: count, "aria-label": kind }), h("span", { class: "n" }, bytes(count))),
     ),
@@ -234,8 +244,8 @@ function votes(view) {
     clock(row.at),
     row.state_digest ? h("code", { title: row.state_digest }, row.state_digest.slice(0, 12)) : "–",
   ]);
-  if (!rows.length) return nothing($("votes"), "No round has been seen yet.");
-  return fill($("votes"), table("Rounds, votes and records", columns, rows));
+  if (!card("votes", rows.length)) return;
+  fill($("votes"), table("Rounds, votes and records", columns, rows));
 }
 
 /** Says a new round to readers that cannot see the page change, and nothing more often than that. */

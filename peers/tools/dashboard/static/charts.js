@@ -55,18 +55,6 @@ function frame(box, title, rounds, low, high, label, right) {
   return { svg, x, y, width, height, edge, inner };
 }
 
-function show(box, svg) {
-  box.replaceChildren(svg);
-}
-
-/** What stands where there is nothing to draw. */
-export function nothing(box, text) {
-  const p = document.createElement("p");
-  p.className = "empty";
-  p.textContent = text;
-  box.replaceChildren(p);
-}
-
 /** Lines, one per series: {name, css, points: [[round, value]]}; named at their ends. */
 export function lines(box, title, series, label) {
   const points = series.flatMap((each) => each.points);
@@ -90,7 +78,7 @@ export function lines(box, title, series, label) {
   ends.sort((a, b) => a.at - b.at);
   for (let i = 1; i < ends.length; i += 1) ends[i].at = Math.max(ends[i].at, ends[i - 1].at + 14);
   for (const { at, each } of ends) words(svg, width - right + 9, at + 4, each.name, `name ${each.css}`);
-  show(box, svg);
+  box.replaceChildren(svg);
 }
 
 /** Stacked bars over rounds: rows [{round, parts: [..], faint}], one css class per part. */
@@ -121,5 +109,5 @@ export function bars(box, title, rows, css, label) {
     if ((row.round - rounds[0]) % step === 0) words(svg, middle, svg.viewBox.baseVal.height - 7, row.round, "axis", "middle");
   }
   make("line", { x1: edge.left, x2: width - edge.right, y1: y(0), y2: y(0), class: "base" }, svg);
-  show(box, svg);
+  box.replaceChildren(svg);
 }

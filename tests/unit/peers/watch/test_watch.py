@@ -81,7 +81,7 @@ def test_one_look_at_a_swarm_ends_and_a_failure_is_one_line(monkeypatch: pytest.
     async def observe(join: object, take: Callable[[Seen], None], *, looks: int | None, **papers: object) -> None:
         assert looks is not None
         regions = {"eu": ("DE", "FR"), "world": tuple("ABCDEFGHI")}
-        words = {"run_id": "", "name": "a\x1b[2J", "admission": ""}
+        words = {"run_id": "", "name": "a\x1b[2J", "admission": "member"}
         take(RunSeen(at=1.0, min_contributors=3, parameters=1, regions=regions, **words))
 
     async def fail(joins: list[object], take: object, **papers: object) -> None:
@@ -180,6 +180,14 @@ def test_records_beside_a_log_are_verified_from_the_charter(tmp_path: Path) -> N
     asyncio.run(logs.read())
     assert [each.round for each in seen if isinstance(each, Decided)] == [1, 2, 3]
     assert not any(isinstance(each, Remark) and "do not hold" in each.text for each in seen)
+
+
+def test_a_state_folder_gives_the_figures_of_the_page(tmp_path: Path) -> None:
+    make_state(tmp_path / "peer", rounds=3, elements=600)
+    source = _source(tmp_path)
+    asyncio.run(source.look())
+    assert source.scene.figures is not None and source.scene.figures.round == 3
+    assert source.scene.view.tiles[0][0] == "Tokens", "without shared text, there is no held-out loss to show"
 
 
 def test_records_that_do_not_hold_are_said_and_not_shown(tmp_path: Path) -> None:

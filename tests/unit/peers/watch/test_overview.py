@@ -1,0 +1,60 @@
+"""The page's figures in `watch` and the dashboard."""
+
+import asyncio
+from pathlib import Path
+
+from msgspec.structs import replace
+from textual.widgets import DataTable, Sparkline
+
+from peers.tools.page.figures import Figures
+from peers.tools.page.markup import INDEX, files_of
+from peers.tools.watch.app import WatchApp, as_text
+from peers.tools.watch.source import Scene, Source
+from swarm.telemetry.seen import Announced, Decided, Remark
+from tests.unit.peers.page.made_up import HOSTILE, figures
+
+
+def scene_of(shown: Figures) -> Scene:
+    scene, words = Scene(lambda: 2.0), {"region": "world", "member": "open", "phase": "training", "reach": "direct"}
+    scene.figures = shown
+    for each in shown.credit:
+        scene.take(Announced(peer=each.peer, at=1.0, round=shown.round, tokens_per_s=1.0, **words))
+    return scene
+
+
+def test_the_loss_has_its_round_and_its_age_in_the_words_of_the_page() -> None:
+    for rounds, label, words in ((9, "Held-out", "in round 8, from"), (12, "Old held-out", "in round 8; the run is")):
+        shown = figures(2, rounds)
+        text, page = as_text(scene_of(shown).view, "run"), files_of(shown)[INDEX].decode()
+        assert f"{label} loss {shown.loss:.3f} ({words}" in text and label in page and words in page
+        assert "of 120\N{NO-BREAK SPACE}B" in text and "Day 38 (of 90" in text
+
+
+def test_the_alarm_is_that_of_the_newest_records() -> None:
+    scene = scene_of(figures(2, 900, is_damaged=True))
+    scene.take(Remark(subject="held-out loss", at=1.0, text="the observer's"))
+    (alarm,) = scene.view.remarks
+    assert alarm.startswith("alarm: the held-out loss has jumped") and "--before 889" in alarm
+    scene.figures = sound = figures(2, 900)
+    assert scene.view.remarks == ()
+    scene.figures = replace(sound, state="finished", better=sound.curve[1])
+    assert "round 4 was better" in as_text(scene.view, "run")
+    scene.take(Decided(round=901, attempt=1, leader="", seats=(), votes=(), voters=1, state_digest=""))
+    assert scene.view.remarks == ("the observer's",)
+
+
+def test_the_terminal_shows_names_as_text_and_hides_what_the_run_does_not_use(tmp_path: Path) -> None:
+    names = (*HOSTILE, "[red]x[/]", "[/]")
+    source, shown = Source(None, tmp_path, run_id=None, passport=None, identity=None), figures(13, 40, names=names)
+    source.scene = scene_of(shown)
+
+    async def main() -> None:
+        app = WatchApp(source)
+        async with app.run_test():
+            app.draw(source.scene.view)
+            (peers,) = (table for table in app.query(DataTable) if table.display)
+            assert " ".join(str(each.label) for each in peers.columns.values()) == "peer name state round tok/s heard"
+            assert {*map(str, peers.get_column_at(1))} == {*names}
+            assert app.query_one("#loss", Sparkline).data == [point.loss for point in shown.curve]
+
+    asyncio.run(main())
