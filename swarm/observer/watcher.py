@@ -52,7 +52,7 @@ _FOLLOW_LIMIT_S = 30.0
 _LONGEST_TEXT = 80
 _MOST_BARRED = 8
 _MOST_LISTED = 128
-_WITHOUT_PASSPORT = "--passport with its --identity shows peers' own figures, and a member's --identity the progress"
+_WITHOUT_PASSPORT = "give --passport and --identity for peers' own figures, or a member's --identity for the progress"
 NO_PASSPORT = "admission"
 """Subject of the remark that an observer without a passport is told little."""
 

@@ -52,6 +52,7 @@ def test_a_bootstrap_node_stops_cleanly_starts_again_and_its_invite_is_an_addres
         halves = run.invite[:60], run.invite[60:]
         watched = in_process("watch", "--once", *halves)
         assert watched.stdout.startswith("x · round"), watched.stderr
+        assert "\nWaiting · Tokens 0 (" in watched.stdout, "the figures of the page"
         assert done("invite", "--charter", charter, "--address", *halves)["invite"] == run.invite
 
         hour = datetime.now().hour

@@ -92,8 +92,8 @@ def chart(figures: Figures) -> str:
     """The drawing of a curve with at least one point."""
     axes, first, last = _Axes(figures), figures.curve[0], figures.curve[-1]
     scale = ", on a logarithmic axis" if axes.is_log else ""
-    title = f"Held-out loss from {first.loss:.2f} to {last.loss:.2f} in {in_short(last.tokens)} tokens{scale}"
-    parts = [f"<title>{title}</title>"]
+    title = f"Held-out loss from {first.loss:.2f} in round {first.round:,} to {last.loss:.2f} in round {last.round:,}"
+    parts = [f"<title>{title}{scale}</title>"]
     for loss in axes.loss_ticks():
         y = f"{axes.y(loss):g}%"
         parts.append(
@@ -205,14 +205,14 @@ def tiles_of(figures: Figures) -> tuple[Tile, ...]:
         of_plan = f"{in_percent(share)} of {in_short(figures.planned_tokens)}"
     planned_s = figures.expires - figures.created
     passed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
-    time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, to {in_date(figures.expires)}")
-    passed = passed_s / planned_s
+    of_days = f"of {-(-planned_s // _DAY_S):,}, to {in_date(figures.expires)}"
+    time = ("Day", f"{passed_s // _DAY_S + 1:,}", of_days, passed_s / planned_s)
     if figures.is_over:
-        time, passed = ("Rounds", f"{figures.round:,}", f"since {in_date(figures.created)}"), None
+        time = ("Rounds", f"{figures.round:,}", f"since {in_date(figures.created)}", None)
     return (
         (label, loss, since, None),
         ("Tokens", in_short(figures.tokens), of_plan, share),
-        (*time, passed),
+        time,
         ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", None),
     )
 

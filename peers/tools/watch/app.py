@@ -57,7 +57,7 @@ class WatchApp(App[None]):
     #charts { height: 3; }
     #charts Static { width: auto; padding: 0 1; height: 1; }
     Sparkline { width: 1fr; height: 2; margin: 0 1; }
-    DataTable { height: auto; max-height: 999; margin: 0 1 1 1; }
+    DataTable { max-height: 999; margin: 0 1; background: $background; }
     .title { padding: 0 1; color: $text-muted; }
     """
     BINDINGS: ClassVar = [Binding("q", "quit", "Leave"), Binding("ctrl+c", "quit", "Leave", show=False)]
@@ -122,6 +122,7 @@ class WatchApp(App[None]):
             table = self.query_one(f"#{name}", DataTable).clear(columns=True)
             table.add_columns(*map(Text, columns))
             table.add_rows(rows)
+            table.styles.height = len(rows) + 2  # with head and scroll bar; an automatic height can stay at 0
             self.query(f".{name}").set(display=bool(rows))
 
 
@@ -133,7 +134,7 @@ def tables(view: Overview) -> dict[str, tuple[list[str], list[list[Text]]]]:
         return [*compress(columns, kept)], [[*compress(row, kept)] for row in rows]
 
     return {
-        "peers": used(PEER_COLUMNS, (peer_cells(row, view.names.get(row.peer, "")) for row in view.peers)),
+        "peers": used(PEER_COLUMNS, (peer_cells(row, view.names.get(row.peer, UNKNOWN)) for row in view.peers)),
         "regions": used(REGION_COLUMNS, () if "regions" in view.unused else map(region_cells, view.regions)),
         "links": (["from \\ to", *view.links.names], link_cells(view.links)),
         "rounds": used(ROUND_COLUMNS, map(round_cells, reversed(view.rounds))),
@@ -145,7 +146,7 @@ def headline(view: Overview, name: str) -> Text:
     totals = view.totals
     title = name if view.run is None else view.run.name
     parts = [
-        printable(title) + (f" ({view.state})" if view.state else ""),
+        printable(title),
         f"round {view.head}",
         f"{totals.live} of {totals.peers} peers live",
         f"{totals.tokens_per_s:,.0f} tokens/s",
@@ -160,7 +161,7 @@ def headline(view: Overview, name: str) -> Text:
         parts.append(f"{totals.denied} updates kept back")
     if totals.epsilon is not None:
         parts.append(f"ε {totals.epsilon:.2f} spent at most")
-    progress = " · ".join(f"{label} {value} ({more})" for label, value, more, _ in view.tiles)
+    progress = view.state.title() + "".join(f" · {label} {value} ({more})" for label, value, more, _ in view.tiles)
     return Text(f"{' · '.join(parts)}\n{progress}".rstrip())
 
 

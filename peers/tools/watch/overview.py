@@ -47,6 +47,6 @@ def overview(facts: Facts, figures: Figures | None, now_s: float) -> Overview:
 def _alarm(figures: Figures) -> str:
     if figures.alarm:
         return warnings.loss_jumped(*astuple(figures.alarm))
-    if figures.better:
-        return warnings.earlier_was_better(figures.better.round, figures.better.loss)
+    if better := figures.better:
+        return warnings.earlier_was_better(better.round, better.loss).replace("warning:", warnings.ALARM)
     return warnings.loss_stalled(*astuple(figures.stall)) if figures.stall and not figures.is_over else ""

@@ -136,14 +136,11 @@ class Scene:
         self._facts = Facts()
         self.figures: Figures | None = None
         self.changed = Signal()
-        self.version = 0
-        """Grows by one with every new fact."""
 
     def take(self, seen: Seen) -> None:
         if isinstance(seen, Logged):
             self._last_at = max(self._last_at, seen.at)
         self._facts = apply(self._facts, seen)
-        self.version += 1
         self.changed.fire()
 
     @property
@@ -184,8 +181,9 @@ class Source:
 
     async def look(self) -> None:
         """Fills the scene with the present state. Raises like `watch`."""
-        await self._observe(_LOOKS)
+        await self._observe(0)  # only finds the run, since peers would seem silent after a long wait for records
         await self._read_figures(follows=False)
+        await self._observe(_LOOKS)
 
     async def _observe(self, looks: int | None) -> None:
         """Looks at the swarm so many times, or reads the logs to their end. With None it goes on until cancelled."""

@@ -1,7 +1,7 @@
 // Draws the view that the server streams. The only state is the last view; everything on the page follows from it.
 
 import { bars, lines } from "./charts.js";
-import { ago, bytes, clock, countries, fixed, number, plural, seconds } from "./words.js";
+import { ago, bytes, clock, countries, fixed, number, seconds } from "./words.js";
 
 const $ = (id) => document.getElementById(id);
 const COLOURS = 6;
@@ -70,9 +70,7 @@ function masthead(view) {
         uses("regions") && crossing(run),
       ].filter(Boolean).join(" · ")
     : "";
-  const remarks = $("remarks");
-  remarks.hidden = !view.remarks.length;
-  remarks.replaceChildren(...view.remarks.map((text) => h("li", text.startsWith("alarm:") ? { class: "alarm" } : {}, text)));
+  $("remarks").replaceChildren(...view.remarks.map((text) => h("li", text.startsWith("alarm:") ? { class: "alarm" } : {}, text)));
 }
 
 function tiles(view) {
@@ -87,7 +85,7 @@ function tiles(view) {
     return made;
   }));
   $("tiles").replaceChildren(
-    tile("latest round", number(view.head), view.state),
+    tile("latest round", view.head.toLocaleString("en"), view.state),
     tile("peers live", t.live, `of ${t.peers}`),
     tile("tokens per second", number(Math.round(t.tokens_per_s))),
     crosses ? tile("inside regions", bytes(t.inside_bytes), some) : "",
@@ -125,8 +123,7 @@ function timeline(view) {
     const reduce = row.reduce_s || 0;
     return { round: row.round, parts: [form, reduce, Math.max(0, row.seconds - form - reduce)] };
   });
-  const shown = rows.map((row) => row.seconds);
-  const middle = [...shown].sort((a, b) => a - b)[shown.length >> 1];
+  const middle = rows.map((row) => row.seconds).sort((a, b) => a - b)[rows.length >> 1];
   bars($("time"), `Seconds per round, median ${seconds(middle)}`, parts, ["s0", "s2", "rest"], (value) => seconds(value).replace(" s", ""));
   $("time").prepend(key([["s0", "forming"], ["s2", "averaging"], ["rest", `voting and the step · median ${seconds(middle)}`]]));
   const columns = ["Form", "Average", "All"].map((name) => ({ name, n: 1 }));
@@ -177,7 +174,7 @@ function peers(view, colour) {
   ];
   const rows = view.peers.map((row) => [
     h("code", { title: row.peer }, row.name),
-    h("bdi", {}, view.names[row.peer] || ""),
+    h("bdi", {}, view.names[row.peer] || "–"),
     row.member || "–",
     named(colour[row.region] || "", row.region),
     h("span", { class: `tag ${STATES[row.state] || ""}` }, row.state),
@@ -253,7 +250,7 @@ function news(view) {
   if (view.head === told) return;
   told = view.head;
   const row = view.rounds.find((each) => each.round === view.head);
-  if (row) $("news").textContent = `Round ${row.round} is committed, ${plural(row.counted, "peer")} counted.`;
+  if (row) $("news").textContent = `Round ${row.round} is committed. Peers counted: ${row.counted}.`;
 }
 
 function draw(view) {

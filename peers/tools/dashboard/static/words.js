@@ -53,7 +53,3 @@ export function ago(value) {
 export function clock(unixSeconds) {
   return unixSeconds ? new Date(unixSeconds * 1000).toLocaleTimeString("en", { hour12: false }) : "–";
 }
-
-export function plural(count, word) {
-  return `${number(count)} ${word}${count === 1 ? "" : "s"}`;
-}

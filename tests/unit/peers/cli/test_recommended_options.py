@@ -33,7 +33,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit._of_memory": ("found", "charter new"),
     "peers.machine.fit.Comparison": ("found", "charter new"),
     "peers.models.lora.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
-    "peers.tools.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
+    "peers.tools.page.markup._join": ("page", "watch", "dashboard"),  # the page explains its line of `tapestry join`
     "peers.tools.exit.write.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
     "peers.training.inner_optimizer._adamw_of_8_bits": (
@@ -73,6 +73,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
     "swarm.node.lifecycle.paths.default_state": _READERS,  # they catch the error
     "swarm.node.lifecycle.state_lock.StateLock": (
+        "watch",
+        "dashboard",
         *_READERS,
         "run recover",
         "run rollback",

@@ -126,7 +126,7 @@ def test_a_stream_sends_the_view_again_when_something_has_changed() -> None:
 
         async def later() -> None:
             async with asyncio.timeout(10):
-                while made.version < len(told) - 1 or not asked.done():
+                while not asked.done():
                     made.take(told[-1])
                     await asyncio.sleep(0.05)
 

@@ -50,8 +50,9 @@ def test_the_terminal_shows_names_as_text_and_hides_what_the_run_does_not_use(tm
 
     async def main() -> None:
         app = WatchApp(source)
-        async with app.run_test():
-            app.draw(source.scene.view)
+        async with app.run_test() as pilot, asyncio.timeout(60):
+            while "[red]x[/]" not in app.export_screenshot():
+                await pilot.pause(0.05)
             (peers,) = (table for table in app.query(DataTable) if table.display)
             assert " ".join(str(each.label) for each in peers.columns.values()) == "peer name state round tok/s heard"
             assert {*map(str, peers.get_column_at(1))} == {*names}
