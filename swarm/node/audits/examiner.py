@@ -118,14 +118,21 @@ class Examiner:
 
     def verdicts(self) -> bytes | None:
         ctx = self._ctx
-        charter = ctx.run.charter
-        if not (charter.weights.audited and all(self._text.shard_bytes(one.digest, 0) for one in charter.data.corpora)):
+        if not (ctx.run.charter.weights.audited and self._has_text()):
             return None
         seats = () if (last := self._follow()) is None else last.seats
         before = [seat for seat in seats if seat.verdicts is not None and seat.peer < ctx.me]
         stated = newest_verdicts(seat.verdicts for seat in before) if len(before) >= _STATING_ALL else {}
         keys = map(verdict_key, sorted({*(seat.peer for seat in seats), *ctx.peer.announced()}))
         return pack_verdicts({key: one for key in keys if (one := self._verdicts.get(key)) and one != stated.get(key)})
+
+    def _has_text(self) -> bool:
+        """A peer that has only fetched the tokenizer knows the shards too, but has none."""
+        try:
+            digests = [corpus.digest for corpus in self._ctx.run.charter.data.corpora]
+            return any(self._text.shard_bytes(one, 0) and self._text.read_shard(one, 0, 0, 1) for one in digests)
+        except OSError:
+            return False
 
     def _follow(self) -> Roster | None:
         """Takes over the verdicts on record: those of other examiners, and its own from before a restart."""
