@@ -106,6 +106,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.FinalLoss():
             whose = "the final model's" if event.is_final else "no trainer has scored the final model; the last"
             told = [(f"{whose} held-out loss is {event.loss:.3f}, after round {event.round}", "bold yellow")]
+            told += [] if event.is_final else [(warnings.HOW_TO_SCORE, "yellow")]
             return told + ([(warnings.earlier_was_better(*event.better), "bold red")] if event.better else [])
         case events.LossRecovered():
             return [(f"the alarm is over: at round {event.round} the held-out loss is usual again", "yellow")]

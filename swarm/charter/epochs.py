@@ -117,17 +117,18 @@ class Rules:
 
     @property
     def scoring_round(self) -> int:
-        """The last round of a run with shared text, else 0. It takes no updates: its joins score the final model."""
-        return self.last_round if self.charter.data.corpora else 0
+        """The last round if it takes no updates, so that its joins can score the final model; else 0."""
+        return self.last_round if self.charter.run.scoring_seconds else 0
 
     @property
     def lr_decay(self) -> RateDecay:
-        """The charter's decay, which reaches its end in the last round at the latest."""
+        """The charter's decay, which reaches its end in the last round of updates at the latest."""
         decay = self.charter.lr_decay
         if not self.last_round:
             return decay
         first = min(decay.from_round or self.finish_from, self.finish_from)
-        last = min(self.last_round, decay.from_round + decay.rounds) if decay.from_round else self.last_round
+        last = self.last_round - bool(self.scoring_round)
+        last = min(last, decay.from_round + decay.rounds) if decay.from_round else last
         return msgspec.structs.replace(decay, from_round=first, rounds=max(1, last - first))
 
     def admit(self, signed: SignedPassport, remote: PeerId, now_s: float) -> Admitted | Refused:

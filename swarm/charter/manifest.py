@@ -27,6 +27,8 @@ class RunTable(_Part, frozen=True, kw_only=True):
     final_rounds: int = 0
     """Rounds from the record that first carries this key to the run's last record, both included; 0: no end is set. The
     learning rate falls in them. Only an amendment sets it."""
+    scoring_seconds: int = 0
+    """Above 0, the last of them only scores the final model, and waits so long for a trainer that can."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):

@@ -144,6 +144,7 @@ def _check_run_and_model(charter: manifest.Charter) -> None:
     if charter.run.expires <= charter.run.created:
         raise CharterError("run.expires is not after run.created")
     check_number("run.final_rounds", charter.run.final_rounds, 0, MAX_DECAY_ROUND)
+    check_number("run.scoring_seconds", charter.run.scoring_seconds, 0, int(MAX_ROUND_S))
     check_number("model.parameters", charter.model.parameters, 1, MAX_PARAMETERS)
     check_digest("model.schema_digest", charter.model.schema_digest)
     check_digest("model.state_digest", charter.model.state_digest)

@@ -49,6 +49,11 @@ def least_release(charter: Charter) -> str:
     return stated_release(charter) or charter.needs
 
 
+def allows_scoring(charter: Charter) -> bool:
+    """Whether every peer of the run can read `run.scoring_seconds`."""
+    return not growing.is_newer(ONE_PROTOCOL, least_release(charter) or growing.FIRST)
+
+
 def restart_ranks(charter: Charter) -> int:
     """The places for the restarts of one term. With one place, a second is refused. Terms stay exact in JSON."""
     return 1 if _is_old(charter) else 10**9

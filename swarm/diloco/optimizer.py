@@ -379,6 +379,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._ranks.wait()  # the first rank's next message lets the node drop the older base
         if not (base.keeps and self.steps):
             self._start_counting()
+        is_unscored = base.is_final and not self._round  # this is the constructor, so no loop can have scored yet
         self._round, self.lr_decay, self.outer_step = base.round, base.lr_decay, base.outer_step
         self.inner_lr = base.inner_lr or self._training.inner_lr
         self.inner_lr *= base.outer_step.inner_lr_factor if base.outer_step else 1
@@ -389,7 +390,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if base.is_final:
             self._scored_round = base.round
             self.at_final_base()
-        may_be_empty = self.receipt is None  # a receipt for no steps says that the privacy budget is spent
+        may_be_empty = self.receipt is None and not is_unscored  # a receipt for no steps means a spent privacy budget
         if (base.seconds == 0.0 and may_be_empty) or (self.steps and self._pace.is_due(self.least_tokens)):
             self._hand_over()
 

@@ -149,7 +149,8 @@ class TrainerRounds:
         await let_others_follow(self._ctx, self._donor.gave_s)
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
-        self._presence.enter("ready")
+        has_score = self.held_out is not None and self.held_out.round == head.round
+        self._presence.enter("auxiliary" if handover.is_scoring(self._ctx) and not has_score else "ready")
         return offer
 
 

@@ -9,7 +9,7 @@ While too few members train for a secure sum, the others hold their updates back
 
 Every record names the next voters. If no round of updates is due, a record without updates does that while a quorum
 remains. Such a record also carries amendments, revocations and restarts while nobody trains, and counts down a run's
-final rounds (`run.final_rounds`). So the end of a run needs no trainer. In a run with shared text, the last record is
+final rounds (`run.final_rounds`). So the end of a run needs no trainer. With `run.scoring_seconds`, the last record is
 always one of these, and states the trainers' scores of the final model.
 """
 
@@ -41,7 +41,7 @@ _GRACES = 8
 ALONE_S = 600.0
 """In a finishing run, a trainer that meets no other peer for so long ends: they have probably ended before it."""
 _SCORING_S = 1800.0
-"""The last record waits so long for a first score of the final model, since a step on a CPU can take many minutes."""
+"""The last record waits so much longer for a trainer that is online, since a step on a CPU can take many minutes."""
 _LEAST_STAY_S = 5.0
 _LEAST_WAIT_S = 0.001
 """Event loops round shorter waits down to none."""
@@ -69,7 +69,7 @@ def wants_record(ctx: Context) -> bool:
     if any(read_restart(document, ctx.run).undoes for document in ctx.electorate.restarts):
         return True
     if is_scoring(ctx):
-        return _has_scores(ctx)
+        return _has_scores(ctx) or ctx.run.charter.run != ctx.head.rules.charter.run  # another finish ends the wait
     if _is_busy(ctx):
         return False  # the next round of updates does all the rest
     if ctx.others.unheard():
@@ -91,7 +91,10 @@ def _has_scores(ctx: Context) -> bool:
     """Whether the trainers have scored the final model, or have had their time. Each is "ready" after its score."""
     trainers = (entry for entry in ctx.peer.announced().values() if entry.phase in TRAINING_PHASES)
     done = [(entry.round, entry.phase) == (ctx.round, "ready") for entry in trainers]
-    return all(done) or monotonic_s() - ctx.open.began_s >= limit_s(ctx.run) + (0 if any(done) else _SCORING_S)
+    waited_s = monotonic_s() - ctx.open.began_s
+    if any(done):
+        return all(done) or waited_s >= limit_s(ctx.run)
+    return waited_s >= ctx.run.charter.run.scoring_seconds + (limit_s(ctx.run) + _SCORING_S if done else 0)
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
@@ -242,7 +245,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
             ctx.enter_attempt(called)
         if wants_record(ctx) or _has_guests(ctx) or _wants_seat(ctx):
             ctx.open.want()
-        lacks_trainers = ctx.others.lack_trainers()
+        lacks_trainers = ctx.others.lack_trainers() and not is_scoring(ctx)
         if lacks_trainers and trainer.offer is not None and not has_said:
             has_said = True
             ctx.sink(events.Note(text=f"round {ctx.round} waits: {_TOO_FEW}", holds_up="peer"))

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 _MOST_NAMED = 8
+HOW_TO_SCORE = "`tapestry eval INVITE --text DIR` scores it on text of your own"
 ALARM = "alarm:"
 """Begins a warning that screens show in red."""
 CLOCK_AGREES = "this machine's clock agrees with the others' again"

@@ -87,7 +87,12 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         digests = digests_of(volunteer)
         assert digests[first - 1] != digests[first - 2] and digests[first + 6] == digests[first + 5]
 
-        last = done("run", "finish", *key, "--now")["last_round"]
+        # The last record waits for the only trainer, which is off during the decay.
+        assert volunteer.end(signal.SIGINT) == 0
+        last = done("run", "finish", *key, "--rounds", 60)["last_round"]
+        for number in range(last - 51, last, 10):
+            server.wait_for_round(number)
+        volunteer = start("volunteer", "join", invite)
         assert (volunteer.end(), server.end(signal.SIGTERM)) == (0, 0), volunteer.stderr
         assert [(each.round, each.is_final) for each in server.happened(events.FinalLoss)] == [(last - 1, True)]
         server = start("server", *shlex.split(made["next"])[1:], "--json")

@@ -13,14 +13,16 @@ from peers.terminal.figures import counted, in_time
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
+from swarm.compat.charters import allows_scoring
 from swarm.errors import UsageError
-from swarm.telemetry.warnings import earlier_was_better
+from swarm.telemetry.warnings import HOW_TO_SCORE, earlier_was_better
 
 USUAL_SHARE = 0.1
 """Of the rounds so far."""
 _LEAST_TURNS = 2
 """Every fragment of the model is averaged so often in the usual decay."""
 _MOST_ROUNDS = 10**9
+_LONGEST_WAIT_S = 86_400
 
 
 def finish(
@@ -53,14 +55,16 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     span = _usual_span(charter, end.round) if span is None else span
     # The rounds count from the record that began the decay, so that the rate does not begin at its peak again.
     made = end.round - end.rules.finish_from + 1 if end.rules.finish_from else 0
-    is_scored = bool(charter.data.corpora)  # in one more round, without updates
-    final_rounds = made + span + is_scored if span else 0
-    if final_rounds == charter.run.final_rounds:
+    curve = steering.curve() if span and charter.data.corpora else None
+    is_scored = bool(span and charter.data.corpora) and allows_scoring(charter)  # in one more round, without updates
+    # Trainers may come only at night. A founder who has time for a long decay also has time to wait for one.
+    decay_s = (span - 1) * _round_s(charter, end.round) if curve and curve.recent else 0
+    wait_s = max(1, int(min(decay_s, _LONGEST_WAIT_S, (charter.run.expires - unix_s() - decay_s) / 2)))
+    run = replace(charter.run, final_rounds=made + span + is_scored if span else 0, scoring_seconds=is_scored * wait_s)
+    if run == charter.run:
         return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
     reason = f"the run finishes after {counted(span, 'more round')}" if span else "the run goes on"
-    amendment = proposal.next_epoch(
-        rules, replace(charter, run=replace(charter.run, final_rounds=final_rounds)), reason
-    )
+    amendment = proposal.next_epoch(rules, replace(charter, run=run), reason)
     outcome = described([amendment], rules)
     if span > 1:
         least_s = span * charter.training.round_seconds
@@ -68,13 +72,17 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
         outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds{takes}")
     if span and unix_s() + (span - 1) * charter.training.round_seconds > max(unix_s(), charter.run.expires) + 1:
         raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
-    if span and is_scored and (curve := steering.curve()).recent:
+    if curve and curve.recent:
         (scored, loss), better = curve.recent[-1], curve.better
         newest = f"the held-out loss is {loss:.3f} after round {scored}, and the run stands at round {end.round}"
         outcome.add(newest, held_out=loss, held_out_round=scored, better_round=better and better[0])
         if better is not None:
             outcome.add(earlier_was_better(*better))
-        outcome.add("the last round takes no updates: the trainers that are online score the final model in it")
+    if is_scored:
+        when = f"comes within {in_time(wait_s)}" if wait_s > 1 else "is online"
+        outcome.add(f"a last round scores the final model if a built-in trainer on the run's text {when}")
+    if span:
+        outcome.add(f"{'otherwise ' * is_scored}the final model gets no score on record: {HOW_TO_SCORE}")
     await enact(at, steering, [amendment], outcome)
     if span:
         outcome.add(
@@ -86,7 +94,9 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
 
 def _usual_span(charter: Charter, rounds_so_far: int) -> int:
     """Half of the time that the run has left is the most, since rounds may take longer than `round_seconds`."""
-    training = charter.training
-    round_s = training.round_seconds or max(1.0, unix_s() - charter.run.created) / max(1, rounds_so_far)
-    most = int((charter.run.expires - unix_s()) / round_s / 2)
-    return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _LEAST_TURNS * training.fragments)))
+    most = int((charter.run.expires - unix_s()) / _round_s(charter, rounds_so_far) / 2)
+    return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _LEAST_TURNS * charter.training.fragments)))
+
+
+def _round_s(charter: Charter, rounds_so_far: int) -> float:
+    return charter.training.round_seconds or max(1.0, unix_s() - charter.run.created) / max(1, rounds_so_far)

@@ -194,7 +194,8 @@ def _tiles(figures: Figures) -> str:
         first, last = figures.curve[0], figures.curve[-1]
         loss, since = f"{figures.loss:.3f}", f"in round {last.round:,}, from {first.loss:.3f} in round {first.round:,}"
         if figures.is_loss_old:
-            why = "the final model has no score" if figures.is_over else f"the run is at round {figures.round:,}"
+            unscored = "the final model has no score. Get one with: tapestry eval INVITE --text DIR"
+            why = unscored if figures.is_over else f"the run is at round {figures.round:,}"
             label, since = "Old held-out loss", f"in round {last.round:,}; {why}"
     of_plan, plan_bar = f"in {counted(figures.round, 'round')}", ""
     if figures.planned_tokens:

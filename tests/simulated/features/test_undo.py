@@ -8,25 +8,36 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from peers.cli.bootstrap import notices
 from peers.cli.run import restart, sign
 from peers.cli.run.finish import finish_run
 from peers.cli.run.set_ import SetOptions, set_values
+from peers.running.messages import sentences
 from swarm import events
 from swarm.charter import proposal
-from swarm.charter.manifest import Data, Founders
+from swarm.charter.manifest import Charter, Data, Founders
+from swarm.charter.needs import stated
+from swarm.node.training.updates import UpdateTracker
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import changed
+from tests.long import LONG
+from tests.simulated.features.test_any_run import secure
 from tests.simulated.features.test_loss_alarm import TEXT
 from tests.simulated.features.test_steering import has_ended
 from tests.simulated.home import ROUND_S, context, end, home_run, more_rounds, until
 from tests.simulated.steering import command
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
 
-WITH_TEXT = changed(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,)), model={"tokenizer_digest": "cd" * 32})
+
+def with_text(charter: Charter, needs: str = "0.10") -> Charter:
+    return replace(changed(charter, data=Data(corpora=(TEXT,)), model={"tokenizer_digest": "cd" * 32}), needs=needs)
+
+
+PLAIN = make_charter(1, ceiling_s=10.0)
 
 
 @pytest.fixture(autouse=True)
@@ -95,7 +106,7 @@ def scores_each_base(sim: Simulation, number: int, last_s: float) -> None:
 @pytest.mark.parametrize(("round_s", "trainers_stay"), [(ROUND_S, True), (0, True), (ROUND_S, False)])
 def test_the_last_record_waits_for_the_score_of_the_final_model(round_s: float, trainers_stay: bool) -> None:
     async def main() -> None:
-        charter = clocked(WITH_TEXT, round_s)
+        charter = with_text(clocked(PLAIN, round_s))
         sim = await home_run(2, behind_nat=[1, 2], rounds=1, charter=charter)
         scores_each_base(sim, 1, 5 * ROUND_S)
         scores_each_base(sim, 2, 1e6)
@@ -114,9 +125,79 @@ def test_the_last_record_waits_for_the_score_of_the_final_model(round_s: float, 
     run_virtual(main())
 
 
+@pytest.mark.parametrize(
+    "then", ["a trainer comes", *(pytest.param(each, marks=LONG) for each in ("nobody comes", "now"))]
+)
+def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(then: str) -> None:
+    """Peer 2 stays, and trains on text of its own."""
+
+    async def main() -> None:
+        sim = await home_run(2, behind_nat=[1, 2], rounds=1, charter=with_text(clocked(PLAIN, ROUND_S)))
+        scores_each_base(sim, 1, 0)
+        await sim.until_round(4)
+        last = (await command(sim, partial(finish_run, 16))).fields["last_round"]
+        decay = context(sim, 0).head.rules.lr_decay
+        assert decay.from_round + decay.rounds == last - 1
+        sim.kill(1)
+        await sim.until_round(last - 1, 0, within_s=30 * ROUND_S)
+        await asyncio.sleep(5 * ROUND_S)
+        assert sim.committed(0) == last - 1
+
+        async def scored_first(updates: UpdateTracker, head: Head, next_offer: Any = UpdateTracker.next_offer) -> Any:
+            if then == "a trainer comes":
+                sim.peers[1].engine.training.scored(head.round, 2.5)
+            return await next_offer(updates, head)
+
+        with patch.object(UpdateTracker, "next_offer", scored_first):
+            async with asyncio.timeout((12 if then == "nobody comes" else 6) * ROUND_S):
+                if then == "a trainer comes":
+                    await sim.start(1, dialable=False)
+                elif then == "now":
+                    await command(sim, partial(finish_run, 1))
+                await until(lambda: has_ended(sim, 0))
+        (final,) = sim.peers[0].of(events.FinalLoss)
+        assert final.is_final == (then == "a trainer comes") != ("tapestry eval" in str(sentences(final)))
+        await sim.finish()
+        assert not sim.errors
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("round_s", [ROUND_S, 0])
+def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
+    async def main() -> None:
+        charter = changed(secure(), governance={"amend_threshold": 1}, training={"round_seconds": round_s})
+        sim = Simulation(with_text(charter))
+        for number in range(3):
+            await sim.start(number)
+        await sim.until_round(1, within_s=60)
+        scores_each_base(sim, 1, 5 * ROUND_S)
+        last = (await command(sim, partial(finish_run, 2))).fields["last_round"]
+        await until(lambda: all(has_ended(sim, number) for number in range(3)))
+        assert [(each.round, each.is_final) for each in sim.peers[0].of(events.FinalLoss)] == [(last - 1, True)]
+        assert sim.decided(0, last - 1).averaged
+        await sim.finish()
+        assert not sim.errors
+
+    run_virtual(main())
+
+
+def test_a_run_that_older_peers_can_join_finishes_as_they_expect() -> None:
+    async def main() -> None:
+        sim = await home_run(1, rounds=1, charter=stated(with_text(clocked(PLAIN, ROUND_S))))
+        said = await command(sim, partial(finish_run, 2))
+        assert said.fields["changes"] == {"run.final_rounds": {"old": 0, "new": 2}}
+        assert any(line.startswith("the final model gets no score") for line in said.lines)
+        await until(lambda: has_ended(sim, 0))
+        assert sim.decided(0, said.fields["last_round"]).averaged
+        await end(sim)
+
+    run_virtual(main())
+
+
 def test_the_founder_hears_of_a_stall_the_decay_and_a_pause() -> None:
     async def main() -> None:
-        charter = clocked(WITH_TEXT, ROUND_S)
+        charter = with_text(clocked(PLAIN, ROUND_S))
         sim, told = await home_run(1, behind_nat=[1], rounds=2, charter=charter), list[notices.Notice]()
         scores_each_base(sim, 1, 0)
         engine, server = sim.peers[0].engine, notices.Notices("spring", told.append)

@@ -811,3 +811,14 @@ def test_a_slow_trainer_scores_each_pass_and_the_final_model(
         node.send(Base(number, 0.0, keeps=True, is_final=number == 9))
         train(model, optimizer, 1)
     assert scored == [1, *due]
+
+
+def test_a_trainer_that_starts_at_the_final_model_can_score_before_its_update(model: nn.Module, node: FakeNode) -> None:
+    node.put(9)
+    node.send(Base(9, 0.0, is_final=True))
+    training, order = Training(inner_steps=6, waits=False, round_seconds=1.0), list[str]()
+    optimizer = SwarmOptimizer(model, adamw(model), node.trainer, node.shared, training, chunk_elements=8)
+    optimizer.before_update = lambda: order.append("update")
+    optimizer.of_base(lambda _: order.append("score"))
+    train(model, optimizer, 1)
+    assert order == ["score", "update"]

@@ -111,7 +111,7 @@ def test_numbers_are_short_and_never_claim_too_much() -> None:
             "training",
             "Old held-out loss</dt><dd><b>3.780</b>in round 1; the run is at round 4",
         ),
-        ([3.85, 3.78], "finished", "in round 1; the final model has no score"),
+        ([3.85, 3.78], "finished", "in round 1; the final model has no score. Get one with: tapestry eval"),
         ([3.85, 3.78, 4.04], "finished", "An earlier model was better</h2><p>After round 1,"),
         ([3.85] * 8, "training", "has stopped falling"),
     ],
