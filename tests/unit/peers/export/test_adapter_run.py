@@ -20,6 +20,7 @@ from peers.models.lora.options import Lora
 from peers.models.weights import load_model
 from peers.provenance.statement import FROZEN_DIGEST
 from peers.tools.export.write import export_final
+from swarm.storage.store import DiskStore
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import OWN, Member
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told
@@ -117,6 +118,18 @@ def test_the_final_model_is_the_adapter(bare: Path, adapter: Path) -> None:
     assert export_final(bare, lambda text: None) == folder
     assert not list(bare.glob("*.before-*"))
     assert all(path.read_bytes() == (folder / path.name).read_bytes() for path in adapter.iterdir())
+
+
+def test_a_kill_during_the_final_export_stops_neither_the_next_start_nor_its_export(bare: Path) -> None:
+    (left := bare / ".final-model.new").mkdir()
+    (left / "half.safetensors").write_bytes(b"half")
+    (bare / "traffic.json.7.new").touch()
+
+    DiskStore(bare)
+    assert list(bare.glob("*.new")) == [left]
+    folder = export_final(bare, lambda text: None)
+    assert (folder / "adapter_model.safetensors").exists()
+    assert not left.exists() and not list(bare.rglob("half.*"))
 
 
 def test_every_source_scores_and_writes_the_same_beside_the_frozen_model(
