@@ -33,20 +33,19 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
                     f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
                 )
             pause_s(_LOOK_EVERY_S)
-    lines = [
-        f"paused: {folder}" + (f"; it was resting, and will not begin at {at}" if (at := _rests_until(folder)) else "")
-        for folder in running
-    ]
+    rests = {name: f"; it was resting, and will not begin at {at}" for name, (at, _) in _resting(running).items()}
+    lines = [f"paused: {folder}{rests.get(str(folder), '')}" for folder in running]
     text = "\n".join((*lines, f"`{pausing.command('resume', state)}` ends the pause"))
     show({"paused": [str(folder) for folder in running]}, text, as_json=as_json)
 
 
 def resume(state: State = None, as_json: JsonFlag = False) -> None:
-    """Let a paused machine take part again. Outside its hours it rests on."""
+    """Let a paused machine take part again. Outside its hours or at its data cap, it rests on."""
     running = _running(state, "nothing is paused")
     resumed = [folder for folder in running if pausing.resume(folder)]
-    resting = {str(folder): at for folder in running if (at := _rests_until(folder))}
-    rests = {name: f"{name} rests until {at}, by the hours that it was started with" for name, at in resting.items()}
+    limits = _resting(running).items()
+    resting = {name: at for name, (at, _) in limits}
+    rests = {name: f"{name} rests until {at}, by the {limit} that it was started with" for name, (at, limit) in limits}
     if not resumed:
         doing = (rests.get(str(folder), f"{folder} is running") for folder in running)
         raise StateError(f"nothing is paused: {'; '.join(doing)}")
@@ -68,7 +67,6 @@ def _running(state: Path | None, otherwise: str) -> list[Path]:
     )
 
 
-def _rests_until(folder: Path) -> str:
-    """The time at which a peer's hours begin; empty if it may work now."""
-    hours = pausing.hours_of(folder)
-    return "" if hours is None or hours.allow(datetime.fromtimestamp(unix_s())) else f"{hours.begin:%H:%M}"
+def _resting(folders: list[Path]) -> dict[str, tuple[str, str]]:
+    now = datetime.fromtimestamp(unix_s())
+    return {str(folder): rest for folder in folders if (rest := pausing.rests_until(folder, now))}

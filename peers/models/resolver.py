@@ -202,12 +202,14 @@ class Hub:
 
             self.named = None if constants.HF_HUB_OFFLINE else self.named
 
-    def fetch(self, patience_s: float, tell: Callable[[int], None], folder: CorpusFolder) -> list[str]:
+    def fetch(
+        self, patience_s: float, tell: Callable[[int], None], folder: CorpusFolder, count: Count = uncounted
+    ) -> list[str]:
         """Unfinished files stay, for peers or for the next try. `tell` gets the bytes that are here, and may raise."""
         if (named := self.named) is None:
             return []
         frozen.require_room(folder)
-        download = _Download(named, folder, tell, patience_s, process_s())
+        download = _Download(named, folder, tell, count, patience_s, process_s())
         try:
             for number in folder.lacking():
                 download.fetch(number)
@@ -225,6 +227,7 @@ class _Download:
     named: HubId
     folder: CorpusFolder
     tell: Callable[[int], None]
+    count: Count
     window_s: float
     since_s: float
     came_bytes: int = 0
@@ -258,6 +261,7 @@ class _Download:
                     raise ModelError(_REFUSALS.get(status, f"it answers {status}"))
                 has_answered, offset = True, offset if status == 206 else 0
                 for data in answer.iter_raw():
+                    self.count(len(data))
                     if offset + len(data) > file.bytes:
                         raise _OtherWeightsError(f"its {file.name} is larger than the charter's")
                     self.tell(before_bytes + offset + len(data))

@@ -3,13 +3,15 @@
 import re
 import shlex
 import unicodedata
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, time
 from pathlib import Path
 
 import msgspec
 
-from swarm.errors import UsageError
+from swarm.errors import StateError, UsageError
+from swarm.node.lifecycle.data_cap import DataCap
 
 _TIME = r"(\d{1,2})(?:[:.h]?(\d\d))?\s*(?:([ap])\.?m\.?|h)?"
 _SPAN = re.compile(rf"{_TIME}\s*(?:[-\u2010-\u2015\u2212~\u301c]|to)\s*{_TIME}")
@@ -18,8 +20,8 @@ _PAUSED = "paused"
 """This file exists while a volunteer needs the machine for something else."""
 _RESTS = "rests"
 """This file exists while the peer runs without a trainer. The peer writes it, `pause` reads it."""
-_HOURS = "hours"
-"""This file holds the peer's `--hours`, if it has some."""
+_HOURS, _CAP = "hours", "monthly-bytes"
+"""These files hold the peer's `--hours` and `--monthly-gb`, if it has them."""
 
 
 @dataclass(frozen=True)
@@ -86,21 +88,25 @@ def rests(state: Path) -> bool:
     return (state / _RESTS).exists()
 
 
-def hours_of(state: Path) -> Hours | None:
-    try:
-        return msgspec.json.decode((state / _HOURS).read_bytes(), type=Hours)
-    except (OSError, msgspec.DecodeError):
-        return None
+def rests_until(state: Path, now: datetime) -> tuple[str, str] | None:
+    """The day or time at which a running peer may work again, and the limit that says so; None if it may now."""
+    with suppress(OSError, ValueError, StateError):
+        if day := DataCap(state, int((state / _CAP).read_bytes())).rests_until():
+            return str(day), "--monthly-gb"
+    with suppress(OSError, msgspec.DecodeError):
+        if not (hours := msgspec.json.decode((state / _HOURS).read_bytes(), type=Hours)).allow(now):
+            return f"{hours.begin:%H:%M}", "hours"
+    return None
 
 
-def begin(state: Path, hours: Hours | None = None) -> None:
+def begin(state: Path, hours: Hours | None = None, monthly_bytes: int = 0) -> None:
     """Ends a pause when a peer starts: a volunteer who types the command again wants the machine to work."""
     resume(state)
     say_rests(state, rests=True)
-    if hours is None:
-        (state / _HOURS).unlink(missing_ok=True)
-    else:
-        (state / _HOURS).write_bytes(msgspec.json.encode(hours))
+    for name, limit in ((_HOURS, hours), (_CAP, monthly_bytes)):
+        (state / name).unlink(missing_ok=True)
+        if limit:
+            (state / name).write_bytes(msgspec.json.encode(limit))
 
 
 def say_rests(state: Path, *, rests: bool) -> None:

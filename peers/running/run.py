@@ -73,7 +73,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         return supervisor.Peer(replace(node, began_s=process_s()), training, see)
 
     with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
-        pausing.begin(state, hours)
+        pausing.begin(state, hours, monthly_bytes(options.monthly_gb))
         if cap is not None:
             screen.say(f"traffic in the last 31 days: {in_bytes(cap.used_bytes())} of {in_bytes(cap.monthly_bytes)}")
         me = Identity.load_or_make(options.key_file).peer_id

@@ -253,14 +253,14 @@ class Peer:
 
     def _take_adopted(self, model: Model) -> None:
         """Keeps an adopted tokenizer if it is the run's, and searches frozen weights. Raises StateError."""
-        adopted = self._training.adopted
+        adopted, node, state = self._training.adopted, self.settings, Path(self.settings.state)
         if adopted is not None:
-            keep_tokenizer(Path(self.settings.state), adopted, model.tokenizer_digest)
-        if model.is_adapter and (adopted or self.settings.needs_frozen):
+            keep_tokenizer(state, adopted, model.tokenizer_digest)
+        if model.is_adapter and (adopted or node.needs_frozen):
             if self._search is not None:  # a full disk has made the node start again
                 self._search.end()
             self._search = FrozenSearch(
-                Path(self.settings.state), model, adopted, needs_frozen=self.settings.needs_frozen
+                state, model, adopted, needs_frozen=node.needs_frozen, cap_bytes=node.monthly_bytes
             )
 
     def _start_trainer(self, node: NodeProcess | PreflightProcess) -> subprocess.Popen[bytes]:

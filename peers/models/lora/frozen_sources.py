@@ -31,6 +31,7 @@ from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import Count, contents_of, digest_of, encode, uncounted
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, UsageError
+from swarm.node.lifecycle.data_cap import DataCap
 from swarm.printable import printable
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.disk import disk_errors, replace_file
@@ -189,9 +190,12 @@ class FrozenSearch:
     It runs in a thread of the supervisor, so the peer can be stopped meanwhile.
     """
 
-    def __init__(self, state: Path, model: Model, adopted: Path | None, *, needs_frozen: bool) -> None:
+    def __init__(
+        self, state: Path, model: Model, adopted: Path | None, *, needs_frozen: bool, cap_bytes: int = 0
+    ) -> None:
         """Begins at once. The node has said `CharterReady`, so it has taken back the words of earlier starts."""
         self._state, self._model, self._adopted, self._needs_frozen = state, model, adopted, needs_frozen
+        self._cap = DataCap(state, cap_bytes)
         self._news = queue.SimpleQueue[events.Note | Exception]()
         self._said: list[events.Note] = []
         self._ended = threading.Event()
@@ -234,7 +238,8 @@ class FrozenSearch:
                 return []
             repo, before_bytes = at_hub.named.repo, folder.missing_bytes()
             self._say(events.Note(text=f"asking Hugging Face for the frozen weights of {repo}", holds_up="files"))
-            faults = at_hub.fetch(patience_s, self._progress("come from Hugging Face"), folder)
+            with self._cap.counting() as count:
+                faults = at_hub.fetch(patience_s, self._progress("come from Hugging Face"), folder, count)
             longer_s = min(max(2 * pause_s, _PAUSES_S[0]), _PAUSES_S[1])
             pause_s = 0.0 if folder.missing_bytes() < before_bytes else longer_s
             patience_s, next_s = resolver.PATIENT_S, process_s() + pause_s

@@ -4,8 +4,9 @@ Providers begin their months on different days, so the cap holds for any 31 days
 """
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import date, timedelta
 from pathlib import Path
@@ -17,7 +18,8 @@ from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
 
-_NAME = "traffic.json"
+_OF_NODE, _OF_HUB = "traffic.json", "traffic-hub.json"
+"""The supervisor downloads from Hugging Face. Each process has its own file, so that neither needs a lock."""
 _MONTH = timedelta(days=31)
 _ON_THE_WIRE = 1.1
 """A provider also counts headers, acknowledgements and packets that are sent again."""
@@ -50,29 +52,43 @@ class DataCap:
 
     async def count(self, carried_bytes: Callable[[], int]) -> None:
         """Adds what a node carries until this is cancelled."""
-        saved_bytes = 0
+        before_bytes = 0
+        with self.counting(_OF_NODE) as add:
+            try:
+                while True:
+                    await asyncio.sleep(_LOOK_EVERY_S)
+                    add(new_bytes := carried_bytes() - before_bytes)
+                    before_bytes += new_bytes
+            finally:
+                add(carried_bytes() - before_bytes)
 
-        def save(least_bytes: float) -> None:
-            nonlocal saved_bytes
-            if (new_bytes := carried_bytes() - saved_bytes) >= least_bytes:
+    @contextmanager
+    def counting(self, name: str = _OF_HUB) -> Generator[Callable[[int], None]]:
+        """Gives a function that adds bytes to today's count. Without a cap it saves nothing."""
+        unsaved_bytes = 0
+
+        def add(size_bytes: int, least_bytes: float = _SAVED_EVERY * self.monthly_bytes) -> None:
+            nonlocal unsaved_bytes
+            if (unsaved_bytes := unsaved_bytes + size_bytes) >= least_bytes and self.monthly_bytes:
                 with suppress(OSError, StateError):  # the next try has these bytes too
-                    days, today = self._days(), date.fromtimestamp(unix_s())
-                    days[today] = days.get(today, 0) + round(_ON_THE_WIRE * new_bytes)
-                    replace_file(self.state / _NAME, [msgspec.json.encode(days)])
-                    saved_bytes += new_bytes
+                    days, today = self._read(name), date.fromtimestamp(unix_s())
+                    days[today] = days.get(today, 0) + round(_ON_THE_WIRE * unsaved_bytes)
+                    replace_file(self.state / name, [msgspec.json.encode(days)])
+                    unsaved_bytes = 0
 
         try:
-            while True:
-                await asyncio.sleep(_LOOK_EVERY_S)
-                save(_SAVED_EVERY * self.monthly_bytes)
+            yield add
         finally:
-            save(1)
+            add(0, 1)
 
     def _days(self) -> _Days:
+        return Counter(self._read(_OF_NODE)) + Counter(self._read(_OF_HUB))
+
+    def _read(self, name: str) -> _Days:
         try:
-            days = msgspec.json.decode((self.state / _NAME).read_bytes(), type=_Days)
+            days = msgspec.json.decode((self.state / name).read_bytes(), type=_Days)
         except FileNotFoundError:
             return {}
         except (OSError, msgspec.DecodeError, UnicodeError):
-            raise StateError(f"cannot read {self.state / _NAME}; delete it to count traffic from zero") from None
+            raise StateError(f"cannot read {self.state / name}; delete it to count traffic from zero") from None
         return {day: size_bytes for day, size_bytes in days.items() if day > date.fromtimestamp(unix_s()) - _MONTH}

@@ -17,6 +17,7 @@ from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, StateError
+from swarm.node.lifecycle.data_cap import DataCap
 from tests.unit.corpora.weights import FIRST, FIRST_BYTES, SECOND, files_in, flip, make_state, make_weights
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
 
@@ -35,7 +36,7 @@ class Machine:
         """Searches until it is the node's turn. Returns the warnings."""
         self.end()
         self.turn.unlink(missing_ok=True)
-        self.searches.append(FrozenSearch(self.state, self.model, adopted, needs_frozen=trains))
+        self.searches.append(FrozenSearch(self.state, self.model, adopted, needs_frozen=trains, cap_bytes=10**12))
         return self.until(self.turn.exists if trains else lambda: self.is_whole)
 
     def until(self, is_done: Callable[[], bool]) -> str:
@@ -152,6 +153,13 @@ def test_the_hub_cannot_send_more_than_the_charter_names(machine: Machine) -> No
     machine.turn.unlink()
     machine.until(machine.turn.exists)
     assert machine.hub.requests == asked
+
+
+def test_only_the_bytes_that_the_hub_sends_count_against_a_data_cap(machine: Machine) -> None:
+    machine.fill_cache()
+    (machine.snapshot / FIRST).unlink()
+    assert not machine.start() and machine.is_whole
+    assert DataCap(machine.state, 1).used_bytes() == round(1.1 * FIRST_BYTES)
 
 
 def test_a_silent_hub_is_left(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ from peers.running import pausing, state_folders
 from peers.running.messages import how_to_stop
 from peers.running.pausing import parse_hours
 from swarm.errors import UsageError
+from swarm.node.lifecycle.data_cap import DataCap
 from tests.processes.processes import in_process
 
 
@@ -71,6 +72,20 @@ def test_a_peer_outside_its_hours_does_not_go_on(state: Path) -> None:
         assert f"{state} is running" in in_process("resume").stderr
         assert "22:00" not in in_process("pause").stdout
         assert in_process("resume").stdout == f"goes on: {state}\n"
+
+
+def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
+    with (cap := DataCap(state, 1000)).counting() as add:
+        add(900)
+    with state_folders.lock(state):
+        for size_bytes, said in (
+            (1000, f"until {cap.rests_until()}, by the --monthly-gb"),
+            (2000, "goes on"),
+            (0, "goes on"),
+        ):
+            pausing.begin(state, None, size_bytes)
+            pausing.pause(state)
+            assert said in in_process("resume").stdout
 
 
 def test_the_advised_lines_reach_a_peer_with_its_own_state_folder(
