@@ -28,7 +28,7 @@ from swarm.net.interfaces import all_own_hosts
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.nat.circuit import Circuit
 from swarm.net.nat.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
-from swarm.net.nat.punch import give_lane, open_lane
+from swarm.net.nat.punch import Arrange, give_lane, open_lane
 from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, Ticket
 from swarm.net.tcp.pipe import take_over
 from swarm.net.tcp.port import Port
@@ -289,9 +289,9 @@ class LibP2PTransport:
     def lane_again(self, peer: PeerId) -> Stream | None:
         return self.lanes.again(peer)
 
-    async def punch(self, circuit: Circuit, host: str) -> Stream:
+    async def punch(self, arrange: Arrange, host: str) -> Stream:
         """A lane to the other end of a relayed stream, through both routers. Raises StreamLostError."""
-        return await open_lane(self.lanes, circuit, host)
+        return await open_lane(self.lanes, arrange, host)
 
     async def be_punched(self, circuit: Circuit, host: str) -> None:
         """The other side of `punch`. Raises StreamLostError."""

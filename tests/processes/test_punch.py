@@ -4,6 +4,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 
@@ -17,6 +18,7 @@ from swarm.net.nat.punch import Punch, give_lane, open_lane
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import Stream, StreamLostError
 from tests.processes.test_wan import refusal_expected_where_impossible
+from tests.unit.net.test_stripes import lossy  # noqa: F401
 
 _RATE_BPS = 50_000_000
 OPENER, ANSWERER = 0, 1
@@ -32,6 +34,7 @@ class Arranging:
         self.remote = remote
         self.loop = asyncio.get_running_loop()
         self.inbox: asyncio.Queue[bytes] = asyncio.Queue()
+        self.in_use = asyncio.Lock()
         self.other: Arranging | None = None
 
     async def send(self, frame: bytes) -> None:
@@ -45,10 +48,15 @@ class Arranging:
         raise AssertionError("two frames need no pace")
 
     def close(self) -> None:
-        raise AssertionError("whoever opened it closes it")
+        if self.in_use.locked():
+            self.in_use.release()
+
+    async def again(self) -> "Arranging":
+        await self.in_use.acquire()
+        return self
 
 
-Work = Callable[[Lanes, Stream], Awaitable[None]]
+Work = Callable[[Lanes, Arranging], Awaitable[None]]
 
 
 def both(built: Lab, opener: Work, answerer: Work) -> None:
@@ -89,8 +97,8 @@ def test_a_lane_through_both_routers(silent: bool) -> None:
     host = Host(rate_bps=_RATE_BPS, nat=True, silent=silent)
     seen = [str(host_outer(index)) for index in (OPENER, ANSWERER)]
 
-    async def opener(lanes: Lanes, arranging: Stream) -> None:
-        lane = await open_lane(lanes, arranging, seen[OPENER])
+    async def opener(lanes: Lanes, arranging: Arranging) -> None:
+        lane = await open_lane(lanes, arranging.again, seen[OPENER])
         await lane.send(WORDS)
         assert await lane.receive(100) == b"thanks"
         lane.close()
@@ -120,13 +128,43 @@ def test_a_lane_through_both_routers(silent: bool) -> None:
         both(built, opener, answerer)
 
 
+@pytest.mark.usefixtures("lossy")
+def test_a_lane_on_a_lossy_link_punches_stripes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.net.tcp.lanes._MAX_DIALLED_STRIPES", 3)
+    monkeypatch.setattr(punch, "PUNCH_LIMIT_S", 30.0)
+    host, frame = Host(rate_bps=_RATE_BPS, nat=True, silent=True), WORDS[:100_000]
+
+    async def opener(lanes: Lanes, arranging: Arranging) -> None:
+        lane, striped = await open_lane(lanes, arranging.again, str(host_outer(OPENER))), 0
+        async with asyncio.timeout(20):
+            while striped < 2:
+                await lane.send(frame)
+                assert await lane.receive(len(frame)) == frame
+                striped += len(lane._connection.stripes.open) == 3
+
+    async def answerer(lanes: Lanes, arranging: Stream) -> None:
+        async def echo(stream: Stream) -> None:
+            with suppress(StreamLostError):
+                while True:
+                    await stream.send(bytes(await stream.receive(len(frame))))
+
+        lanes.serve(echo)
+        for _ in range(4):
+            await give_lane(lanes, arranging, str(host_outer(ANSWERER)))
+        await asyncio.wait(lanes._tasks, timeout=20)
+
+    topology = Topology(hosts=(host, host), round_trip_s=0.04)
+    with refusal_expected_where_impossible(nat=True), lab.started(topology) as built:
+        both(built, opener, answerer)
+
+
 def test_an_end_that_does_not_dial_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(punch, "PUNCH_LIMIT_S", LIMIT_S)
     host = Host(rate_bps=_RATE_BPS, nat=True, silent=True)
 
-    async def opener(lanes: Lanes, arranging: Stream) -> None:
+    async def opener(lanes: Lanes, arranging: Arranging) -> None:
         with pytest.raises(StreamLostError, match="no direct connection"):
-            await open_lane(lanes, arranging, str(host_outer(OPENER)))
+            await open_lane(lanes, arranging.again, str(host_outer(OPENER)))
 
     async def answerer(lanes: Lanes, arranging: Stream) -> None:
         await punch._hear(arranging)

@@ -8,6 +8,7 @@ the stream.
 
 import asyncio
 import socket
+from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 
 import msgspec
@@ -17,13 +18,15 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.tcp.lane import Lane
-from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, Ticket
+from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Ends, Lanes, Ticket
 from swarm.net.transport import Stream, StreamLostError, closed_on_error
 
 PUNCH_LIMIT_S = 3.0
 _TRY_LIMIT_S = 1.0
 _PAUSE_S = 0.02
 """Between two tries, if the other router refuses instead of dropping packets."""
+Arrange = Callable[[], Awaitable[Stream]]
+"""Opens a relayed stream whose other end calls `give_lane`."""
 
 
 class Punch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,8 +38,20 @@ class Punch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The answering end's ticket, with which the other end opens a lane."""
 
 
-async def open_lane(lanes: Lanes, arranging: Stream, host: str) -> Lane:
-    """A lane to the other end of a relayed stream, for a peer that others see at `host`. Raises StreamLostError."""
+async def open_lane(lanes: Lanes, arrange: Arrange, host: str) -> Lane:
+    """A lane to the other end of relayed streams, for a peer that others see at `host`. Raises StreamLostError."""
+    in_turn = asyncio.Lock()  # the other end parks one stream at a time
+
+    async def stripe() -> Ends:
+        async with in_turn:
+            arranging = await arrange()
+        return await asyncio.open_connection(sock=(await _connect(arranging, host))[0])
+
+    made, ticket = await _connect(first := await arrange(), host)
+    return await lanes.dial_by(asyncio.open_connection(sock=made), first.remote, ticket, stripe)
+
+
+async def _connect(arranging: Stream, host: str) -> tuple[socket.socket, Ticket]:
     try:
         taken = take_port(host)
         with closed_on_error(taken.close):
@@ -44,10 +59,11 @@ async def open_lane(lanes: Lanes, arranging: Stream, host: str) -> Lane:
             there = await _hear(arranging)
             if there.ticket is None:
                 raise ProtocolError("an answer without a ticket")
-        made = await punch(taken, there)
-        return await lanes.dial_by(asyncio.open_connection(sock=made), arranging.remote, there.ticket)
+        return await punch(taken, there), there.ticket
     except (OSError, ProtocolError) as error:
         raise StreamLostError(f"no direct connection to {arranging.remote}: {error}") from None
+    finally:
+        arranging.close()
 
 
 async def give_lane(lanes: Lanes, arranging: Stream, host: str) -> None:

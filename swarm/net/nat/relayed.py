@@ -25,6 +25,7 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.nat import circuit
 from swarm.net.nat.circuit import Circuit
+from swarm.net.nat.punch import Arrange
 from swarm.net.nat.relay import FORWARDED_PATIENCE_S
 from swarm.net.proxy import ASK_FOR_443
 from swarm.net.tasks import cancel_all, spawn
@@ -59,7 +60,7 @@ class Below(Transport, Protocol):
         """A stream on an existing direct connection; None if there is none."""
         ...
 
-    async def punch(self, circuit: Circuit, host: str) -> Stream:
+    async def punch(self, arrange: Arrange, host: str) -> Stream:
         """Makes a direct connection with the other end; `host` is where others see this one. Raises StreamLostError."""
         ...
 
@@ -157,8 +158,7 @@ class Relayed:
         if lane is not None or not self.host or monotonic_s() < self._no_punch_until_s.get(peer, 0.0):
             return lane
         try:
-            with closing(await self._through(relays, wire.RelayTo(peer), punches=True)) as arranging:
-                return await self._below.punch(arranging, self.host)
+            return await self._below.punch(lambda: self._through(relays, wire.RelayTo(peer), punches=True), self.host)
         except (StreamLostError, ProtocolError, TimeoutError):
             now_s = monotonic_s()
             self._no_punch_until_s = {each: at_s for each, at_s in self._no_punch_until_s.items() if at_s > now_s}

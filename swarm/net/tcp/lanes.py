@@ -18,7 +18,7 @@ An end that can use stripes (`stripes.py`) begins its nonce with a mark. To rele
 import asyncio
 import hmac
 import os
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -54,6 +54,9 @@ _MAX_OPEN = 32
 _STRIPES_MARK = b"strp"
 _MAX_DIALLED_STRIPES, _MAX_ACCEPTED_STRIPES = 128, 2048
 """Of all lanes together. A home router has to remember each connection."""
+Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Connect = Callable[[], Awaitable[Ends]]
+"""Makes a further connection to the same peer, for a stripe."""
 
 
 class Ticket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -141,13 +144,11 @@ class Lanes:
             self._drop(connection)
         return None
 
-    async def dial_by(
-        self, made: Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]], peer: PeerId, ticket: Ticket
-    ) -> Lane:
+    async def dial_by(self, made: Awaitable[Ends], peer: PeerId, ticket: Ticket, more: Connect | None = None) -> Lane:
         """A lane on a connection made in another way, to the peer that gave this ticket. Raises StreamLostError."""
         try:
             async with asyncio.timeout(_GREETING_LIMIT_S):
-                return self._begin(await self._introduce(peer, ticket, *await made))
+                return self._begin(await self._introduce(peer, ticket, await made, more))
         except (TimeoutError, *GONE) as error:
             raise StreamLostError(f"{peer} does not answer on a direct connection: {error}") from None
 
@@ -210,13 +211,14 @@ class Lanes:
         connection.close()
 
     async def _dial(self, peer: PeerId, ticket: Ticket, host: str, port: int) -> Connection:
-        return await self._introduce(peer, ticket, *await asyncio.open_connection(host, port), _STRIPES_MARK)
+        connect = partial(asyncio.open_connection, host, port)
+        return await self._introduce(peer, ticket, await connect(), connect)
 
-    def _dial_stripe(self, address: tuple[str, int], nonce: bytes, stripes: Stripes, number: int) -> bool:
+    def _dial_stripe(self, connect: Connect, nonce: bytes, stripes: Stripes, number: int) -> bool:
         async def dial() -> None:
-            with suppress(ProtocolError, *GONE):  # the lane does without this one
+            with suppress(ProtocolError, StreamLostError, *GONE):  # the lane does without this one
                 async with asyncio.timeout(OPEN_LIMIT_S):
-                    reader, writer = await asyncio.open_connection(*address[:2])
+                    reader, writer = await connect()
                     with closed_on_error(writer.close):
                         writer.write(nonce + stripes.proof(number))
                         await reader.readexactly(1)
@@ -233,23 +235,17 @@ class Lanes:
             raise ProtocolError("a stripe too many, or one without its lane's key")
         stripes.add(proof[0], reader, writer).write_soon(proof[:1])
 
-    async def _introduce(
-        self,
-        peer: PeerId,
-        ticket: Ticket,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        mark: bytes = b"",
-    ) -> Connection:
+    async def _introduce(self, peer: PeerId, ticket: Ticket, ends: Ends, more: Connect | None) -> Connection:
         """The dialler's side of the opening."""
+        (reader, writer), mark = ends, _STRIPES_MARK if more else b""
         with closed_on_error(writer.close):
             nonce = mark + os.urandom(ID_BYTES - len(mark))
             writer.write(ticket.id + nonce)
             answer = await reader.readexactly(ID_BYTES)
             outward, inward, key = _keys(ticket.secret, nonce + answer)
             connection = Connection(peer, reader, writer, outward, inward)
-            if mark and answer.startswith(mark):
-                dial = partial(self._dial_stripe, writer.get_extra_info("peername"), answer)
+            if more and answer.startswith(mark):
+                dial = partial(self._dial_stripe, more, answer)
                 connection.stripes = Stripes(connection.socket, key, self.meter, dial)
             return self._track(connection)
 

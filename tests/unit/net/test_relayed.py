@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import closing
 from typing import Any
 
 import msgspec
@@ -20,6 +21,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.nat.circuit import Circuit
+from swarm.net.nat.punch import Arrange
 from swarm.net.nat.relay import MAX_JOINED_OBSERVERS, MAX_JOINED_PER_PEER, MAX_PARKED, Relay, Request
 from swarm.net.nat.relayed import Relayed
 from swarm.net.server import Server
@@ -61,9 +63,10 @@ class Below(MemoryTransport):
     def lane_again(self, peer: PeerId) -> None:
         return None
 
-    async def punch(self, circuit: Circuit, host: str) -> Stream:
-        self.arranged = [host]
-        await circuit.send(host.encode())
+    async def punch(self, arrange: Arrange, host: str) -> Stream:
+        with closing(await arrange()) as circuit:
+            self.arranged = [host]
+            await circuit.send(host.encode())
         raise StreamLostError("routers that choose another port each time")
 
     async def be_punched(self, circuit: Circuit, host: str) -> None:

@@ -14,9 +14,10 @@ from swarm.net.transport import StreamLostError
 from tests.unit.net.test_lanes import HOST, THERE, Door, port_of, run
 
 FRAME_BYTES = 300_000
+pytestmark = pytest.mark.usefixtures("lossy")
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def lossy(monkeypatch: pytest.MonkeyPatch) -> None:
     writable, is_full = stripes._writable, dict[socket.socket, bool]()
 
