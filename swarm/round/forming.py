@@ -6,6 +6,7 @@ The leader waits for every expected peer that answers. It finds dead peers by as
 import asyncio
 from collections import Counter
 from collections.abc import Set
+from functools import cached_property
 
 from swarm import events
 from swarm.charter.passport import CLOCK_SKEW_S
@@ -17,7 +18,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import grace_s, return_s
+from swarm.round.due import RENEWED_WITHIN_S, grace_s, return_s
 from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
@@ -165,7 +166,18 @@ class Forming:
             wanted |= ctx.others.working()
         if ctx.round > 1 or self._ballot.attempt > 1:
             wanted -= self._dead()
-        return wanted - ctx.others.shunned() | {ctx.me}
+        return wanted - ctx.others.shunned() - self._behind | {ctx.me}
+
+    @cached_property
+    def _behind(self) -> set[PeerId]:
+        """Non-voters that were too slow for the last round by the clock, and are still fetching its results."""
+        ctx, last = self._ctx, self._ctx.replica.archive.committed(self._ctx.head.round)
+        if last is None or ctx.run.charter.training.round_seconds < 2 * RENEWED_WITHIN_S:
+            return set()  # announcements lag behind short rounds
+        roster, late = last.roster, {peer for peer, entry in ctx.peer.announced().items() if entry.round < ctx.round}
+        counted = [set(roster.contributors(bitmap)) for bitmap in set(last.value.contributors)]
+        cut = (seat for seat in roster.contributors(roster.givers) if not all(seat in each for each in counted))
+        return late.intersection(roster.peers[seat] for seat in cut) - ctx.electorate.peers
 
     def _call(self, phase: str) -> None:
         if self._ctx.open.call not in (phase, FORMING):

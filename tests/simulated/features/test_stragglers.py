@@ -27,5 +27,9 @@ def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
         longest_s = max(each.reduce_s for each in sim.peers[0].of(events.Reduced))
         assert named == ({sim.peers[3].id[-8:]} if slow == (3,) else set())
         assert longest_s < 0.7 * ROUND_S if named else longest_s > 0.8 * ROUND_S
+        if named:
+            await sim.until_round(4, 0, within_s=2 * ROUND_S)
+            assert sim.committed(3) < 3, "it is still fetching results"
+            assert not [each for each in sim.peers[0].of(events.PeerLost) if each.role == "expected"]
 
     run_virtual(main())
