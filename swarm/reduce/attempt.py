@@ -198,7 +198,7 @@ class Attempt:
         def check_and_keep() -> None:
             digest, rms = (b"", math.nan) if self.inspector is None else self.inspector.check(result, peer)
             if self.inspector is not None:
-                self.inspector.compare(result, self.seat, self.delivery)
+                self.inspector.compare(result, self.seat, self.delivery, rms)
             self.results.adopt(result, digest, rms)
 
         try:

@@ -161,9 +161,17 @@ class Inspector:
 
     def with_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
         """This peer's own mean with its inner products, where the charter wants them."""
-        if not self.run.checks_means or updates is None or (along_n := self._over_square(mean)) is None:
+        if not self.run.checks_means or updates is None:
             return mean
-        found, peers = updates.products(along_n), self.roster.peers
+        codec = self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec
+        try:
+            mean_n = codec.decode(mean.data, self.run.grid.length(mean.chunk))
+        except ProtocolError:
+            return mean
+        if not ZERO_RMS / 2 < (rms := rms_of(mean_n)) < math.inf:  # half, since a receiver may measure a little more
+            return mean
+        mean_n /= np.float32(rms * rms * mean_n.size)
+        found, peers = updates.products(mean_n), self.roster.peers
         rows = [found[peers[seat]] for seat in self.roster.contributors(mean.contributors)]
         return msgspec.structs.replace(mean, products=np.array(rows, _FLOAT).tobytes())
 
@@ -200,8 +208,8 @@ class Inspector:
             raise WrongMeanError(f"the mean of {maker} {fault}")
         return own.digest, own.rms
 
-    def compare(self, result: wire.ChunkResult, seat: int, delivery: Delivery) -> None:
-        """Compares this peer's own product in a checked result. The result counts anyway: this peer may be at fault."""
+    def compare(self, result: wire.ChunkResult, seat: int, delivery: Delivery, rms: float) -> None:
+        """Compares this peer's product after `check` has given `rms`. The result counts anyway: this peer may err."""
         if not result.products or result.made is None or result.made.author == self.identity.peer_id:
             return
         seats = self.roster.contributors(result.contributors)
@@ -210,23 +218,12 @@ class Inspector:
         factor, stated = np.frombuffer(result.products, _FLOAT, 2, PRODUCT_BYTES * seats.index(seat)).tolist()
         if factor == 0 or (factor < 0 and self.plan.depth > 1):
             return  # only the group's owner knows its sum
-        if (along_n := self._over_square(result)) is None or (x_n := delivery.as_received(result.chunk)) is None:
+        if not ZERO_RMS / 2 < rms < math.inf or (x_n := delivery.as_received(result.chunk)) is None:
             return
-        most = _SAME_PRODUCT * (1 + math.sqrt(squares(x_n) * squares(along_n)))
-        if not abs(float(np.dot(x_n, along_n)) - stated) <= most:
+        self.run.result_codec.decode_into(result.data, mean_n := np.empty_like(x_n), is_checked=True)
+        product = float(np.dot(x_n, mean_n)) / (rms * rms * x_n.size)
+        if not abs(product - stated) <= _SAME_PRODUCT * (1 + rms_of(x_n) / rms):
             on_loop(self.on_disputed, result.made)
-
-    def _over_square(self, mean: Mean) -> Vector | None:
-        """The decoded mean, divided by its square; None if it has no direction."""
-        codec = self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec
-        try:
-            mean_n = codec.decode(mean.data, self.run.grid.length(mean.chunk))
-        except ProtocolError:
-            return None
-        # Half, because a receiver may measure the length a little differently.
-        if not ZERO_RMS / 2 < (rms := rms_of(mean_n)) < math.inf:
-            return None
-        return np.divide(mean_n, np.float32(rms * rms * mean_n.size), out=mean_n)
 
     def _agreement(self, mean: Mean) -> float:
         """The same bits on every CPU; NaN without a factor and a product for each contributor."""

@@ -15,7 +15,7 @@ from swarm.charter.rules import check_charter
 from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
 from swarm.reduce.delivery import Contribution, Delivery, Rounding
-from swarm.reduce.inspector import WrongMeanError
+from swarm.reduce.inspector import WrongMeanError, measure
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.grid import Vector
@@ -44,7 +44,7 @@ def made(run: Run, parts_Pn: Vector, rounding: Rounding | None = None, times: fl
 def disputes(run: Run, result: wire.ChunkResult, x_n: Vector) -> bool:
     sender, seen = inspector(0, run), []
     sender.on_disputed = seen.append
-    sender.compare(result, 0, Delivery(run, Contribution(x_n, None)))
+    sender.compare(result, 0, Delivery(run, Contribution(x_n, None)), measure(run.result_codec, result.data, LENGTH))
     return bool(seen)
 
 
