@@ -231,6 +231,9 @@ rungs: setup #: each rung's fall in held-out loss beside float32's, on small mod
 muon: setup #: guards and limits on real updates of Muon, from scratch and in several languages
 	$(BIN)/python -m tests.lab.languages.muon --out benchmarks/results/faults/guards-muon.json
 
+alarms: setup #: real held-out curves, healthy and damaged, for the test of the loss's alarms
+	$(BIN)/python -m tests.lab.alarms --out benchmarks/results/faults/alarms.json
+
 lengths: setup #: the limits on owners' means, on real updates of an honest run whose roster and rate change
 	$(BIN)/python -m tests.lab.lengths --out benchmarks/results/faults/lengths.json
 

@@ -24,6 +24,8 @@ _GAIN, _CREEP = 0.001, 0.02
 """A loss is better if it is lower by the first share. It creeps upward if all recent scores are higher by the other."""
 _PATIENCE = 1.25
 """Losses fall with a power of the rounds, so the wait for a gain grows with the run: up to this times its age."""
+_MOST_WAIT_ROUNDS = 600
+"""Two days of a public run. Its loss rises every morning, when the PCs of the night leave."""
 
 
 def loss_in(roster: Roster) -> Point | None:
@@ -92,6 +94,10 @@ class Curve:
     """Scores."""
     noise: float = 0.0
     """A moving average of the change from one score to the next."""
+    wait_rounds: int = 0
+    """Twice the longest stall that a gain has ended. Shorter ones raise no more alarms."""
+    low_round: int = 0
+    """The last round in which the loss did not creep."""
 
     @property
     def better(self) -> Point | None:
@@ -124,12 +130,18 @@ class Curve:
         level = median_high(losses)
         if self.gain is None or level < (1 - _GAIN) * self.gain[1]:
             reached = next(number for number, loss in self.recent if loss <= (1 + _GAIN) * level)
-            return replace(self, gain=(reached, level), since_gain=0, stall=None)
+            ended = min(2 * (self.round - self.stall.good_round), _MOST_WAIT_ROUNDS) if self.stall else 0
+            curve = replace(self, wait_rounds=max(self.wait_rounds, ended), low_round=self.round)
+            return replace(curve, gain=(reached, level), since_gain=0, stall=None)
         (since, lowest), scores = self.gain, self.since_gain + 1
         creeps = min(losses) - lowest > max(_CREEP * lowest, 4 * self.noise)
-        stalls = scores >= _RECENT and (creeps or self.round >= _PATIENCE * since)
+        low_round = self.low_round if creeps else self.round
+        # The noisier the scores, the more of them it takes to see a gain.
+        is_clear = scores * _GAIN * level >= min(2 * self.noise, max(losses) - min(losses))
+        stands = is_clear and self.round >= max(_PATIENCE * since, since + self.wait_rounds)
+        stalls = scores >= _RECENT and (stands or self.round > low_round + self.wait_rounds)
         stall = self.stall or (Jump(*self.gain, *self.recent[-1]) if stalls else None)
-        return replace(self, since_gain=scores, stall=stall)
+        return replace(self, since_gain=scores, low_round=low_round, stall=stall)
 
 
 def curve_at(roster_of: Callable[[int], Roster | None], head: int, evenly: int = 1) -> Curve:

@@ -1,9 +1,12 @@
 """The alarm on the held-out loss: it follows jumps and no honest curve, and a long chain costs few reads."""
 
+import json
 import math
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import reduce
+from itertools import accumulate, pairwise
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -13,6 +16,9 @@ from swarm.chain.roster import Roster
 from swarm.chain.seat import Seat
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+
+RESULTS = Path(__file__).parents[3] / "benchmarks/results"
+REAL = json.loads((RESULTS / "faults/alarms.json").read_text())
 
 
 def roster(round_number: int, *losses: float | None, age: int = 0) -> Roster:
@@ -91,3 +97,40 @@ def test_a_peer_that_starts_finds_an_old_jump_in_few_records(fragments: int, dam
         assert jump is None
     else:
         assert jump is not None and damaged - fragments <= jump.good_round < damaged <= jump.round
+
+
+def alarms(points: Iterable[tuple[int, float]]) -> list[int]:
+    """The rounds in which an alarm begins."""
+    curves = accumulate(points, lambda before, point: before.with_loss(*point), initial=Curve())
+    return [now.round for was, now in pairwise(curves) if (now.jump or now.stall) and not (was.jump or was.stall)]
+
+
+def test_real_healthy_curves_raise_no_alarm_unless_their_batch_changes() -> None:
+    assert not any(alarms(each["points"]) for each in json.loads((RESULTS / "curves.json").read_text())["curves"])
+    assert not alarms(enumerate(REAL["before"] + REAL["after"]["steady"]))
+    assert len(alarms(enumerate(REAL["nights"]))) <= 2
+
+
+@pytest.mark.parametrize("fault", ["negated quarter", "noise", "no work", "tenfold rate"])
+def test_real_damage_raises_one_alarm_soon(fault: str) -> None:
+    (began,) = alarms(enumerate(REAL["before"] + REAL["after"][fault]))
+    assert 0 <= began - len(REAL["before"]) < 30
+
+
+def test_real_noise_does_not_hide_a_standstill() -> None:
+    losses = REAL["before"] + REAL["after"]["repeated text"]
+    (began,) = alarms(enumerate(losses + 10 * losses[-30:]))
+    assert began <= 1.3 * len(losses)
+
+
+@pytest.mark.parametrize(("swing", "most"), [(0.0, 0), (0.05, 1), (0.15, 2)])
+def test_ninety_days_with_a_daily_swing_raise_few_false_alarms_and_the_true_one(swing: float, most: int) -> None:
+    """Chinchilla's law for 1 B parameters and 38 M tokens a round. The loss stands still from day 90 on."""
+    random, day = Random(0), 288
+
+    def loss(number: int) -> float:
+        tokens = 38e6 * min(number + 1, 90 * day)
+        return 2.04 + 410.7 / tokens**0.28 + swing * (number % day > day / 3) + random.gauss(0.0, 0.005)
+
+    began = alarms((number, loss(number)) for number in range(0, 140 * day, 4))
+    assert sum(number < 90 * day for number in began) <= most and began[-1] > 90 * day
