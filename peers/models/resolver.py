@@ -202,9 +202,7 @@ class Hub:
 
             self.named = None if constants.HF_HUB_OFFLINE else self.named
 
-    def fetch(
-        self, patience_s: float, tell: Callable[[int], None], folder: CorpusFolder, count: Count = uncounted
-    ) -> list[str]:
+    def fetch(self, patience_s: float, tell: Count, folder: CorpusFolder, count: Count = uncounted) -> list[str]:
         """Unfinished files stay, for peers or for the next try. `tell` gets the bytes that are here, and may raise."""
         if (named := self.named) is None:
             return []

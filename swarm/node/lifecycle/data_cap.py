@@ -54,13 +54,12 @@ class DataCap:
         """Adds what a node carries until this is cancelled."""
         before_bytes = 0
         with self.counting(_OF_NODE) as add:
-            try:
-                while True:
+            while True:
+                try:
                     await asyncio.sleep(_LOOK_EVERY_S)
+                finally:
                     add(new_bytes := carried_bytes() - before_bytes)
                     before_bytes += new_bytes
-            finally:
-                add(carried_bytes() - before_bytes)
 
     @contextmanager
     def counting(self, name: str = _OF_HUB) -> Generator[Callable[[int], None]]:
