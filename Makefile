@@ -235,6 +235,9 @@ audits: setup #: four real trainers audit each other: their statistics, and the 
 	$(BIN)/python -m tests.lab.audits --out benchmarks/results/faults/audits.json
 	$(BIN)/python -m tests.lab.audit_power --out benchmarks/results/faults/audit-power.json
 
+alarms: setup #: real held-out curves, healthy and damaged, for the test of the loss's alarms
+	$(BIN)/python -m tests.lab.alarms --out benchmarks/results/faults/alarms.json
+
 lengths: setup #: the limits on owners' means, on real updates of an honest run whose roster and rate change
 	$(BIN)/python -m tests.lab.lengths --out benchmarks/results/faults/lengths.json
 
