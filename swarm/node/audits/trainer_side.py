@@ -80,7 +80,7 @@ def _levelled(values_n: Vector) -> Vector:
     lengths = np.sqrt(np.einsum("ij,ij->i", blocks, blocks))[:, None]
     if not np.isfinite(lengths).all():
         return np.zeros(blocks.size, np.float32)
-    return (blocks / np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)).ravel()
+    return np.divide(blocks, np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)).ravel()
 
 
 class AuditedTrainer(Protocol):

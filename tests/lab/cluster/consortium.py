@@ -197,7 +197,8 @@ def requeue() -> dict[str, Any]:
             ]
             say(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
         run.agree("set", "--inner-lr=0.001")
-        run.agree("rollback", "--round", other.happened(events.CheckpointSaved)[-1].round)
+        other.wait_for_round((saved := other.happened(events.CheckpointSaved)[-1].round) + 1)
+        run.agree("rollback", "--round", saved)
         gateway.wait_for(events.ChainSwitched)
         switched = len(gateway.happened(events.RoundCommitted))
         run.agree("finish", "--rounds=3")
