@@ -158,8 +158,9 @@ def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_
         check_one_chain(list(peers.values()))
 
 
+@pytest.mark.parametrize("finishes", [False, pytest.param(True, marks=LAB)])
 def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
-    older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    finishes: bool, older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stand_in = "tests/processes/stand_in.py"
     release_0_9, old_stand_in = install(RELEASE_0_9, older, stand_in), shlex.join(["python", str(older / stand_in)])
@@ -187,6 +188,12 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
             start(name)
             front = wait_for_updates(peers.values(), trainers)
             wait_for_leader(peers[SERVER], front)
+            if name == SERVER and finishes:
+                words = entrance_of(peers[SERVER])["invite"], "--identity", "run-founder.key", "--rounds", 2
+                last = done("run", "finish", *words)["last_round"]
+                ends = [peer.wait_for(events.RunEnded) for peer in peers.values()]
+                assert {(each.round, each.is_final) for each in ends} == {(last, True)}
+                return
             if name == SERVER:
                 observe([entrance_of(peers[SERVER])["invite"]], COMMAND, f"1 on 0.9, 2 on {growing.THIS}", telling=2)
         check_one_chain(list(peers.values()))
