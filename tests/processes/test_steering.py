@@ -58,7 +58,9 @@ def test_set_ban_and_finish(tmp_path: Path) -> None:
 def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path) -> None:
     """The volunteer has the built-in trainer."""
     for name, tokens in (("ada", ()), ("bo", ("--tokenizer", tmp_path / "ada/tokenizer"))):
-        done("corpus", "pack", write_data(tmp_path / f"text-{name}", name), "--out", tmp_path / name, *tokens)
+        text = write_data(tmp_path / f"text-{name}", name) / "text.txt"
+        text.write_text(20 * text.read_text())  # a shorter text holds nothing out
+        done("corpus", "pack", text.parent, "--out", tmp_path / name, *tokens)
     (tmp_path / "model.json").write_text(json.dumps(MODEL | {"max_position_embeddings": 256}))
     model = ("--config", tmp_path / "model.json", "--sequence-length", 32, "--round-seconds", 1)
     made = done("found", tmp_path / "run", "--name", "x", "--open", "--corpus", tmp_path / "ada", *model)
@@ -89,9 +91,9 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
 
         # The last record waits for the only trainer, which is off during the decay.
         assert volunteer.end(signal.SIGINT) == 0
-        last = done("run", "finish", *key, "--rounds", 60)["last_round"]
-        for number in range(last - 51, last, 10):
-            server.wait_for_round(number)
+        done("run", "set", *key, "--round-seconds", 60)
+        last = done("run", "finish", *key, "--rounds", 2)["last_round"]
+        server.wait_for(events.RoundEmpty, lambda event: event.round == last - 1)
         volunteer = start("volunteer", "join", invite)
         assert (volunteer.end(), server.end(signal.SIGTERM)) == (0, 0), volunteer.stderr
         assert [(each.round, each.is_final) for each in server.happened(events.FinalLoss)] == [(last - 1, True)]
