@@ -162,8 +162,7 @@ class HomeEnd(End):
         self._scale = network.scale
         self._link, self._far = network.links[local], network.links[remote]
         self._via = None if relay is None else network.links[relay]
-        is_dialled = self._link.host.is_dialable or self._far.host.is_dialable  # a punched lane has no stripes
-        self._way, self._latency_s = network.path(local, relay or remote, is_lane=is_bulk and is_dialled and not relay)
+        self._way, self._latency_s = network.path(local, relay or remote, is_lane=is_bulk and not relay)
         if relay is not None:
             onward, latency_s = network.path(relay, remote, is_lane=False)
             self._way += onward

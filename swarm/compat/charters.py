@@ -49,9 +49,9 @@ def least_release(charter: Charter) -> str:
     return stated_release(charter) or charter.needs
 
 
-def allows_scoring(charter: Charter) -> bool:
-    """Whether every peer of the run can read `run.scoring_seconds`."""
-    return not growing.is_newer(ONE_PROTOCOL, least_release(charter) or growing.FIRST)
+def scoring_rounds(charter: Charter) -> int:
+    """Rounds that a finish adds to score the final model: none if a peer may be unable to read `scoring_seconds`."""
+    return 0 if growing.is_newer(ONE_PROTOCOL, least_release(charter) or growing.FIRST) else 1
 
 
 def restart_ranks(charter: Charter) -> int:

@@ -13,7 +13,7 @@ from peers.terminal.figures import counted, in_time
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
-from swarm.compat.charters import allows_scoring
+from swarm.compat.charters import scoring_rounds
 from swarm.errors import UsageError
 from swarm.telemetry.warnings import HOW_TO_SCORE, earlier_was_better
 
@@ -56,7 +56,7 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     # The rounds count from the record that began the decay, so that the rate does not begin at its peak again.
     made = end.round - end.rules.finish_from + 1 if end.rules.finish_from else 0
     curve = steering.curve() if span and charter.data.corpora else None
-    is_scored = bool(span and charter.data.corpora) and allows_scoring(charter)  # in one more round, without updates
+    is_scored = bool(span and charter.data.corpora and scoring_rounds(charter))  # in one more round, without updates
     # Trainers may come only at night. A founder who has time for a long decay also has time to wait for one.
     decay_s = (span - 1) * _round_s(charter, end.round) if curve and curve.recent else 0
     wait_s = max(1, int(min(decay_s, _LONGEST_WAIT_S, (charter.run.expires - unix_s() - decay_s) / 2)))

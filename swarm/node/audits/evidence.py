@@ -36,8 +36,8 @@ _DECAY_COSINE = 0.7
 class Finding(NamedTuple):
     """The result of one audit for one peer."""
 
-    household: PeerId
-    """Stands for all peers at the auditor's address."""
+    household: frozenset[PeerId]
+    """The peers at the auditor's address."""
     t: float
     expected_t: float
     """That of an honest update with as many tokens, by the other peers of the audit; 0 if none of them has passed."""
@@ -55,7 +55,7 @@ def t_statistics(cosines_SP: NDArray[np.float64], rows: Sequence[int]) -> list[f
     return found
 
 
-def findings(household: PeerId, statistics: Sequence[float], tokens: Sequence[int]) -> list[Finding]:
+def findings(household: frozenset[PeerId], statistics: Sequence[float], tokens: Sequence[int]) -> list[Finding]:
     found: list[Finding] = []
     for peer, own in enumerate(statistics):
         # Each sequence is a smaller share of an update with more tokens.
@@ -98,7 +98,8 @@ def verdict(found: Sequence[Finding], before: Standing) -> Standing | None:
 
 
 def _by_several(test: Callable[[Sequence[Finding]], bool], found: Sequence[Finding]) -> bool:
-    return bool(found) and all(test([each for each in found if each.household != left.household]) for left in found)
+    rests = ([each for each in found if each.household.isdisjoint(left.household)] for left in found)
+    return bool(found) and all(map(test, rests))
 
 
 def _pass(found: Sequence[Finding]) -> bool:

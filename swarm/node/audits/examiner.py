@@ -216,10 +216,11 @@ class Examiner:
         sent_bytes = len(sample.tokens) * (run.part_bytes_total + run.encoded_bytes_total)
         return SHARE * min(sequences / wire.MAX_AUDITED_SEQUENCES, sent_bytes / audit_bytes(run, len(sample.chunks)))
 
-    def _household(self, roster: Roster, peer: PeerId) -> PeerId:
+    def _household(self, roster: Roster, peer: PeerId) -> frozenset[PeerId]:
         """Peers at this machine's own address are its owner's, and each of them counts for itself."""
-        site = roster.sites.get(peer)
-        return peer if site is None or site == roster.sites[self._ctx.me] else roster.peers[site]
+        if (site := roster.sites.get(peer)) == roster.sites.get(self._ctx.me):
+            return frozenset({peer})
+        return frozenset(other for other, its in roster.sites.items() if its == site)
 
     def _draw(self, sample: _Sample) -> tuple[PeerId, list[PeerId]] | None:
         """An auditor, and the peers for it. Fast trainers audit far more often, since their answers come sooner."""
@@ -227,16 +228,16 @@ class Examiner:
         waiting = [peer for peer in sample.whole() if cases[peer].waits_until <= roster.round]
         if not waiting or cases[waiting[0]].due_round > roster.round:
             return None
-        homes = {peer: self._household(roster, peer) for peer in roster.peers}
-        free = [peer for peer in sample.tokens if peer not in self._busy]
-        free = [peer for peer in free if homes[peer] != homes[waiting[0]] and cases[peer].rests_until <= roster.round]
-        heard = {each.household for each in cases[waiting[0]].found}
+        unfit = self._busy | self._household(roster, waiting[0])
+        free = [peer for peer in sample.tokens if peer not in unfit and cases[peer].rests_until <= roster.round]
+        heard = {peer for each in cases[waiting[0]].found for peer in each.household}
         # A peer that has missed a recent audit may be broken, and would waste this one.
         free = [peer for peer in free if not cases[peer].is_doubtful] or free
-        if not (free := [peer for peer in free if homes[peer] not in heard] or free):
+        if not (free := [peer for peer in free if peer not in heard] or free):
             return None
         auditor = self._random.choices(free, [sample.tokens[peer] ** 2 for peer in free])[0]
-        waiting = [peer for peer in waiting if homes[peer] != homes[auditor]]
+        home = self._household(roster, auditor)
+        waiting = [peer for peer in waiting if peer not in home]
         peers = waiting[: wire.MAX_AUDITED_PEERS - 1]
         # The last place goes to a peer that is likely to pass, since only then does a failure count.
         peers += sorted(waiting[len(peers) :], key=lambda peer: (cases[peer].is_doubtful, -self._standing(peer)))[:1]

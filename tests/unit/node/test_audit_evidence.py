@@ -39,6 +39,7 @@ def test_a_gradient_without_a_direction_agrees_with_nothing(value: float) -> Non
         ([("a", 9, 9)] * 9, None),
         ([("a", 9, 0), ("b", 4, 0)], Standing.CHECKED),
         ([("a", 0, 99)] * 9, None),
+        ([("ab", 0, 99), ("b", 0, 99)], None),
         ([("a", 0, 9), ("b", 1, 9)], Standing.FAILED),
         ([(name, 0, 0) for name in "abcdefgh"], None),
         ([("a", -99, 99), ("b", 2.9, 7)], None),
@@ -47,7 +48,7 @@ def test_a_gradient_without_a_direction_agrees_with_nothing(value: float) -> Non
     ],
 )
 def test_no_household_decides_alone(found: list[tuple[str, float, float]], standing: Standing | None) -> None:
-    assert verdict([Finding(*each) for each in found], Standing.UNCHECKED) is standing
+    assert verdict([Finding(frozenset(peers), *each) for peers, *each in found], Standing.UNCHECKED) is standing
 
 
 @pytest.mark.parametrize("slowest_t", [1.0, 3.0, 6.0, 12.0])
@@ -56,7 +57,7 @@ def test_an_honest_peer_does_not_fail_in_weeks_of_weak_or_strong_audits(slowest_
     random, found = Random(0), list[Finding]()
     for _ in range(2000):
         statistics = [random.gauss(slowest_t / math.sqrt(each)) for each in tokens]
-        found = [*found, findings(random.choice("abcdefgh"), statistics, tokens)[0]][-KEPT_FINDINGS:]
+        found = [*found, findings(frozenset(random.choice("abcdefgh")), statistics, tokens)[0]][-KEPT_FINDINGS:]
         standing = verdict(found, Standing.CHECKED)
         assert standing is not Standing.FAILED
         found = [] if standing else found
