@@ -15,7 +15,9 @@ def audited_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
     """The server, and the PCs."""
     (write_data(folder / "text", "ada") / "text.txt").write_text(text)
     done("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
-    with patch.dict(MODEL, hidden_size=64, intermediate_size=512):
+    # With the usual chunks so small a model has one, and the server sees no update unless it owns that.
+    chunks = patch("peers.founding.presets.usual_chunk_elements", return_value=16_384)
+    with chunks, patch.dict(MODEL, hidden_size=64, intermediate_size=512):
         run = Founded(folder, stack, "--corpus", folder / "packed", "--tokens", "1B", "--sequence-length", 64)
     return [run.bootstrap(), *(run.join(name) for name in ("ada", "bo", "cy", "di"))]
 
