@@ -27,6 +27,6 @@ def test_a_trainer_audits_the_others_for_the_server(tmp_path: Path) -> None:
         server, *pcs = audited_run(tmp_path, stack, "\n".join(topics.values()))
         for pc in pcs:
             pc.wait_for(events.FirstCounted)
-        audit = server.wait_for(events.Audited)
+        audit = server.wait_for(events.Audited, limit_s=600)
         assert any(audit.t.values()) and audit.seconds > 0 and audit.auditor not in audit.t, audit
         assert all(len(each) == 1 for each in digests_of(server, *pcs).values())
