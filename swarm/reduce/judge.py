@@ -52,6 +52,8 @@ _ENOUGH = 0.5
 """The others' agreement, summed over chunks, that it takes to call an update noise."""
 _KEPT = 0.95
 """Factor by which older evidence is reduced at each new chunk."""
+_NAMED_AT_ONCE = 32
+"""Times the limit. Honest owners reach nine times it in `bench home --rough`."""
 _MOST_PEERS = 10_000
 _CONTRADICT, _ARE_NOISE = "contradict all others", "are noise beside all others"
 """Faults of a peer's updates, as ends of sentences."""
@@ -282,9 +284,10 @@ class Judge:
 
         An honest owner's are that long for one pass over the fragments when many peers leave: it carries their loss.
         """
+        patience = 0 if times > _NAMED_AT_ONCE * most else self._patience
         if times <= 2 * most:
             self._long_since.pop(peer, None)
-        elif self._attempts >= self._long_since.setdefault(peer, self._attempts) + self._patience:
+        elif self._attempts >= self._long_since.setdefault(peer, self._attempts) + patience:
             self._long_since[peer] = math.inf
             self._say(f"an update of {peer} is {times:.3g} times as long as most: it counts as {most:g} times")
 

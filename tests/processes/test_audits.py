@@ -5,6 +5,8 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from unittest.mock import patch
 
+import pytest
+
 from swarm import events
 from tests.processes.papers import MODEL, write_data
 from tests.processes.processes import Peer, digests_of, done
@@ -22,6 +24,7 @@ def audited_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
     return [run.bootstrap(), *(run.join(name) for name in ("ada", "bo", "cy", "di"))]
 
 
+@pytest.mark.timeout(900)
 def test_a_trainer_audits_the_others_for_the_server(tmp_path: Path) -> None:
     with ExitStack() as stack:
         server, *pcs = audited_run(tmp_path, stack, "\n".join(topics.values()))

@@ -1,7 +1,7 @@
 """Made-up frames: a hypothesis strategy for every type that crosses the wire, derived from its fields."""
 
 from types import UnionType
-from typing import Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 from hypothesis import strategies as st
@@ -30,7 +30,7 @@ INTEGERS = st.integers(-(2**63), 2**64 - 1) | st.integers(0, 5)
 
 def of(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
     """Any value of a frame type, numbers at their extremes included."""
-    return st.builds(kind, **{name: _field(hint) for name, hint in get_type_hints(kind).items()})
+    return st.builds(kind, **{name: _field(hint) for name, hint in get_type_hints(kind, include_extras=True).items()})
 
 
 def _field(hint: object) -> st.SearchStrategy:
@@ -48,6 +48,9 @@ def _field(hint: object) -> st.SearchStrategy:
         return plain[hint]
     if get_origin(hint) in (Union, UnionType):
         return st.one_of(*(_field(part) for part in get_args(hint)))
+    if get_origin(hint) is Annotated:
+        kind, bounds = get_args(hint)
+        return {int: st.integers, float: st.floats}[kind](bounds.ge, bounds.le)
     if get_origin(hint) is Literal:
         return st.sampled_from(get_args(hint))
     if get_origin(hint) is tuple and Ellipsis not in get_args(hint):

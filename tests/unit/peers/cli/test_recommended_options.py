@@ -34,6 +34,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit.Comparison": ("found", "charter new"),
     "peers.models.lora.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
     "peers.tools.page.markup._join": ("page", "watch", "dashboard"),  # the page explains its line of `tapestry join`
+    "peers.tools.page.publishing.invite_of": ("watch", "dashboard"),  # they give no invite, and drop its warning
     "peers.tools.exit.write.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
     "peers.training.inner_optimizer._adamw_of_8_bits": (
