@@ -23,7 +23,7 @@ from peers.training.muon import Muon
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, cosines_with
+from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, cosines_with, levelled
 from swarm.vector.grid import Vector
 
 _VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4
@@ -136,7 +136,8 @@ class Learner:
             self._passes_left -= passes
             self._conduct.audited_tokens += round(_AUDIT_SLOWDOWN * passes * training.sequence_length)
             return passes * pass_s
-        directions_Pn, places, rows = audit.directions(self._run), audit.places(self._run), list[tuple[float, ...]]()
+        directions_Pn = np.stack([levelled(update_n) for update_n in audit.updates(self._run)])
+        places, rows = audit.places(self._run), list[tuple[float, ...]]()
         for tokens_BL in torch.tensor([list(data[: _LENGTH + 1]) for data in audit.sequences]).split(2 * _BATCH):
             gradients_BN = np.asarray(self._gradient(self._weights_N.expand(len(tokens_BL), -1), tokens_BL))
             rows += [cosines_with(directions_Pn, row) for row in np.hstack([gradients_BN[:, at] for at in places])]

@@ -2,16 +2,24 @@
 
 The gradients are of the trainer's present weights, so no base is loaded (`swarm.node.audits`).
 
-Shapes: P audited peers, n elements of their parts, L tokens.
+All text moves a few directions alike, and those would drown the trace of one sequence in an update. So gradients are
+whitened by the covariances of their rows and columns, in tiles as in Shampoo, and updates are orthogonalised.
+
+Shapes: P audited peers, n elements of their parts, L tokens, T tiles of R rows and C columns.
 """
 
+import math
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property
 from itertools import islice
+from typing import NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
+from torch.nn.functional import normalize, pad
 
 from peers.data.shards.provided import Start
 from peers.machine.device import NoMemoryError
@@ -20,9 +28,13 @@ from swarm.chain.run import Run
 from swarm.clock import process_s
 from swarm.diloco.buffers import vector_by_config
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, AuditFiles, cosines_with
+from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, AuditFiles, cosines_with, levelled
 from swarm.vector.flatten import TensorSpan, places
 from swarm.vector.grid import Vector
+
+_TILE, _DAMPING = 128, 0.01
+_COVARIANCE_PASSES = 16
+"""So many of an audit's sequences are passed twice, since keeping their gradients would take 270 MB."""
 
 
 class Auditing:
@@ -58,27 +70,91 @@ class Auditing:
             deque(islice(self._work, -(-self._step.rows // 2)), maxlen=0)
 
     def _passes(self, audit: Audit) -> Iterator[None]:
-        run, step, seconds, rows = self._run, self._step, 0.0, list[tuple[float, ...]]()
-        wanted, directions_Pn = audit.places(run), audit.directions(run)
-        spans = places(vector_by_config(step.model, run.charter.model)[0])
-        vocabulary = step.model.get_input_embeddings().num_embeddings
-        for data in audit.sequences:
+        step, rows, began_s = self._step, list[tuple[float, ...]](), process_s()
+        spans = places(vector_by_config(step.model, self._run.charter.model)[0])
+        pieces = [
+            _Piece(span, start - span.start, stop - span.start)
+            for place in audit.places(self._run)
+            for span in spans
+            if (start := max(span.start, place.start)) < (stop := min(span.stop, place.stop))
+        ]
+        directions_Pn = np.stack([_direction(pieces, update_n) for update_n in audit.updates(self._run)])
+        whitenings, first = [_Whitening() for _ in pieces], audit.sequences[:_COVARIANCE_PASSES]
+        vocabulary, seconds = step.model.get_input_embeddings().num_embeddings, process_s() - began_s
+        for number, data in enumerate(first + audit.sequences):
             yield
             torch.zeros((), device=step.device.kind).item()  # the device may still be at the last step
             began_s = process_s()
             tokens_L = np.frombuffer(data, f"<u{len(data) // (step.training.sequence_length + 1)}").astype(np.int64)
             # A false claim can name bytes that are no tokens.
             step.accumulator.backward(torch.from_numpy(tokens_L % vocabulary)[None])
-            rows.append(cosines_with(directions_Pn, np.concatenate([_gradient(spans, place) for place in wanted])))
+            pairs = zip(whitenings, map(_Piece.gradient, pieces), strict=True)
+            if number < len(first):
+                for whitening, gradient_TRC in pairs:
+                    whitening.add(gradient_TRC)
+            else:
+                rows.append(cosines_with(directions_Pn, _flat(whiten(gradient_TRC) for whiten, gradient_TRC in pairs)))
             seconds += process_s() - began_s
         self._files.keep_cosines(wire.Cosines(audit.opened.id, tuple(rows), seconds))
 
 
-def _gradient(spans: Sequence[TensorSpan], place: slice) -> Vector:
-    found_n = torch.zeros(place.stop - place.start)
-    for span in spans:
-        start, stop = max(span.start, place.start), min(span.stop, place.stop)
-        if start < stop and span.whole.grad is not None:
-            piece = span.whole.grad.reshape(-1)[start - span.start : stop - span.start]
-            found_n[start - place.start : stop - place.start] = piece.cpu()
-    return found_n.numpy()
+class _Piece(NamedTuple):
+    """The elements of a flattened tensor that lie in one chunk."""
+
+    span: TensorSpan
+    start: int
+    stop: int
+
+    def tiles(self, values_n: Tensor) -> Tensor:
+        """With zeros around the values."""
+        width = self.span.whole.shape[-1] if self.span.whole.ndim else 1
+        matrix = pad(values_n, (self.start % width, -self.stop % width)).view(-1, width)
+        rows, columns = (math.ceil(size / math.ceil(size / _TILE)) for size in matrix.shape)
+        matrix = pad(matrix, (0, -width % columns, 0, -len(matrix) % rows))
+        return matrix.unfold(0, rows, rows).unfold(1, columns, columns).flatten(0, 1)
+
+    def gradient(self) -> Tensor:
+        if (whole := self.span.whole.grad) is None:
+            return self.tiles(torch.zeros(self.stop - self.start))
+        return self.tiles(whole.reshape(-1)[self.start : self.stop].cpu().float())
+
+
+class _Whitening:
+    """Of one piece's gradients. All calls of `add` come first."""
+
+    def __init__(self) -> None:
+        self._rows_TRR = self._columns_TCC = torch.zeros(())
+
+    def add(self, gradient_TRC: Tensor) -> None:
+        unit_TRC = _unit(gradient_TRC)
+        self._rows_TRR = self._rows_TRR + unit_TRC @ unit_TRC.mT
+        self._columns_TCC = self._columns_TCC + unit_TRC.mT @ unit_TRC
+
+    @cached_property
+    def _factors(self) -> tuple[Tensor, Tensor]:
+        return _inverse_root(self._rows_TRR), _inverse_root(self._columns_TCC)
+
+    def __call__(self, gradient_TRC: Tensor) -> Tensor:
+        return self._factors[0] @ gradient_TRC @ self._factors[1]
+
+
+def _direction(pieces: Sequence[_Piece], update_n: Vector) -> Vector:
+    values = torch.from_numpy(update_n).split([piece.stop - piece.start for piece in pieces])
+    tiles = map(_unit, map(_Piece.tiles, pieces, values))
+    return levelled(_flat(_inverse_root(x_TRC @ x_TRC.mT) @ x_TRC for x_TRC in tiles))
+
+
+def _unit(x_TRC: Tensor) -> Tensor:
+    """Each tile at length 1; zeros for one that has overflowed."""
+    return normalize(x_TRC.flatten(1)).nan_to_num().view(x_TRC.shape)
+
+
+def _inverse_root(covariance_TCC: Tensor) -> Tensor:
+    """Up to a factor. In float32 the solver may not converge on the many equal eigenvalues of unused embeddings."""
+    values_TC, vectors_TCC = torch.linalg.eigh(covariance_TCC.double())
+    scales_TC = (normalize(values_TC.clamp(min=0), p=1) * values_TC.shape[1] + _DAMPING).rsqrt()
+    return (vectors_TCC * scales_TC[:, None]).float() @ vectors_TCC.mT.float()
+
+
+def _flat(tiles: Iterable[Tensor]) -> Vector:
+    return torch.cat([x_TRC.flatten() for x_TRC in tiles]).numpy()

@@ -59,22 +59,22 @@ class Audit(msgspec.Struct, frozen=True):
     def places(self, run: Run) -> list[slice]:
         return places_of(run, self.opened.round, self.opened.chunks)
 
-    def directions(self, run: Run) -> Vector:
-        """Each peer's parts as a row, for `cosines_with`."""
+    def updates(self, run: Run) -> Vector:
+        """Each peer's parts as a row."""
         ends = np.cumsum([place.stop - place.start for place in self.places(run)])
         found_Pn = np.empty((len(self.parts), ends[-1]), np.float32)
         for row_n, parts in zip(found_Pn, self.parts, strict=True):
             for piece_n, data in zip(np.split(row_n, ends[:-1]), parts, strict=True):
                 run.codec.decode_into(data, piece_n)
-        return np.stack([_levelled(row_n) for row_n in found_Pn])
+        return found_Pn
 
 
 def cosines_with(directions_Pn: Vector, gradient_n: Vector) -> tuple[float, ...]:
-    """Zeros for a gradient that is zero, or has overflowed."""
-    return tuple((directions_Pn @ _levelled(gradient_n)).clip(-1, 1).tolist())
+    """With `levelled` updates. Zeros for a gradient that is zero, or has overflowed."""
+    return tuple((directions_Pn @ levelled(gradient_n)).clip(-1, 1).tolist())
 
 
-def _levelled(values_n: Vector) -> Vector:
+def levelled(values_n: Vector) -> Vector:
     """At length 1, with blocks of equal length. Otherwise a few large rows that all text moves alike decide."""
     blocks = np.append(values_n, np.zeros(-values_n.size % _BLOCK, np.float32)).reshape(-1, _BLOCK)
     lengths = np.sqrt(np.einsum("ij,ij->i", blocks, blocks))[:, None]

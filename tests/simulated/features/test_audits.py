@@ -21,7 +21,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.audits import examiner
-from swarm.node.audits.trainer_side import Audit, cosines_with
+from swarm.node.audits.trainer_side import Audit, cosines_with, levelled
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
@@ -74,7 +74,8 @@ class Pc:
         return wire.Claim((wire.Sequences(TEXT.digest, 0, 1, tuple(self._starts(round_number))), *false), True)
 
     def give(self, audit: Audit) -> None:
-        directions_Pn, places = audit.directions(self._sim.run_info), np.r_[*audit.places(self._sim.run_info)]
+        directions_Pn = np.stack([levelled(update_n) for update_n in audit.updates(self._sim.run_info)])
+        places = np.r_[*audit.places(self._sim.run_info)]
         rows = [cosines_with(directions_Pn, gradient(int.from_bytes(data))[places]) for data in audit.sequences]
         spoilt = {"slanders": [(0.0, *row[1:]) for row in rows], "nan": [(math.nan,) * len(rows[0])] * len(rows)}
         if self.fault != "hangs":

@@ -63,7 +63,7 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
     places, updates = places_of(run, opened.round, opened.chunks), -np.diff(weights_RN[-3:], axis=0)
     parts = [tuple(bytes(run.codec.encode(update_N[at])) for at in places) for update_N in updates]
     files.give(Audit(opened, parts, [*(tokens_T[at : at + 33].tobytes() for at in starts), b"\xff" * 4 * 33]))
-    for _ in range(16):
+    for _ in range(20):
         assert files.cosines() == wire.Cosines(), "half a batch at a time"
         auditing.advance()
     (before,), (own,) = (t_statistics(one[:-1, None], [len(starts)]) for one in np.array(files.cosines().rows).T)
