@@ -57,8 +57,8 @@ class RoundFacts(msgspec.Struct, frozen=True):
     contributors: tuple[str, ...] = ()
     voters: int = 0
     attempt: int = 0
-    digests: frozenset[str] = frozenset()
-    """State digests that logs report. If there are several, or one differs from the record's, bases differ."""
+    digests: dict[str, float] = {}
+    """State digests that logs report, each with the time of its first report."""
     accepting: float | None = None
     """Voices for a candidate base that the members rejected; `rejecting` has those against it."""
     rejecting: float | None = None
@@ -76,6 +76,8 @@ class Facts(msgspec.Struct, frozen=True):
     remarks: dict[str, Remark] = {}
     parted: dict[int, int] = {}
     """For each chain, the last round that it shares with the chain followed before it."""
+    rollbacks: dict[int, tuple[float, int]] = {}
+    """By term: the time of the first report in a log, and the round that the run went back to."""
 
 
 def apply(facts: Facts, seen: Seen) -> Facts:
@@ -133,7 +135,8 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             return _with_part(facts, event.round, peer, RoundPart(at=at, reduce_s=event.reduce_s))
         case events.RoundCommitted() | events.RoundRejected():
             known = facts.rounds.get(event.round, RoundFacts())
-            facts = _with_round(facts, event.round, replace(known, digests=known.digests | {event.state_digest}))
+            first = {event.state_digest: min(at, known.digests.get(event.state_digest, at))}
+            facts = _with_round(facts, event.round, replace(known, digests=known.digests | first))
             facts = _raised(facts, event.round, peers=event.peers, attempt=event.attempt)
             if isinstance(event, events.RoundCommitted):
                 facts = _raised(facts, event.round, contributors=event.trained, voters=event.voters)
@@ -141,6 +144,9 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
                 facts = _raised(facts, event.round, accepting=event.accepting, rejecting=event.rejecting)
             facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
             return _with_peer(facts, peer, at, round=event.round, phase="training")
+        case events.RolledBack():
+            rollback = min((at, event.round), facts.rollbacks.get(event.term, (at, event.round)))
+            return _with_peer(replace(facts, rollbacks=facts.rollbacks | {event.term: rollback}), peer, at)
         case events.StateReady():
             return _with_peer(facts, peer, at, round=event.round)
         case events.CaughtUp():
@@ -269,6 +275,12 @@ def record_of(facts: Facts, number: int) -> Decided | None:
     if known is None or any(chain > known.chain and number > last for chain, last in facts.parted.items()):
         return None
     return known
+
+
+def reported_digests(facts: Facts, number: int) -> set[str]:
+    """The state digests of a round in logs, without those that a rollback has taken back."""
+    since = max((at for at, last in facts.rollbacks.values() if last < number), default=-math.inf)
+    return {digest for digest, at in facts.rounds[number].digests.items() if at >= since}
 
 
 def value_of(peer: PeerFacts, name: str, kind: type[T], default: D) -> T | D:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from swarm.telemetry.facts import Facts, PeerFacts, RoundFacts, record_of, value_of
+from swarm.telemetry.facts import Facts, PeerFacts, RoundFacts, record_of, reported_digests, value_of
 from swarm.telemetry.seen import RoundPart, RunSeen
 
 SHOWN_ROUNDS = 120
@@ -227,7 +227,9 @@ def _round_rows(facts: Facts, regions_of: dict[str, str]) -> Iterable[RoundRow]:
         parts = each.parts.values()
         inside, across = _sent_in(number, each, before)
         record = record_of(facts, number)
-        digests = each.digests if record is None else each.digests | {record.state_digest}
+        digests = reported_digests(facts, number) | (set[str]() if record is None else {record.state_digest})
+        if each.digests and not digests:  # rolled back, and not yet made again
+            continue
         held_out = [part.held_out for part in parts if part.held_out is not None]
         yield RoundRow(
             round=number,

@@ -152,6 +152,15 @@ def test_bases_that_differ_are_shown() -> None:
     assert [row.round for row in rounds if row.apart] == [3]
 
 
+def test_rounds_that_are_made_again_after_a_rollback_do_not_differ() -> None:
+    old = next(each for each in story() if isinstance(each.event, events.RoundCommitted) and each.event.round == 3)
+    back = replace(old, at=NOW_S, event=events.RolledBack(term=1, round=2, undone=ROUNDS - 2, founders=()))
+    new, other = (replace(old, at=NOW_S + 1, event=replace(old.event, state_digest=each * 64)) for each in "ef")
+    seen = _view([new, back, *story()])
+    assert (seen.head, seen.state_digest) == (3, "e" * 64) and not any(row.apart for row in seen.rounds)
+    assert _view([*story(), back, new, other]).rounds[-1].apart
+
+
 def test_rounds_of_a_chain_that_was_left_are_void() -> None:
     """Rounds before the fork stay. Those after it are the other chain's, however few they are."""
     old = [_decided(number) for number in range(1, 6)]
