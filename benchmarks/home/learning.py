@@ -23,7 +23,7 @@ from peers.training.muon import Muon
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, cosines_with, levelled
+from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit
 from swarm.vector.grid import Vector
 
 _VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4
@@ -136,11 +136,12 @@ class Learner:
             self._passes_left -= passes
             self._conduct.audited_tokens += round(_AUDIT_SLOWDOWN * passes * training.sequence_length)
             return passes * pass_s
-        directions_Pn = np.stack([levelled(update_n) for update_n in audit.updates(self._run)])
+        directions_Pn = np.stack([_levelled(update_n) for update_n in audit.updates(self._run)])
         places, rows = audit.places(self._run), list[tuple[float, ...]]()
         for tokens_BL in torch.tensor([list(data[: _LENGTH + 1]) for data in audit.sequences]).split(2 * _BATCH):
             gradients_BN = np.asarray(self._gradient(self._weights_N.expand(len(tokens_BL), -1), tokens_BL))
-            rows += [cosines_with(directions_Pn, row) for row in np.hstack([gradients_BN[:, at] for at in places])]
+            for gradient_n in np.hstack([gradients_BN[:, at] for at in places]):
+                rows.append(tuple((directions_Pn @ _levelled(gradient_n)).clip(-1, 1).tolist()))
         self._audit, self._cosines = None, wire.Cosines(audit.opened.id, tuple(rows), len(rows) * pass_s)
         return 0.0
 
@@ -180,3 +181,10 @@ class Learner:
                 # An update grows with about the root of its steps.
                 optimizer.param_groups[0]["lr"] = rate * math.sqrt(real_steps / len(tokens_SBL))
                 optimizer.step()
+
+
+def _levelled(values_n: Vector) -> Vector:
+    """At length 1, with blocks of equal length: a cheap stand-in for the whitening of `peers.training.auditing`."""
+    blocks = values_n.reshape(-1, 128)
+    lengths = np.sqrt(np.einsum("ij,ij->i", blocks, blocks))[:, None]
+    return np.divide(blocks, np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)).ravel()

@@ -28,7 +28,7 @@ from swarm.chain.run import Run
 from swarm.clock import process_s
 from swarm.diloco.buffers import vector_by_config
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, AuditFiles, cosines_with, levelled
+from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, AuditFiles
 from swarm.vector.flatten import TensorSpan, places
 from swarm.vector.grid import Vector
 
@@ -78,7 +78,7 @@ class Auditing:
             for span in spans
             if (start := max(span.start, place.start)) < (stop := min(span.stop, place.stop))
         ]
-        directions_Pn = np.stack([_direction(pieces, update_n) for update_n in audit.updates(self._run)])
+        directions_Pn = torch.stack([_direction(pieces, update_n) for update_n in audit.updates(self._run)])
         whitenings, first = [_Whitening() for _ in pieces], audit.sequences[:_COVARIANCE_PASSES]
         vocabulary, seconds = step.model.get_input_embeddings().num_embeddings, process_s() - began_s
         for number, data in enumerate(first + audit.sequences):
@@ -93,7 +93,8 @@ class Auditing:
                 for whitening, gradient_TRC in pairs:
                     whitening.add(gradient_TRC)
             else:
-                rows.append(cosines_with(directions_Pn, _flat(whiten(gradient_TRC) for whiten, gradient_TRC in pairs)))
+                gradient_n = _unit_vector(whiten(gradient_TRC) for whiten, gradient_TRC in pairs)
+                rows.append(tuple((directions_Pn @ gradient_n).clamp(-1, 1).tolist()))
             seconds += process_s() - began_s
         self._files.keep_cosines(wire.Cosines(audit.opened.id, tuple(rows), seconds))
 
@@ -138,15 +139,15 @@ class _Whitening:
         return self._factors[0] @ gradient_TRC @ self._factors[1]
 
 
-def _direction(pieces: Sequence[_Piece], update_n: Vector) -> Vector:
+def _direction(pieces: Sequence[_Piece], update_n: Vector) -> Tensor:
     values = torch.from_numpy(update_n).split([piece.stop - piece.start for piece in pieces])
     tiles = map(_unit, map(_Piece.tiles, pieces, values))
-    return levelled(_flat(_inverse_root(x_TRC @ x_TRC.mT) @ x_TRC for x_TRC in tiles))
+    return _unit_vector(_inverse_root(x_TRC @ x_TRC.mT) @ x_TRC for x_TRC in tiles)
 
 
 def _unit(x_TRC: Tensor) -> Tensor:
     """Each tile at length 1; zeros for one that has overflowed."""
-    return normalize(x_TRC.flatten(1)).nan_to_num().view(x_TRC.shape)
+    return normalize(x_TRC.flatten(1)).nan_to_num_().view(x_TRC.shape)
 
 
 def _inverse_root(covariance_TCC: Tensor) -> Tensor:
@@ -156,5 +157,7 @@ def _inverse_root(covariance_TCC: Tensor) -> Tensor:
     return (vectors_TCC * scales_TC[:, None]).float() @ vectors_TCC.mT.float()
 
 
-def _flat(tiles: Iterable[Tensor]) -> Vector:
-    return torch.cat([x_TRC.flatten() for x_TRC in tiles]).numpy()
+def _unit_vector(tiles: Iterable[Tensor]) -> Tensor:
+    """Each tile weighs by its number of elements."""
+    whole_n = torch.cat([_unit(x_TRC).mul_(x_TRC[0].numel() ** 0.5).flatten() for x_TRC in tiles])
+    return normalize(whole_n, dim=0, out=whole_n)

@@ -30,7 +30,7 @@ MOST_CLAIMED = 16_384
 """Sequences of one round."""
 AUDITED_ELEMENTS = 2**22
 TRANSFER_LIMIT_S = 120.0
-_MOST_ROUNDS, _BLOCK = 8, 128
+_MOST_ROUNDS = 8
 Request = wire.GetClaim | wire.OpenAudit | wire.GetCosines
 
 
@@ -67,20 +67,6 @@ class Audit(msgspec.Struct, frozen=True):
             for piece_n, data in zip(np.split(row_n, ends[:-1]), parts, strict=True):
                 run.codec.decode_into(data, piece_n)
         return found_Pn
-
-
-def cosines_with(directions_Pn: Vector, gradient_n: Vector) -> tuple[float, ...]:
-    """With `levelled` updates. Zeros for a gradient that is zero, or has overflowed."""
-    return tuple((directions_Pn @ levelled(gradient_n)).clip(-1, 1).tolist())
-
-
-def levelled(values_n: Vector) -> Vector:
-    """At length 1, with blocks of equal length. Otherwise a few large rows that all text moves alike decide."""
-    blocks = np.append(values_n, np.zeros(-values_n.size % _BLOCK, np.float32)).reshape(-1, _BLOCK)
-    lengths = np.sqrt(np.einsum("ij,ij->i", blocks, blocks))[:, None]
-    if not np.isfinite(lengths).all():
-        return np.zeros(blocks.size, np.float32)
-    return np.divide(blocks, np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)).ravel()
 
 
 class AuditedTrainer(Protocol):

@@ -21,7 +21,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.audits import examiner
-from swarm.node.audits.trainer_side import Audit, cosines_with, levelled
+from swarm.node.audits.trainer_side import Audit
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
@@ -36,6 +36,10 @@ def charter() -> Charter:
     made = replace(made, training=replace(made.training, sequence_length=LENGTH), data=Data(corpora=(TEXT,)))
     weights, quorum = Weights(policy="tokens", audited=True), Quorum(kind="committee", spread=True)
     return stated(replace(made, weights=weights, quorum=quorum))
+
+
+def unit(x_n: np.ndarray) -> np.ndarray:
+    return x_n / (np.linalg.norm(x_n) or 1)
 
 
 def gradient(start: int) -> np.ndarray:
@@ -74,9 +78,11 @@ class Pc:
         return wire.Claim((wire.Sequences(TEXT.digest, 0, 1, tuple(self._starts(round_number))), *false), True)
 
     def give(self, audit: Audit) -> None:
-        directions_Pn = np.stack([levelled(update_n) for update_n in audit.updates(self._sim.run_info)])
+        directions_Pn = np.stack([unit(update_n) for update_n in audit.updates(self._sim.run_info)])
         places = np.r_[*audit.places(self._sim.run_info)]
-        rows = [cosines_with(directions_Pn, gradient(int.from_bytes(data))[places]) for data in audit.sequences]
+        rows = [
+            tuple((directions_Pn @ unit(gradient(int.from_bytes(data))[places])).tolist()) for data in audit.sequences
+        ]
         spoilt = {"slanders": [(0.0, *row[1:]) for row in rows], "nan": [(math.nan,) * len(rows[0])] * len(rows)}
         if self.fault != "hangs":
             self._answer = wire.Cosines(audit.opened.id, tuple((spoilt | {"torn": rows[1:]}).get(self.fault, rows)))

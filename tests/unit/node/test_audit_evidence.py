@@ -14,7 +14,7 @@ from swarm.chain.seat import Standing, Verdict, newest_verdicts, pack_verdicts
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.node.audits.evidence import KEPT_FINDINGS, Finding, findings, t_statistics, verdict
-from swarm.node.audits.trainer_side import AuditFiles, cosines_with
+from swarm.node.audits.trainer_side import AuditFiles
 
 
 def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> None:
@@ -26,11 +26,6 @@ def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> N
 @pytest.mark.parametrize("value", [0.0, 1.0, 1e-300])
 def test_constant_cosines_pass_nobody(value: float) -> None:
     assert max(map(abs, t_statistics(np.full((128, 2), value), [64, 64]))) < 0.1
-
-
-@pytest.mark.parametrize("value", [0.0, math.inf, math.nan, 1e30])
-def test_a_gradient_without_a_direction_agrees_with_nothing(value: float) -> None:
-    assert cosines_with(np.ones((2, 256), np.float32), np.full(200, value, np.float32)) == (0, 0)
 
 
 @pytest.mark.parametrize(

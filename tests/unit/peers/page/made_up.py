@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from peers.tools.page.figures import Figures, State, figures_of
 from peers.tools.page.sums import Credit, Point, Records, Rollback, Round, Share, Sums
 from swarm.chain.run import Run
+from swarm.chain.seat import Standing
 from swarm.charter.countries import all_codes
-from swarm.charter.manifest import RateDecay, RunTable
+from swarm.charter.manifest import RateDecay, RunTable, Weights
 from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId, peer_id_of
 from swarm.net import wire
@@ -97,14 +98,14 @@ def figures(
     state: State = "training",
     is_damaged: bool = False,
 ) -> Figures:
-    """A run in its 38th day. A damaged one was rolled back once, and its loss has just jumped again."""
+    """A run in its 38th day. A damaged one was rolled back, its loss has jumped again, and a peer fails audits."""
     draw, codes, per_round = random.Random(0), ("US", "DE", "IN", "BR", "JP", "GB", "ZZ", *all_codes()), 2_000_000
     charter = replace(
         clocked(make_charter(1, elements=3000), 300.0),
         run=RunTable(name=run_name, created=CREATED_S, expires=CREATED_S + 90 * DAY_S),
         lr_decay=RateDecay(tokens=120 * 10**9),
     )
-    run = Run(charter)
+    run = Run(replace(charter, weights=Weights(audited=True)))
     sums = Sums(run.id)
     sums.now.round = sums.now.trained_round = rounds
     sums.now.tokens, sums.now.digest = rounds * per_round, hashlib.sha256(b"record").digest() if rounds else b""
@@ -120,7 +121,11 @@ def figures(
     for number in range(peers):
         peer, name = peer_id(number), names[number] if number < len(names) else f"pc-{number}" * (number % 5 != 4)
         tokens, last = int(sums.now.tokens / (number + 3) / whole), rounds - (number % 3 == 2)
-        sums.now.credit[peer] = Credit(tokens, max(1, rounds * 9 // (number + 9)), last, "open", "")
+        standing = {3: Standing.UNCHECKED, 6: Standing.FAILED if is_damaged else Standing.CHECKED}.get(
+            number, Standing.CHECKED
+        )
+        audits = {"checked_tokens": tokens * 95 // 100 * bool(standing), "standing": standing}
+        sums.now.credit[peer] = Credit(tokens, max(1, rounds * 9 // (number + 9)), last, "open", "", **audits)
         stated[peer] = wire.Name(run.id, name, codes[int(draw.paretovariate(0.5) - 1) % len(codes)], 0)
     invite = encode(Invite(run.id, (f"/ip4/203.0.113.7/tcp/31337/p2p/{peer_id(0)}",)))
     return figures_of(sums, run.rules, stated, state=state, invite=invite, now_s=CREATED_S + 37.5 * DAY_S)

@@ -1,6 +1,7 @@
 """The built-in trainer claims the very sequences of its steps, and its gradients tell them from other text."""
 
 import json
+from collections import deque
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -70,3 +71,19 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
     assert before < PASSING_T < own and files.cosines().seconds > 0
     gather(named_parameters(model), weights_RN[0])
     assert np.array_equal(weights_RN[0], weights_RN[-1])
+
+
+@pytest.mark.parametrize("value", [0.0, np.inf, np.nan])
+def test_gradients_that_are_zero_or_have_overflowed_give_cosines_of_zero(tmp_path: Path, value: float) -> None:
+    """The widths and chunks are uneven, so that tiles are padded."""
+    model = model_for(json.dumps(MODEL | {"intermediate_size": 259}))
+    run = Run(
+        replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
+    )
+    auditing = Auditing(run, InnerStep(model, TRAINING, probe()), files := AuditFiles(tmp_path), deque())
+    for parameter in model.parameters():
+        parameter.register_hook(lambda gradient: torch.full_like(gradient, value))
+    parts = tuple(bytes(run.codec.encode(np.ones(at.stop - at.start, np.float32))) for at in places_of(run, 1, (0, 1)))
+    files.give(Audit(wire.OpenAudit(7, 1, (0, 1), 1, 1), [parts], [bytes(33)]))
+    auditing.advance()
+    assert files.cosines().rows == ((0.0,),)

@@ -1,6 +1,7 @@
 """The page's figures in `watch` and the dashboard."""
 
 import asyncio
+import re
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -41,6 +42,14 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
     assert "round 4 was better" in as_text(scene.view, "run")
     scene.take(Decided(round=901, attempt=1, leader="", seats=(), votes=(), voters=1, state_digest=""))
     assert scene.view.remarks == ("the observer's",)
+
+
+def test_checked_credit_and_failed_audits_are_shown() -> None:
+    shown = figures(8, 900, is_damaged=True)
+    labels = re.findall(r"<small>([^<]*)</small><td class=share>", files_of(shown)[INDEX].decode())
+    assert (labels[3], labels[6]) == ("unchecked", "fails audits") and labels[0] in ("94 % checked", "95 % checked")
+    (alarm,) = (each for each in scene_of(shown).view.remarks if "audits" in each)
+    assert alarm.startswith("alarm:") and shown.credit[6].peer[-8:] in alarm
 
 
 def test_the_terminal_shows_names_as_text_and_hides_what_the_run_does_not_use(tmp_path: Path) -> None:
