@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from benchmarks.home.links import HostLink
 from swarm.chain.records import Decided
+from swarm.chain.seat import Standing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import ReducePlan
@@ -50,7 +51,7 @@ class Round:
     tokens: float
     """An update counts by the share of the chunks that hold it. PCs with a fault are left out."""
     claims: tuple[int, ...]
-    """The tokens that its seats state, which the rate's schedule follows."""
+    """The tokens that the rate's schedule follows: those of all seats that have not failed their audits."""
     dialable: int
     owner_share: float
     leader_bytes: float
@@ -100,12 +101,15 @@ class Log:
         chunks = len(value.contributors)
         owned = Counter(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks)) if plan else Counter()
         honest = [seat for seat in held if not self.links[roster.peers[seat]].host.fault]
+        failed = {peer for peer, standing in roster.standing.items() if standing is Standing.FAILED}
         self._rounds[decided.digest] = Round(
             at_s=now_s,
             roster_s=roster_s or now_s,
-            counted=len(held),
+            counted=sum(roster.peers[seat] not in failed for seat in held),
             tokens=sum(roster.seats[seat].tokens * held[seat] / chunks for seat in honest),
-            claims=tuple(seat.tokens for seat in roster.seats if seat.contributes and seat.tokens),
+            claims=tuple(
+                one.tokens for one in roster.seats if one.contributes and one.tokens and one.peer not in failed
+            ),
             dialable=sum(seat.dialable for seat in roster.seats),
             owner_share=max(owned.values(), default=0) / chunks,
             leader_bytes=self._sent_bytes[leader] - before[leader],
