@@ -4,7 +4,7 @@ An update agrees more with the gradients of the sequences that it was trained on
 the same shards. For any other vector the two kinds are alike, so its t statistic is about a standard normal one.
 
 A low t alone proves nothing: the auditor may be broken, or the test too weak for this model and text. It counts against
-a peer only as far as other peers have passed the same audit.
+a peer only as far as other peers have done better in the same audit.
 
 Shapes: S sequences, P peers.
 """
@@ -25,7 +25,7 @@ from swarm.vector.grid import Vector, squares
 
 SEQUENCES = 32
 """Controls for each peer in an audit. It gets as many claimed sequences, if its update has so many."""
-PASSING_T = 3.0
+PASSING_T, _LUCK = 3.0, 1.5
 _FAILING_SHARE, _LEAST_EXPECTED_T = 0.2, 6.0
 """A peer fails with less than this share of the t that the other peers let expect, if that is at least so high."""
 KEPT_FINDINGS = 16
@@ -40,7 +40,7 @@ class Finding(NamedTuple):
     """The peers at the auditor's address."""
     t: float
     expected_t: float
-    """That of an honest update with as many tokens, by the other peers of the audit; 0 if none of them has passed."""
+    """That of an honest update with as many tokens, by the other peers of the audit."""
 
 
 def t_statistics(cosines_SP: NDArray[np.float64], rows: Sequence[int]) -> list[float]:
@@ -59,12 +59,13 @@ def findings(household: frozenset[PeerId], statistics: Sequence[float], tokens: 
     found: list[Finding] = []
     for peer, own in enumerate(statistics):
         # Each sequence is a smaller share of an update with more tokens.
-        expected = [
-            t * math.sqrt(min(1.0, tokens[other] / tokens[peer]))
-            for other, t in enumerate(statistics)
-            if other != peer and t > PASSING_T
-        ]
-        found.append(Finding(household, own, median_low(expected or [0.0])))
+        others = [(t, math.sqrt(min(1.0, each / tokens[peer]))) for t, each in zip(statistics, tokens, strict=True)]
+        del others[peer]
+        clear = [t * scale for t, scale in others if t > PASSING_T + _LUCK]
+        # Without a clear pass the best t is probably lucky, and an honest peer could not live up to it.
+        second_best = sorted([0.0, 0.0, *(t * scale for t, scale in others)])[-2]
+        cautious = max([second_best, *((t - _LUCK) * scale for t, scale in others)])
+        found.append(Finding(household, own, median_low(clear or [cautious])))
     return found
 
 

@@ -58,6 +58,26 @@ def test_an_honest_peer_does_not_fail_in_weeks_of_weak_or_strong_audits(slowest_
         found = [] if standing else found
 
 
+def test_the_luck_of_others_in_weak_audits_fails_nobody() -> None:
+    found = [findings(frozenset(name), [0.5, 3.4, 1.0, 0.5], [1] * 4)[0] for name in "abcdefgh"]
+    assert verdict(found, Standing.CHECKED) is None
+
+
+@pytest.mark.parametrize(("t", "to_pass", "to_fail"), [(4, 2, 5), (2, 5, 13)])
+def test_the_median_number_of_audits_for_a_verdict(t: float, to_pass: int, to_fail: int) -> None:
+    random = Random(0)
+
+    def audits(own_t: float, wanted: Standing) -> int:
+        found = list[Finding]()
+        while verdict(found[-KEPT_FINDINGS:], Standing.UNCHECKED) is not wanted:
+            statistics = [random.gauss(each) for each in (own_t, t, t, t)]
+            found.append(findings(frozenset(random.choice("abcdefgh")), statistics, [1] * 4)[0])
+        return len(found)
+
+    assert np.median([audits(t, Standing.CHECKED) for _ in range(200)]) <= to_pass
+    assert np.median([audits(0, Standing.FAILED) for _ in range(200)]) <= to_fail
+
+
 def test_a_copy_fails_and_its_author_passes() -> None:
     cosines_S = np.random.default_rng(0).normal(size=128) + 2 * (np.arange(128) // 32 == 1)
     author, copier = t_statistics(np.column_stack([cosines_S] * 2), [64, 64])
