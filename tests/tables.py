@@ -515,6 +515,14 @@ def lengths() -> Rows:
     yield f"{made['parameters'] / 1e6:.1f} M parameters, {made['steps']:,} inner steps. Source: {_origin(name)}."
 
 
+def audit_power() -> Rows:
+    yield "model", "parameters", "sequences in the updates", "t", "t of a copy"
+    for row in _read(name := "faults/audit-power.json")["rows"]:
+        lists = ("; ".join(f"{each:,}" for each in row[field]) for field in ("sequences", "t"))
+        yield row["model"], f"{row['parameters'] / 1e6:.1f} M", *lists, row["t_of_a_copy"]
+    yield f"Source: {_origin(name)}."
+
+
 def agreements() -> Rows:
     models = _read(name := "faults/lengths.json")["models"]
     yield "mean", *(f"{one['parameters'] / 1e6:.1f} M: {what}" for one in models for what in ("agreement", "refused"))

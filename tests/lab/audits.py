@@ -1,7 +1,7 @@
 """Four real trainers audit each other on fortunes in three languages: `python -m tests.lab.audits`. Needs `apt-get`.
 
-Fails if an honest trainer fails, or if audits take more than 3 % of the trainers' time or of all bytes. The first two
-audits of a server are not paid for, and are listed apart.
+It ends at the first verdict after four audits. It fails if an honest trainer fails, if none passes, or if audits take
+more than 3 % of the trainers' time or of all bytes. A server's first two audits are outside its budget.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from tests.summary import write_summary
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps the text")
-    parser.add_argument("--minutes", type=float, default=8)
+    parser.add_argument("--minutes", type=float, default=45, help="at most")
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
@@ -35,9 +35,13 @@ def main() -> int:
         for pc in pcs:
             pc.wait_for(events.FirstCounted)
         before, began_s = server.happened(events.BytesOut)[-1].by_kind, time.monotonic()
-        while (took_s := time.monotonic() - began_s) < 60 * given.minutes:
+        while time.monotonic() - began_s < 60 * given.minutes:
             server.wait_for_round(server.round + 5)
-            print(f"round {server.round}:", *server.happened(events.Audited)[-1:], flush=True)
+            audits = server.happened(events.Audited)
+            print(f"round {server.round}:", *(list(each.t.values()) for each in audits), flush=True)
+            if len(audits) >= 4 and any(each.round < server.round for each in server.happened(events.AuditVerdict)):
+                break
+        took_s = time.monotonic() - began_s
         done("page", folder / "server", "--out", folder / "page")
         credit = json.loads((folder / "page" / "credit.json").read_text())["credit"]
         audits, sent = (
@@ -47,6 +51,7 @@ def main() -> int:
         audit_bytes = sent[0]["audited"] + sent[0]["corpus"] - before["corpus"]
         figures = {
             "rounds": server.round,
+            "trainers_s": len(pcs) * took_s,
             "t": [list(each.t.values()) for each in audits],
             "failed": sum(not each.has_passed for each in server.happened(events.AuditVerdict)),
             "checked_on_the_page": sum(each["checked_tokens"] > 0 for each in credit),
@@ -56,7 +61,8 @@ def main() -> int:
         }
     print(figures)
     write_summary(given.out, machine, "python -m tests.lab.audits", figures)
-    return int(figures["failed"] or max(figures["time_share"], figures["bytes_share"]) > 0.03)
+    cost = max(figures["time_share"], figures["bytes_share"])
+    return int(figures["failed"] or not figures["checked_on_the_page"] or cost > 0.03)
 
 
 if __name__ == "__main__":
