@@ -139,6 +139,8 @@ class MeanChecks:
         self.suspects = Suspects(replica.run.id, peer.sink)
         self._last: Inspector | None = None
         """The inspector of the latest roster, which has measured most results already."""
+        self._useless: dict[int, set[PeerId]] = {}
+        """For the last two rounds, the peers whose updates were of no use."""
 
     def on_record(self) -> Lengths:
         """The summary in the last record."""
@@ -195,12 +197,14 @@ class MeanChecks:
             raise ProtocolError("a value with other lengths than its results have")
 
     def _say(self, value: Value, roster: Roster, at_limit: int) -> None:
-        """Warns of updates that owners had to scale down, and of a round in which many updates were of no use."""
+        """Warns of updates that owners had to scale down, and of many peers whose updates stay of no use."""
         if at_limit:
             self._peer.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
         givers = {seat.peer for seat in roster.seats if seat.contributes}
-        idle = sorted(givers - helpers(roster, value.contributors))
-        if len(idle) > max(1, _MANY * len(givers)):
+        # One round says nothing: PCs that are switched off together miss their last one.
+        before, now = self._useless.get(value.round - 1, set()), givers - helpers(roster, value.contributors)
+        self._useless = {value.round - 1: before, value.round: now}
+        if len(idle := sorted(before & now)) > max(1, _MANY * len(givers)):
             self._peer.warn(warnings.of_no_use(value.round, idle, len(givers)))
 
 
