@@ -1,4 +1,4 @@
-"""Decides what a server tells the founder's hook: alarms, pauses, the coming decay and the finish."""
+"""Decides what a server tells the founder's hook: alarms, pauses, the coming decay or expiry, and the finish."""
 
 import asyncio
 import math
@@ -20,7 +20,9 @@ _LOOK_EVERY_S = 10.0
 _PAUSED_ROUNDS, _LEAST_PAUSE_S = 3, 600.0
 _REPEAT_AFTER_S = 3600.0
 _DECAY_NOTICE_S, _DECAY_NOTICE_SHARE = 86_400.0, 0.9
-Kind = Literal["started", "alarm", "recovered", "paused", "resumed", "decay", "finished"]
+_EXPIRY_NOTICE_SHARES = (0.15, 0.02)
+"""Of the charter's lifetime."""
+Kind = Literal["started", "alarm", "recovered", "paused", "resumed", "decay", "expiry", "finished"]
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,7 @@ class Notices:
 
     async def watch(self, engine: Engine) -> None:
         self._tell("started", f"the server has started at round {engine.head.round}")
-        await first_of(self._watch_pauses(engine), self._watch_decay(engine))
+        await first_of(self._watch_pauses(engine), self._watch_decay(engine), self._watch_expiry(engine))
 
     async def _watch_pauses(self, engine: Engine) -> None:
         digest, changed_s, last_s, is_paused = engine.head.state_digest, monotonic_s(), 0.0, False
@@ -94,6 +96,19 @@ class Notices:
                 )
                 more = f" of {decay.tokens:,} planned. `tapestry run set --tokens N` plans more" if decay.tokens else ""
                 self._tell("decay", f"the learning rate's decay {when}: round {number} has {tokens:,} tokens{more}")
+            await asyncio.sleep(_LOOK_EVERY_S)
+
+    async def _watch_expiry(self, engine: Engine) -> None:
+        """A swarm that is slower than planned would else stop before its decay is over."""
+        told: set[tuple[int, int]] = set()
+        while True:
+            run = engine.head.rules.charter.run
+            left_s = run.expires - engine.membership.wall_clock()
+            stage = sum(0 < left_s <= share * (run.expires - run.created) for share in _EXPIRY_NOTICE_SHARES)
+            if stage and (run.expires, stage) not in told and not engine.head.rules.last_round:
+                told.add((run.expires, stage))
+                remedy = "`tapestry run set --days N` adds days, and `tapestry run finish` ends the run with a decay"
+                self._tell("expiry", f"the charter expires in {in_time(left_s)}, and training stops then. {remedy}")
             await asyncio.sleep(_LOOK_EVERY_S)
 
     def _tell(self, kind: Kind, text: str) -> None:

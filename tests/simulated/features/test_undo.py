@@ -195,7 +195,7 @@ def test_a_run_that_older_peers_can_join_finishes_as_they_expect() -> None:
     run_virtual(main())
 
 
-def test_the_founder_hears_of_a_stall_the_decay_and_a_pause() -> None:
+def test_the_founder_hears_of_a_stall_the_decay_a_pause_and_the_expiry() -> None:
     async def main() -> None:
         charter = with_text(clocked(PLAIN, ROUND_S))
         sim, told = await home_run(1, behind_nat=[1], rounds=2, charter=charter), list[notices.Notice]()
@@ -213,6 +213,11 @@ def test_the_founder_hears_of_a_stall_the_decay_and_a_pause() -> None:
         await until(lambda: told[-1].kind == "resumed")
         assert [each.kind for each in told] == ["started", "decay", "decay", "alarm", "paused", "resumed"]
         assert " away" in told[1].text and "has begun" in told[2].text and "stopped falling" in told[3].text
+        for count, share in enumerate((0.5, 0.1, 0.01)):
+            now_s = charter.run.expires - share * (charter.run.expires - charter.run.created)
+            engine.membership.wall_clock = partial(int, now_s)
+            await asyncio.sleep(30)
+            assert sum(each.kind == "expiry" and "--days N" in each.text for each in told) == count
         watching.cancel()
         await end(sim)
 
