@@ -79,6 +79,25 @@ class Bent(Walker):
         return float(np.mean(np.abs(context(crew.sim, 0).head.base_N[:] - self.goal_N)))
 
 
+def test_peers_are_not_named_for_one_round_of_useless_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+    useless: set[int] = set()
+
+    async def main() -> None:
+        crew = Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        with crew.training():
+            await crew.start_servers()
+            await crew.seat(dict.fromkeys(HONEST[:3], STEPS))
+            for later, is_named in (((2, 4), False), ((2, 3), True)):
+                useless.update(crew.sim.committed(0) + each for each in later)
+                await crew.rounds(5)
+                assert warned(crew.sim, 0, "left out as broken") == is_named
+            await end(crew.sim)
+
+    monkeypatch.setattr("swarm.round.checks.helpers", lambda roster, _: {*roster.peers * (roster.round not in useless)})
+    with memoised():
+        run_virtual(main())
+
+
 @pytest.mark.parametrize(
     "kinds",
     [
