@@ -523,6 +523,15 @@ def audit_power() -> Rows:
     yield f"Source: {_origin(name)}."
 
 
+def audit_costs() -> Rows:
+    run = _read(name := "faults/audits.json")
+    first = run["first_two_audits_s"] / run["trainers_s"]
+    yield "rounds", "audits", "trainers checked", "bytes", "time", "time with the first two audits"
+    shares = (f"{100 * share:.1f} %" for share in (run["bytes_share"], run["time_share"], run["time_share"] + first))
+    yield run["rounds"], len(run["t"]), run["checked_on_the_page"], *shares
+    yield f"Source: {_origin(name)}."
+
+
 def agreements() -> Rows:
     models = _read(name := "faults/lengths.json")["models"]
     yield "mean", *(f"{one['parameters'] / 1e6:.1f} M: {what}" for one in models for what in ("agreement", "refused"))
