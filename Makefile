@@ -195,7 +195,7 @@ canaries: setup #: secrets planted in the text are looked for in all that leaves
 ecosystem: setup #: a Trainer, an Accelerate loop, an adopted checkpoint and metrics services, with real peers (about ten minutes)
 	$(BIN)/python -m tests.lab.ecosystem
 
-steering: setup #: an owner damages the model of real peers; the founder bans it, rolls back, finishes and exports
+steering: setup #: with real peers, the founder bans a faulty owner, rolls a ruinous rate back, finishes and exports
 	$(BIN)/python -m tests.lab.steering --out benchmarks/results/home/steering.json
 
 friends: setup #: a server with one open port and three PCs behind NAT take turns on pythia-14m; the founder exports one model

@@ -1,7 +1,7 @@
-"""`python -m tests.lab.steering`: an owner damages the model, and the founder repairs and finishes the run.
+"""`python -m tests.lab.steering`: a founder bans an owner, undoes a ruinous learning rate, and finishes the run.
 
 A server and three volunteers with built-in trainers learn German from scratch. The founder types only the lines that
-the screens show. One volunteer's means are first negated, which no limit can see, and then far too long.
+the screens show. One volunteer's means are negated, and later the founder raises the rate far too much.
 Exit code 1 if a bar is missed.
 """
 
@@ -39,6 +39,8 @@ MODEL = {
 """It has four chunks, so that every peer owns one."""
 SOUND_LOSS = 5.6
 """The held-out loss at which the fault begins."""
+RATES = (0.039, 0.38)
+"""`run set` refuses to raise a rate more than tenfold at once."""
 
 
 class Story:
@@ -90,16 +92,16 @@ def play(story: Story) -> dict[str, Any]:
         len(peer.happened(kind)) for peer in staying for kind in (events.LossJumped, events.OwnerRefused)
     )
 
-    fault_round = story.server.round + 1
-    story.fault.set(-4)
+    story.fault.set(-1)
+    banned = typed(*story.await_line("ban"))["banned"]
+    faulty_exit = story.faulty.end(limit_s=LIMIT_S)
+
+    rises = [typed("run", "set", story.invite, "--identity", KEY, "--inner-lr", rate) for rate in RATES]
     going_back = story.await_line("rollback")
     (jump,) = story.server.happened(events.LossJumped)
     watched = " ".join(tapestry("watch", story.invite, "--once").stdout.split())
     typed("page", story.invite, "--out", "site", "--state", "page")
     unseen = {"damaged": story.unseen_loss("damaged")}
-    story.fault.set(1000)
-    banned = typed(*story.await_line("ban"))["banned"]
-    faulty_exit = story.faulty.end(limit_s=LIMIT_S)
 
     back = typed(*going_back)
     for peer in staying:
@@ -115,7 +117,7 @@ def play(story: Story) -> dict[str, Any]:
     folders = (Path("final"), *(peer.state / "final-model" for peer in staying))
     line = f"--before {jump.good_round + 1}"
     return {
-        "fault_from_round": fault_round,
+        "fault_from_round": rises[0]["from_round"],
         "jump": jump,
         "rollback": {key: back[key] for key in ("round", "lost_rounds", "lost_tokens")},
         "last_round": last,
@@ -125,6 +127,7 @@ def play(story: Story) -> dict[str, Any]:
             "watch and the public page show the alarm": line in watched and line in Path("site/index.html").read_text(),
             "the screens name the faulty peer, and the ban ends it": (banned, faulty_exit) == ([story.faulty.id], 1),
             "the rollback undoes the damage": unseen["restored"] < unseen["damaged"] - 0.25,
+            "the rollback takes the rate back": back["inner_lr"] < RATES[-1],
             "the run learns on after the rollback": unseen["final"] < unseen["restored"],
             "the finish ends every peer": exits == [0] * len(staying),
             "all exports are one model": len({(each / "model.safetensors").read_bytes() for each in folders}) == 1,
