@@ -406,7 +406,7 @@ def steering() -> Rows:
     run = _read(name)
     loss, back = run["unseen_loss"], run["rollback"]["round"]
     yield "step", "round", "loss on unseen text"
-    yield "the owner begins to negate its means", run["fault_from_round"], ""
+    yield "the rate begins to rise", run["fault_from_round"], ""
     yield (
         "the alarm names this base; the founder exports a little later",
         run["jump"]["round"],
