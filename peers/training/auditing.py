@@ -2,7 +2,7 @@
 
 The gradients are of the trainer's present weights, so no base is loaded (`swarm.node.audits`).
 
-All text moves a few directions alike, and those would drown the trace of one sequence in an update. So gradients are
+A few directions dominate the gradients of any text, and would hide one sequence in an update. So gradients are
 whitened by the covariances of their rows and columns, in tiles as in Shampoo, and updates are orthogonalised.
 
 Shapes: P audited peers, n elements of their parts, L tokens, T tiles of R rows and C columns.
@@ -151,7 +151,7 @@ def _unit(x_TRC: Tensor) -> Tensor:
 
 
 def _inverse_root(covariance_TCC: Tensor) -> Tensor:
-    """Up to a factor. In float32 the solver may not converge on the many equal eigenvalues of unused embeddings."""
+    """Up to a factor. Computed in float64, because unused embeddings make the covariance singular."""
     values_TC, vectors_TCC = torch.linalg.eigh(covariance_TCC.double())
     scales_TC = (normalize(values_TC.clamp(min=0), p=1) * values_TC.shape[1] + _DAMPING).rsqrt()
     return (vectors_TCC * scales_TC[:, None]).float() @ vectors_TCC.mT.float()

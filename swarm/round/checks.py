@@ -197,7 +197,7 @@ class MeanChecks:
             raise ProtocolError("a value with other lengths than its results have")
 
     def _say(self, value: Value, roster: Roster, at_limit: int) -> None:
-        """Warns of updates that owners had to scale down, and of many peers whose updates stay of no use."""
+        """Warns of updates that owners had to scale down, and of many peers whose updates repeatedly do not count."""
         if at_limit:
             self._peer.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
         givers = {seat.peer for seat in roster.seats if seat.contributes}

@@ -99,7 +99,7 @@ class Notices:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _watch_expiry(self, engine: Engine) -> None:
-        """A swarm that is slower than planned would else stop before its decay is over."""
+        """A swarm that is slower than planned would otherwise stop before its decay is over."""
         told: set[tuple[int, int]] = set()
         while True:
             run = engine.head.rules.charter.run
