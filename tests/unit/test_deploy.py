@@ -21,7 +21,7 @@ UNITS = sorted((DEPLOY / "systemd").glob("*.service"))
 NEEDED_NAMESPACES = {"user", "mnt", "pid", "net", "ipc", "uts"}
 NEEDED_CALLS = {"unshare", "mount", "umount2", "pivot_root", "mount_setattr", "seccomp", "clone", "clone3", "setns"}
 NEEDED_CALLS |= {"landlock_create_ruleset", "landlock_add_rule", "landlock_restrict_self", "memfd_create"}
-OVERMOUNTS_PROC = {"ProtectKernelTunables", "ProtectKernelLogs", "ProcSubset"}
+OVERMOUNTS_PROC = {"ProtectKernelTunables", "ProtectKernelLogs", "ProtectHostname", "ProcSubset"}
 """With one of these in force, the kernel lets no process mount a /proc of its own (measured)."""
 
 
