@@ -1,8 +1,9 @@
-"""Stops pip on native Windows before it downloads any dependency. All settings are in pyproject.toml."""
+"""Stops pip on native Windows before any download, and sets the version. Other settings are in pyproject.toml."""
 
+from pathlib import Path
 from runpy import run_path
 
 from setuptools import setup
 
 run_path("swarm/no_windows.py")
-setup()
+setup(version=run_path("swarm/version.py")["source_version"](Path()))

@@ -24,7 +24,7 @@ from swarm.moved import today
 FIRST = "0.1"
 """The first release: its fields are always written."""
 THIS = "0.10"
-"""The release that this code becomes; the same as in pyproject.toml."""
+"""The release that this code becomes; the same as in version.py."""
 
 Fields = dict[str, dict[str, Any]]
 """For each field, by its written name: its type, its default if it has one, and the words that it may hold."""

@@ -8,7 +8,6 @@ Shared Base, never the reverse. A statement shows data sets as its tier may see 
 private tier (names, digests, salts). Signatures are in `dsse.py`.
 """
 
-from importlib.metadata import version
 from pathlib import Path
 from typing import Literal
 
@@ -26,6 +25,7 @@ from swarm.sovereignty.artefacts import Artefact, view
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Use
+from swarm.version import running_version
 
 STATEMENT_TYPE = "https://in-toto.io/Statement/v1"
 PREDICATE_TYPE = "urn:tapestry-swarm:lineage:v1"
@@ -42,7 +42,6 @@ Relation = Literal["shared-base", "fine-tune", "adapter", "rebase", "withdrawn"]
 FrozenRelation = Literal["", "adapter", "merge"]
 """In an adapter run: whether the files hold the adapter alone, or the frozen weights with the adapter merged in."""
 _PACKAGES = ("swarm", "peers")
-DISTRIBUTION = "tapestry-swarm"
 
 
 class _Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -273,4 +272,4 @@ def code() -> Code:
             data = path.read_bytes()
             tree.update(f"{path.relative_to(root).as_posix()}\0{len(data)}\0".encode())
             tree.update(data)
-    return Code(version=version(DISTRIBUTION), digest=tree.hexdigest())
+    return Code(version=running_version(), digest=tree.hexdigest())

@@ -1,12 +1,10 @@
 """Begins a build: verifies the Shared Base, reads the policy, and makes the folder with its record."""
 
-from importlib.metadata import version
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from peers.provenance.mark import BASE_FOLDER
-from peers.provenance.statement import DISTRIBUTION
 from peers.tools.build.folder import BuildError, new_folder
 from peers.tools.build.limits import missing
 from peers.tools.build.record import Base, BuildRecord, write_record
@@ -15,6 +13,7 @@ from peers.tools.lineage.base import Verified, verify_base, write_base
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.storage.policies import keep_policy
+from swarm.version import running_version
 
 _NOT_YET = Base(run_id="", round=0, record="", state="", checkpoint="", weights="")
 """Stands in until the base is verified, which takes longer than reading a policy."""
@@ -31,7 +30,7 @@ def begin(
     """
     ground = read_ground(data, policy)
     record = BuildRecord(
-        code=version(DISTRIBUTION),
+        code=running_version(),
         created=unix_s(),
         base=_NOT_YET,
         member=member,

@@ -7,7 +7,6 @@ The scores tell whether the result is as good as training again.
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
@@ -16,7 +15,6 @@ from peers.data.digests import require_digest
 from peers.machine.accelerator import Device, cpu
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
-from peers.provenance.statement import DISTRIBUTION
 from peers.tools.build.begin import put_base
 from peers.tools.build.folder import BuildError, alone, mended_record, new_folder, place_model, remove, work_folder
 from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
@@ -40,6 +38,7 @@ from swarm.clock import unix_s
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.policies import POLICIES_NAME
 from swarm.sync.folder import last_record, walk
+from swarm.version import running_version
 
 _OWNER_ONLY = 0o600
 
@@ -207,7 +206,7 @@ def _moved(judged: Judged, result: Result, base: Base) -> BuildRecord:
     )
     return msgspec.structs.replace(
         record,
-        code=version(DISTRIBUTION),
+        code=running_version(),
         created=unix_s(),
         base=base,
         stages=tuple(stages),

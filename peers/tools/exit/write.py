@@ -15,7 +15,7 @@ from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.machine.scratch import empty, hidden_beside
 from peers.models.card import as_code
 from peers.provenance.dsse import read_statement, seal
-from peers.provenance.statement import DISTRIBUTION, Base, code
+from peers.provenance.statement import Base, code
 from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.terminal.figures import in_bytes
 from peers.tools.exit import contents, tarball
@@ -39,6 +39,7 @@ from swarm.sovereignty.policy import read_policy
 from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
 from swarm.sync.folder import end_of, walk
+from swarm.version import DISTRIBUTION
 
 _TEXT = """# How to use this bundle
 

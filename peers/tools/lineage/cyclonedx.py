@@ -10,11 +10,12 @@ from collections.abc import Iterator
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
-from peers.provenance.statement import DISTRIBUTION, FROZEN_DIGEST, DataSource, Lineage, Measure, Statement
+from peers.provenance.statement import FROZEN_DIGEST, DataSource, Lineage, Measure, Statement
 from peers.tools.lineage import describing
 from peers.tools.lineage.describing import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
+from swarm.version import DISTRIBUTION
 
 SPEC_VERSION = "1.6"
 _HASHES = {"sha256": "SHA-256", "blake3": "BLAKE3"}

@@ -14,11 +14,12 @@ from functools import partial
 from io import BytesIO
 from typing import Any
 
-from peers.provenance.statement import DISTRIBUTION, FROZEN_DIGEST, DataSource, Statement
+from peers.provenance.statement import FROZEN_DIGEST, DataSource, Statement
 from peers.tools.lineage import describing
 from peers.tools.lineage.describing import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
+from swarm.version import DISTRIBUTION
 
 SPEC_VERSION = "3.0.1"
 _CONFIDENTIALITY = {"open": "clear", "controlled": "green", "sovereign": "amber", "private": "red"}

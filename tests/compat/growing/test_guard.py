@@ -1,11 +1,10 @@
 """Every type that is signed, hashed, sent or stored has only grown since each release."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from swarm import growing
+from swarm import growing, version
 from tests.compat.growing.catalogue import catalogue
 from tests.compat.growing.guard import Types, broken
 
@@ -57,5 +56,4 @@ def test_a_type_that_is_gone_is_named() -> None:
 
 
 def test_the_release_is_the_one_that_is_installed() -> None:
-    project = (Path(growing.__file__).parents[1] / "pyproject.toml").read_text()
-    assert f'version = "{growing.THIS}.' in project
+    assert version.RELEASE.startswith(f"{growing.THIS}.")

@@ -4,7 +4,6 @@ import base64
 import json
 import shutil
 from collections.abc import Callable
-from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
@@ -17,7 +16,7 @@ from peers.cli.app import app
 from peers.privacy.account import ACCOUNT, Account, accountant_name, epsilon_of
 from peers.provenance import dsse
 from peers.provenance import statement as statements
-from peers.provenance.statement import DISTRIBUTION, Parent, Stage, Statement
+from peers.provenance.statement import Parent, Stage, Statement
 from peers.provenance.statement import code as code_of_this_program
 from peers.tools.lineage.sign import MARK_ONLY
 from swarm.errors import LineageError
@@ -27,6 +26,7 @@ from swarm.node.training.spending import MARK, SpentMark
 from swarm.sovereignty.labels import Label
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
+from swarm.version import running_version
 from tests.simulation import ELEMENTS, base_zero
 from tests.unit.peers.lineage.folders import ME, ROUNDS, SECRET_NAME, make_state
 
@@ -262,7 +262,7 @@ def test_a_statement_names_the_program_by_a_digest_over_its_sources(state: Path,
         data = path.read_bytes()
         tree.update(f"{path.relative_to(root)}\0{len(data)}\0".encode() + data)
     code = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.code
-    assert (code.digest, code.version) == (tree.hexdigest(), version(DISTRIBUTION))
+    assert (code.digest, code.version) == (tree.hexdigest(), running_version())
 
 
 def test_a_changed_moved_or_added_source_shows_in_the_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
