@@ -9,12 +9,12 @@ document commands answer at once; a test checks that.
 import inspect
 from collections.abc import Callable
 from functools import partial, update_wrapper
-from typing import Any, cast
+from typing import Annotated, Any, cast
 
 import typer
 
 from benchmarks import cli as bench
-from peers.cli import data, found, invite, keys, passport, pause, peer, run
+from peers.cli import data, found, invite, keys, passport, pause, peer, run, service
 from peers.cli.bootstrap import commands as bootstrap
 from peers.cli.charter import commands as charter
 from peers.cli.corpus import commands as corpus
@@ -41,7 +41,13 @@ def _exporting(command: Callable[..., None]) -> Callable[..., None]:
 
 _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
     "To try it": {"demo": demo, "doctor": doctor.doctor, "bench": bench.app},
-    "For volunteers": {"join": _exporting(peer.join), "pause": pause.pause, "resume": pause.resume},
+    "For volunteers": {
+        "join": _exporting(peer.join),
+        "service": service.app,
+        "status": service.status,
+        "pause": pause.pause,
+        "resume": pause.resume,
+    },
     "For founders": {
         "found": found.found,
         "bootstrap": _exporting(bootstrap.bootstrap),
@@ -74,6 +80,23 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+service.app.command("run", hidden=True)(_exporting(service.run))
+
+
+def _print_version(is_typed: bool) -> None:
+    if is_typed:
+        from swarm.version import running_version
+
+        print(f"tapestry {running_version()}")
+        raise typer.Exit
+
+
+@app.callback()
+def options(
+    version: Annotated[bool, typer.Option("--version", callback=_print_version, help="Show the version.")] = False,
+) -> None: ...
+
+
 for group, commands in _GROUPS.items():
     for name, command in commands.items():
         if isinstance(command, typer.Typer):

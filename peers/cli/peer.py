@@ -3,13 +3,17 @@
 import inspect
 import shlex
 from contextlib import nullcontext
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from peers.cli.long_work import FinalModel
 from peers.cli.output import show
 from peers.running.options import Options
 from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import outlasting_output
+
+if TYPE_CHECKING:
+    from peers.running.screen import Screen
+    from peers.running.totals import Totals
 
 
 def join(final_model: FinalModel, **typed: Any) -> None:
@@ -19,12 +23,12 @@ def join(final_model: FinalModel, **typed: Any) -> None:
 
     With a member's invitation it first makes your keys, and shows you the charter to sign.
     """
-    _take_part(Options(**typed), final_model, is_detailed=False)
+    take_part(Options(**typed), final_model, is_detailed=False)
 
 
 def peer(final_model: FinalModel, **typed: Any) -> None:
     """Take part in a run with a detailed log. Options and behaviour are those of `tapestry join`."""
-    _take_part(Options(**typed), final_model, is_detailed=True)
+    take_part(Options(**typed), final_model, is_detailed=True)
 
 
 # Typer reads a command's options from its signature.
@@ -34,8 +38,7 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 
 
 @outlasting_output()
-def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -> None:
-    from peers.running.checks import check_ready
+def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
     from swarm.net.invite import Invitation, decode_any, encode
 
     if options.invite and isinstance(invitation := decode_any(options.invite), Invitation):
@@ -46,27 +49,16 @@ def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) 
         raise UsageError(
             "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
         )
-    elif unlabelled := options.unlabelled_data:
-        from peers.cli.corpus.source import ask_for_labels
-
-        ask_for_labels(unlabelled, options.country(), shows_all=bool(options.trainer))
-    warnings = check_ready(options)  # before anything slow is imported
-
-    from rich.console import Console
+    screen, totals = checked_screen(options, is_detailed=is_detailed)
 
     from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.run import run
-    from peers.running.screen import Screen
-    from peers.running.totals import Totals, what_is_left
+    from peers.running.totals import what_is_left
 
-    totals = Totals(options.folder)
-    console = Console(stderr=options.as_json)
-    screen = Screen(console, totals, is_detailed=is_detailed, may_ask=not options.yes, state=options.state)
     screen.is_gateway = options.cluster is not None
     if options.invite:
         key = shlex.quote(str(options.member_key or "KEY"))
         screen.how_to_sign = f"tapestry run sign {encode(decode_any(options.invite))} --identity {key}"
-    screen.warn(warnings)
     with nullcontext() if options.metrics is None else Metrics(parse_endpoint(options.metrics)) as metrics:
         exported = run(options, screen, (totals.see, screen.see, *([metrics.see] if metrics else [])))
     said = {**totals.fields, "shared_base": None if exported is None else str(exported)}
@@ -77,3 +69,25 @@ def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) 
     if not is_detailed:
         said, text = {**said, "given": totals.given}, f"{totals.given.sentence}\n{text}"
     show(said, text, as_json=options.as_json)
+    return totals
+
+
+def checked_screen(options: Options, *, is_detailed: bool) -> "tuple[Screen, Totals]":
+    """Asks for missing labels, and checks the options. Raises as `check_ready`."""
+    from peers.running.checks import check_ready
+
+    if unlabelled := options.unlabelled_data:
+        from peers.cli.corpus.source import ask_for_labels
+
+        ask_for_labels(unlabelled, options.country(), shows_all=bool(options.trainer))
+    warnings = check_ready(options)  # before anything slow is imported
+
+    from rich.console import Console
+
+    from peers.running.screen import Screen
+    from peers.running.totals import Totals
+
+    totals, console = Totals(options.folder), Console(stderr=options.as_json)
+    screen = Screen(console, totals, is_detailed=is_detailed, may_ask=not options.yes, state=options.state)
+    screen.warn(warnings)
+    return screen, totals

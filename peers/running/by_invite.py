@@ -17,7 +17,7 @@ from peers.models.hub import cached
 from peers.models.resolver import Hub
 from peers.models.state0_file import state0_from_weights
 from peers.running import cluster, consent, jurisdiction, messages
-from peers.running.messages import how_to_stop, sentences
+from peers.running.messages import sentences
 from peers.running.options import Options
 from peers.running.screen import Screen
 from peers.terminal.figures import in_bytes, in_mbit_s, in_words
@@ -81,7 +81,6 @@ def estimate_lines(options: Options, charter: Charter, found: Found, device: Dev
         *_use(charter, found, planned),
         *([link] if found.up_bps else []),
         *(text for text, _ in ([] if found.clock is None else sentences(found.clock))),
-        how_to_stop(options.state),
     )
 
 
@@ -176,7 +175,7 @@ def enter(
         plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))
     plan = replace(plan, is_returning=(options.folder / INVITE_NAME).exists() or bool(snapshot_rounds(options.folder)))
     screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
-    for line in estimate_lines(options, charter, found, device, plan):
+    for line in (*estimate_lines(options, charter, found, device, plan), screen.how_to_stop):
         screen.say(line)
     consent.tell(charter, plan, screen)
     for line in consent.public_lines(options.folder, options.name, found.peer_id):

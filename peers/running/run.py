@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
 from peers.models.state0_file import state0_from_weights
-from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, supervisor
+from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
 from peers.running.options import Options, monthly_bytes
 from peers.running.pausing import Hours, parse_hours
 from peers.running.screen import Screen
@@ -74,6 +74,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
 
     with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
         pausing.begin(state, hours, monthly_bytes(options.monthly_gb))
+        status.note_idle(state, "")
         if cap is not None:
             screen.say(f"traffic in the last 31 days: {in_bytes(cap.used_bytes())} of {in_bytes(cap.monthly_bytes)}")
         me = Identity.load_or_make(options.key_file).peer_id
@@ -122,6 +123,21 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         consent.ask(options, rules, planned, screen)
         with screen:
             return schedule.run(None, another)
+
+
+def ask_to_take_part(options: Options, screen: Screen) -> None:
+    """Only the checks and questions of a start by invite. The state folder keeps the answers. Raises as `run`."""
+    text = configs.text_of(options)
+    if options.hours is not None:
+        parse_hours(options.hours)
+    with state_folders.lock(options.folder) as lock:
+        me, node = Identity.load_or_make(options.key_file).peer_id, configs.for_node(options, lock.descriptor)
+        with by_invite.start_scout(options, node) as scout:
+            training, device, planned = configs.for_trainer(options, me, text)
+            if not options.no_trainer:
+                screen.say_sandbox(training.sandbox)
+            by_invite.enter(options, node, scout, device, planned, screen)
+        consent.remember_name(options.folder, options.name)
 
 
 def _rules(path: Path) -> Charter | None:
@@ -190,9 +206,11 @@ class Schedule:
                 self._peer, exported = None, self._peer.exported
             elif reason := self.reason_to_rest():
                 self._show(reason)
+                status.note_idle(self._state, reason)
                 pause_s(_LOOK_EVERY_S)
             else:
                 self._show("starting")
+                status.note_idle(self._state, "")
                 self._peer = another()
         return exported
 

@@ -100,7 +100,7 @@ class Screen:
         self, console: Console, totals: Totals, *, is_detailed: bool, may_ask: bool = False, state: Path | None = None
     ) -> None:
         """`state` is the state folder, unless it is a default one."""
-        self._how_to_stop = how_to_stop(state)
+        self.how_to_stop = how_to_stop(state)
         self._started: events.NodeStarted | None = None
         self._is_told_voters = False
         self.asks = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
@@ -260,6 +260,6 @@ class Screen:
         figures = " · ".join(filter(None, (*self._figures.values(), self._traffic)))
         work = Text(printable(self._doing), style="bold")
         alarm = [Text(self._alarm, style="bold red")] if self._alarm else []
-        given, how_to_stop = Text(self._totals.given.sentence), Text(self._how_to_stop, style="dim")
+        given, how_to_stop = Text(self._totals.given.sentence), Text(self.how_to_stop, style="dim")
         awaited = (Text(printable(line), "yellow") for line in self._awaited)
         return Group(*alarm, *awaited, work, Text(figures), given, how_to_stop)

@@ -32,8 +32,8 @@ def lock(state: Path) -> StateLock:
     except StateError as error:
         if isinstance(error.__context__, BlockingIOError):
             raise StateError(
-                f"this machine takes part in this run already ({state}): Ctrl+C in its terminal ends that. If "
-                "machines share that folder, give each peer its own --state"
+                f"this machine takes part in this run already ({state}): Ctrl+C in its terminal ends that, or "
+                "`tapestry service remove`. If machines share that folder, give each peer its own --state"
             ) from None
         raise
 

@@ -6,14 +6,18 @@ import re
 import subprocess
 import sys
 import tomllib
+from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
+from typer.testing import CliRunner
 
+from peers.cli.app import app
 from peers.machine.torch_builds import TORCH
 from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.version import RELEASE, running_version, source_version
 from tests.tables import ROOT
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -98,3 +102,26 @@ def test_annotations_mean_the_same_on_every_python() -> None:
     paths = (path for name in ("swarm", "peers", "bootstrap", "benchmarks") for path in (ROOT / name).rglob("*.py"))
     kinds = [(path, node) for path in paths for node in ast.parse(path.read_bytes()).body if type(node) is ast.ClassDef]
     assert [(path.name, kind.name, names) for path, kind in kinds if (names := shadowed(kind))] == []
+
+
+def test_every_commit_has_a_later_version_also_in_a_shallow_clone(tmp_path: Path) -> None:
+    def git(*words: str, at_s: int = 0) -> None:
+        line = ("git", "-c", "user.name=a", "-c", "user.email=a@example.org", *words)
+        subprocess.run(line, cwd=tmp_path, env=os.environ | {"GIT_COMMITTER_DATE": f"@{at_s} +0000"}, check=True)
+
+    git("init")
+    found = [source_version(tmp_path)]
+    for at_s in (1_800_000_000, 1_800_000_001):
+        git("commit", "--allow-empty", "-m", "a", at_s=at_s)
+        found.append(source_version(tmp_path))
+    assert Version(RELEASE) == Version(found[0]) < Version(found[1]) < Version(found[2])
+    git("clone", "--depth=1", f"file://{tmp_path}", "shallow")
+    assert source_version(tmp_path / "shallow") == found[2]
+    (copy := tmp_path / "copy").mkdir()
+    assert source_version(copy) == RELEASE
+    (copy / "PKG-INFO").write_text(f"Name: a\nVersion: {found[1]}\n")
+    assert source_version(copy) == found[1]
+
+
+def test_the_command_prints_its_version() -> None:
+    assert CliRunner().invoke(app, ["--version"]).stdout == f"tapestry {running_version()}\n"

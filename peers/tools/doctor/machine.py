@@ -89,7 +89,10 @@ def codec_loops() -> Finding:
     folder = Path(swarm.__file__).parent / "vector"
     if any((folder / f"_kernels{suffix}").exists() for suffix in EXTENSION_SUFFIXES):
         return good("codec", "its loops are compiled")
-    remedy = "install a C compiler and Python's headers (apt-get install gcc python3-dev), then `make clean setup`"
+    again = "`make clean setup`"
+    if Path(sys.prefix, "uv-receipt.toml").exists():
+        again = "repeat your line as `uv tool install --no-cache --reinstall-package tapestry-swarm ...`"
+    remedy = f"install a C compiler and Python's headers (apt-get install gcc python3-dev), then {again}"
     return note("codec", "its loops run in torch, which takes about twice the processor time", remedy)
 
 

@@ -32,7 +32,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit._of_accelerator": ("found", "charter new", "bootstrap"),
     "peers.machine.fit._of_memory": ("found", "charter new"),
     "peers.machine.fit.Comparison": ("found", "charter new"),
-    "peers.models.lora.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
+    "peers.models.lora.adapter.targets_in": ("join", "peer", "service install"),  # the charter has the layers
     "peers.tools.page.markup._join": ("page", "watch", "dashboard"),  # the page explains its line of `tapestry join`
     "peers.tools.page.publishing.invite_of": ("watch", "dashboard"),  # they give no invite, and drop its warning
     "peers.tools.exit.write.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
@@ -72,8 +72,9 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.tools.export.gguf_model.not_written": _PEERS,
     "swarm.node.chain_switch.ChainSwitch": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
-    "swarm.node.lifecycle.paths.default_state": _READERS,  # they catch the error
+    "swarm.node.lifecycle.paths.default_state": (*_READERS, "service remove"),  # caught; a service has a home
     "swarm.node.lifecycle.state_lock.StateLock": (
+        "service remove",
         "watch",
         "dashboard",
         *_READERS,
@@ -87,19 +88,19 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "exit verify",
         "exit restore",
     ),  # they name the peer
-    # The demo shows only a few kinds of events.
-    "peers.running.messages.sentence": ("demo",),
+    # The demo and `status` show only a few kinds of events.
+    "peers.running.messages.sentence": ("demo", "status"),
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
-    "peers.running.messages._skipped": ("bootstrap", "demo"),
-    "peers.running.messages.sentences": ("bootstrap", "demo"),
+    "peers.running.messages._skipped": ("bootstrap", "demo", "status"),
+    "peers.running.messages.sentences": ("bootstrap", "demo", "status"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),
     "swarm.node.provided.labelled": ("bootstrap",),
 }
 """Definitions whose advice these commands reach by name, but never print."""
-_OF_PIP = "peers.machine.torch_builds.command"
-"""It puts a command line of pip or uv together."""
+_OF_PIP = ("peers.machine.torch_builds.command", "peers.tools.page.markup._INSTALL")
+"""They put a command line of pip or uv together."""
 
 _OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")
 _COMMAND_LINE = re.compile(r"`([a-z][^`]*)`|(tapestry [a-z][^`;\n]*)")
@@ -117,6 +118,7 @@ OPTIONS = {
     name: {"--help", *(word for each in command.params for word in (*each.opts, *each.secondary_opts))}
     for name, command in COMMANDS.items()
 }
+del COMMANDS["service run"]  # it is `join`, with the same options
 OPTIONS["exit"] = OPTIONS["exit write"]
 
 
@@ -137,7 +139,7 @@ def messages(name: str) -> list[tuple[str, str]]:
     starts = [f"{each.__module__}.{each.__qualname__.partition('.')[0]}" for each in functions]
     helps = [("help", each.help or "") for each in (command, *command.params)]
     # A string of one word is an argument for some program, and one with `var(--` is CSS.
-    found = (*helps, *(each for start in starts for each in strings_from(start) if each[0] != _OF_PIP))
+    found = (*helps, *(each for start in starts for each in strings_from(start) if each[0] not in _OF_PIP))
     return [(place, text) for place, text in found if "--" in text and " " in text and "var(--" not in text]
 
 

@@ -108,7 +108,6 @@ def test_a_person_reads_what_it_takes() -> None:
         "of disk in /state",
         "24 hours",
         "20 Mbit/s up",
-        "Ctrl+C",
     ):
         assert word in text
 

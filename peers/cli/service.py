@@ -1,0 +1,182 @@
+"""`tapestry service` and `tapestry status`: a volunteer's peer in the background. Each user has at most one service."""
+
+import inspect
+import os
+import re
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Annotated, Any, cast
+
+import typer
+from platformdirs.unix import Unix
+
+from peers.cli import peer
+from peers.cli.long_work import FinalModel, ended_by_signals
+from peers.cli.output import JsonFlag, say, show
+from peers.cli.pause import State
+from peers.running import state_folders
+from peers.running.options import Options
+from peers.running.service_managers import RESTART_S, START_AGAIN, manager_here
+from swarm.clock import pause_s
+from swarm.errors import StateError, TapestryError, UsageError
+from swarm.printable import is_printable, printable
+from swarm.storage.disk import replace_file
+
+app = typer.Typer(help="Take part in the background, also after a logout or a reboot.")
+
+_INHERITED = re.compile(
+    r"(LD_LIBRARY_)?PATH|XDG_(STATE|CACHE)_HOME|HF_HOME|\w+_VISIBLE_DEVICES|(?i:(https?|all|no)_proxy)|TZ|LANG"
+    r"|(TAPESTRY|HSA|HF_HUB|SSL_CERT)_\w+"
+)
+"""The shell's variables that choose a peer's devices, folders and proxy. A service would start without them."""
+_MOST_DOUBLINGS = 7
+
+
+def install(**typed: Any) -> None:
+    """Check this machine, ask once, and run the peer as your service. Takes the options of `tapestry join`.
+
+    Type it again to change options, or after an upgrade.
+    """
+    from peers.running.run import ask_to_take_part
+
+    options, manager = Options(**typed), manager_here()
+    if options.invited is None or options.fingerprint is not None or options.member_key:
+        raise UsageError("give the run's invite, without --fingerprint and --member-key")
+    if options.trainer or options.cluster or options.sink:
+        raise UsageError("--trainer, --cluster and --sink need a unit of your own (docs/systems.md)")
+    state, before = options.folder.absolute(), manager.state()
+    command = [sys.executable, "-P", "-m", "peers", "service", "run", *_words(options)]
+    environment = {name: value for name, value in os.environ.items() if _INHERITED.fullmatch(name)}
+    if odd := [word for word in (*command, *environment.values()) if not is_printable(word)]:
+        raise UsageError(f"a service cannot be given {odd[0]!r}: leave its control characters out")
+    if before not in (None, state):
+        raise StateError(
+            f"your service already runs the peer in {before}, and two trainers would compete for the same GPU and "
+            "cores: type `tapestry service remove` first"
+        )
+    manager.check()
+    screen, _ = peer.checked_screen(options, is_detailed=False)
+    screen.how_to_stop = "it will run in the background until you type `tapestry service remove`"
+    with ended_by_signals(), ExitStack() as undo:
+        if before is not None:
+            say("stopping the service; a voter first hands its vote over")
+            undo.callback(manager.enable)  # after a refusal, it goes on with its old options
+            manager.stop()
+        ask_to_take_part(options, screen)
+        manager.file.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(manager.file, [manager.definition(command, environment, state)], mode=0o600)
+        undo.pop_all()
+    manager.enable()
+    note = manager.outlast_logout()
+    text = f"The peer now runs as your service. {note}\n`tapestry status` shows what it does. Its log: {manager.log}"
+    show({"file": str(manager.file), "state": str(state), "note": note}, text, as_json=options.as_json)
+
+
+def _words(options: Options) -> Iterator[str]:
+    """The options as a command line that works in any folder. The state folder remembers the name."""
+    joins = ["".join(each.split()) for each in (options.invite, *(options.join or ())) if each]
+    lasting = replace(options, invite=None, join=joins, state=options.folder, yes=True, name=None, as_json=False)
+    for name, value in asdict(lasting).items():
+        if value != getattr(Options, name):
+            for each in value if isinstance(value, list) else [value]:
+                flag = f"--{name.replace('_', '-')}"
+                yield flag if each is True else f"{flag}={each.absolute() if isinstance(each, Path) else each}"
+
+
+def run(final_model: FinalModel, **typed: Any) -> None:
+    """What the service starts: `tapestry join`, with exit code 0 only if no work is left."""
+    from peers.running.status import note_idle
+    from peers.running.totals import Totals
+
+    options = Options(**typed)
+    counter, rounds = options.folder / "failed-starts", Totals(options.folder).given.rounds
+    try:
+        totals = peer.take_part(options, final_model, is_detailed=False)
+    except TapestryError as error:
+        # Each start loads torch and tests the link, so a lasting refusal must not be tried every few seconds.
+        failures = 0
+        with suppress(OSError, ValueError):
+            failures = min(int(counter.read_text()), _MOST_DOUBLINGS) * (Totals(options.folder).given.rounds == rounds)
+        with suppress(StateError):
+            replace_file(counter, [b"%d" % (failures + 1)])
+        say(reason := f"tries again within {RESTART_S * 2**failures} s: {error}")
+        note_idle(options.folder, reason)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        pause_s(RESTART_S * (2**failures - 1))
+        raise typer.Exit(1) from None
+    counter.unlink(missing_ok=True)
+    note_idle(options.folder, "")
+    if totals.ended is None and not 0 < (options.max_rounds or 0) <= totals.fields["rounds_committed"]:
+        raise typer.Exit(START_AGAIN)
+    note_idle(options.folder, "its last round is over; `tapestry service remove` cleans up")
+
+
+cast(Any, install).__signature__ = inspect.signature(Options)
+cast(Any, run).__signature__ = inspect.signature(peer.join)
+app.command()(install)
+
+
+@app.command()
+def remove(
+    delete: Annotated[
+        bool | None, typer.Option("--delete/--keep", help="The peer's files; a terminal is asked if left out.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """End your service, and offer to delete the peer's key, ledger and copy of the model."""
+    from peers.cli.corpus.source import has_terminal
+    from peers.data.shards.own import places_of
+
+    manager, usual = manager_here(), state_folders.places()
+    if (state := manager.state()) is None:
+        raise StateError(f"you have no service: {manager.file} is missing or names no state folder")
+    say("stopping the service; a voter first hands its vote over")
+    manager.disable()
+    manager.file.unlink(missing_ok=True)
+    cache = [Unix("tapestry").user_cache_path] if set(usual) <= {state} else []  # all peers of a user share it
+    folders = [each for each in (state, *places_of(state), *cache) if each.is_dir()]
+    # A folder that the user has chosen may hold other things too.
+    ours = [each for each in folders if not each.is_symlink() and (each != state or state in usual)]
+    if delete is None and ours and has_terminal():
+        delete = typer.confirm(f"Delete the peer's key, ledger and model too ({', '.join(map(str, ours))})?", err=True)
+    if delete and state in folders and state_folders.is_held(state):
+        raise StateError(f"the service is removed, but another peer uses {state}: stop it, then delete that folder")
+    for folder in ours if delete else ():
+        shutil.rmtree(folder)
+    found = {"deleted": [str(one) for one in ours if delete], "kept": [str(one) for one in folders if one.exists()]}
+    lines = ["The service is removed.", *(f"{word}: {path}" for word, paths in found.items() for path in paths)]
+    if Path(sys.prefix, "uv-receipt.toml").exists():
+        lines.append("`uv tool uninstall tapestry-swarm && uv cache clean` removes Tapestry itself.")
+    show(found, "\n".join(lines), as_json=as_json)
+
+
+def status(state: State = None, as_json: JsonFlag = False) -> None:
+    """Show what this machine's peers do, and what they have given and sent."""
+    from peers.running.status import disk_fault, why_idle, work_of
+    from peers.running.totals import Totals
+    from swarm.charter import files
+    from swarm.node.lifecycle.paths import CHARTER_NAME
+
+    if state is not None and not (state / "lock").exists():
+        raise UsageError(f"{state} is no peer's state folder")
+    manager, peers, lines = manager_here(), list[dict[str, object]](), list[str]()
+    served = manager.state()
+    for folder in [state.absolute()] if state else dict.fromkeys(filter(None, (served, *state_folders.places()))):
+        name, given, is_service = folder.name, Totals(folder).given, folder == served
+        with suppress(TapestryError):
+            name = files.read(folder / CHARTER_NAME).charter.run.name
+        runs = folder.is_dir() and state_folders.is_held(folder)
+        doing = work_of(folder) if runs else "not running"
+        if is_service and not runs:
+            doing = why_idle(folder) or ("starting" if manager.is_active() else f"not running; see {manager.log}")
+        doing = disk_fault(folder) or doing
+        facts = {"is_service": is_service, "is_running": runs, "doing": doing, "given": given}
+        peers.append({"run": name, "state": str(folder), **facts})
+        lines += [f"{name}{' (service)' * is_service}: {doing}", f"  {given.sentence}", f"  state folder: {folder}"]
+    text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
+    show({"peers": peers}, text, as_json=as_json)
