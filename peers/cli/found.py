@@ -14,7 +14,16 @@ from peers.cli.charter.text import size_in_words
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.founding import corpora, plan
-from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
+from peers.founding.options import (
+    ChatTemplateOption,
+    ContactOption,
+    DescriptionOption,
+    InstallFromOption,
+    LoraOption,
+    LoraTargetsOption,
+    RunOptions,
+    option,
+)
 from peers.founding.recipe import is_for_cpus
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import in_bytes
@@ -75,6 +84,9 @@ def found(
     identity: Annotated[
         Path | None, typer.Option(metavar="KEY", help="Your key file; a new one is made beside FOLDER if left out.")
     ] = None,
+    description: DescriptionOption = "",
+    contact: ContactOption = "",
+    install_from: InstallFromOption = "",
     member: Annotated[
         list[str] | None, _members("NAME=COUNTRY", "A member to invite. Repeat for each, yourself included.")
     ] = None,
@@ -155,6 +167,9 @@ def found(
     codes = (*all_codes(), rules.UNNAMED_JURISDICTION)  # the place of the bootstrap node is not known yet
     options = RunOptions(
         name=name,
+        description=description,
+        contact=contact,
+        install_from=install_from,
         regions=(Region(name="world", jurisdictions=codes),),
         members=(Member(name=_MEMBER, key=founder.peer_id),),
         founders=(founder.peer_id, opening.peer_id),

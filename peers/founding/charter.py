@@ -4,6 +4,7 @@
 """
 
 import json
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -35,6 +36,9 @@ MIN_MEMBERS_FOR_A_CAP = 3
 OPTIONS = {
     "run.name": "--name",
     "run.expires": "--valid-days",
+    "run.description": "--description",
+    "run.contact": "--contact",
+    "run.install_from": "--install-from",
     "model.config_json": "--config",
     "model.adapter.rank": "--lora",
     "model.adapter.targets": "--lora-targets",
@@ -144,7 +148,14 @@ def draft(options: RunOptions) -> manifest.Charter:
     masked = manifest.SecureSum(across_regions=options.mask_across_regions, **_given(initial_rms=options.initial_rms))
     masked = replace(masked, floor_rms=min(masked.floor_rms, masked.initial_rms))
     charter = manifest.Charter(
-        run=manifest.RunTable(name=options.name, created=created, expires=created + options.valid_days * DAY_S),
+        run=manifest.RunTable(
+            name=options.name,
+            created=created,
+            expires=created + options.valid_days * DAY_S,
+            description=re.sub(r"[ \t\r\n]+", " ", options.description).strip(),  # pasted text has line breaks
+            contact=options.contact.strip(),
+            install_from=options.install_from.strip().removeprefix("git+"),
+        ),
         model=_model(options),
         training=_training(options),
         lr_decay=usual_decay(options.rounds),

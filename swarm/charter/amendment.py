@@ -37,7 +37,7 @@ MAX_FROM_ROUND = 2**40
 MAX_REASON_CHARACTERS = 500
 _DIGEST_HEX = 64
 MAY_CHANGE: dict[str, tuple[str, ...]] = {
-    "run": ("expires", "final_rounds", "scoring_seconds"),
+    "run": ("expires", "final_rounds", "scoring_seconds", "description", "contact", "install_from"),
     "training": ("round_seconds", "inner_lr"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms"),

@@ -21,6 +21,11 @@ def check_name(key: str, text: str) -> None:
         raise CharterError(f"{key} {text!r} has control characters, or spaces at its ends")
 
 
+def check_text(key: str, text: str, most: int) -> None:
+    if len(text) > most or not is_printable(text):
+        raise CharterError(f"{key} must be at most {most} printable characters")
+
+
 def check_peer_id(key: str, text: str) -> None:
     try:
         parse_peer_id(text)

@@ -29,6 +29,10 @@ class RunTable(_Part, frozen=True, kw_only=True):
     learning rate falls in them. Only an amendment sets it."""
     scoring_seconds: int = 0
     """Above 0, the last of them only scores the final model, and waits so long for a trainer that can."""
+    description: str = ""
+    contact: str = ""
+    install_from: str = ""
+    """A git URL of Tapestry. These three are for the run's page: no peer acts on them."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):

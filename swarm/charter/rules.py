@@ -27,6 +27,7 @@ from collections.abc import Sequence
 import msgspec
 
 from swarm.charter import manifest
+from swarm.charter.about import check_about
 from swarm.charter.checks import (
     HEX_DIGEST,
     MAX_NAME_CHARACTERS,
@@ -38,6 +39,7 @@ from swarm.charter.checks import (
     check_once,
     check_peer_id,
     check_positive,
+    check_text,
     folded,
 )
 from swarm.charter.data_rules import check_corpora, check_licences
@@ -45,7 +47,6 @@ from swarm.charter.model import check_vector
 from swarm.charter.needs import EARLIER_MAX_PARAMETERS, check_needs
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
-from swarm.printable import is_printable
 
 UNNAMED_JURISDICTION = "ZZ"
 """ISO 3166 leaves this code to its users. A run that has it admits machines whose place is unknown."""
@@ -138,7 +139,7 @@ def is_jurisdiction(text: str) -> bool:
 
 
 def _check_run_and_model(charter: manifest.Charter) -> None:
-    check_name("run.name", charter.run.name)
+    check_about(charter.run)
     check_number("run.created", charter.run.created, 0, MAX_UNIX_S)
     check_number("run.expires", charter.run.expires, 0, MAX_UNIX_S)
     if charter.run.expires <= charter.run.created:
@@ -151,9 +152,8 @@ def _check_run_and_model(charter: manifest.Charter) -> None:
     for key in ("checkpoint_digest", "tokenizer_digest", "files_digest"):
         if (digest := getattr(charter.model, key)) and HEX_DIGEST.fullmatch(digest) is None:
             raise CharterError(f"model.{key} must be empty or 64 lowercase hexadecimal digits")
-    for key, text in (("model.origin", charter.model.origin), ("model.licence", charter.model.licence)):
-        if len(text) > MAX_ORIGIN_CHARACTERS or not is_printable(text):
-            raise CharterError(f"{key} must be at most {MAX_ORIGIN_CHARACTERS} printable characters")
+    check_text("model.origin", charter.model.origin, MAX_ORIGIN_CHARACTERS)
+    check_text("model.licence", charter.model.licence, MAX_ORIGIN_CHARACTERS)
     if charter.model.config_json:
         if len(charter.model.config_json.encode()) > MAX_CONFIG_BYTES:
             raise CharterError(f"model.config_json is longer than {MAX_CONFIG_BYTES} bytes")

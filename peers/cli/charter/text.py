@@ -81,6 +81,7 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
     crossing = "single updates may cross borders" if reduce.least_members == 1 else "to cross a border"
     return [
         ("valid", "yes" if cause is None else f"no: {cause}"),
+        *((key, text) for key in ("description", "contact", "install_from") if (text := getattr(charter.run, key))),
         ("created", in_date_and_time(charter.run.created)),
         ("expires", in_date_and_time(charter.run.expires)),
         ("model", f"{charter.model.parameters:,} parameters, state {charter.model.state_digest[:16]}..."),

@@ -6,6 +6,8 @@ from typing import Literal
 
 import msgspec
 
+from peers.machine.needs import needs_of
+from peers.machine.trainer_memory import Choices
 from peers.tools.page.sums import Credit, Point, Sums
 from swarm.chain.held_out import Curve, Jump
 from swarm.chain.seat import Standing
@@ -14,6 +16,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.node.lifecycle.paths import DEFAULT_DISK_GB
 from swarm.printable import printable
 
 MOST_POINTS = 400
@@ -61,6 +64,15 @@ class Peer(msgspec.Struct, frozen=True):
     has_failed: bool = False
 
 
+class Machine(msgspec.Struct, frozen=True):
+    """The predicted needs of a trainer whose weights stay on its GPU."""
+
+    gpu_bytes: int
+    memory_bytes: int
+    disk_bytes: int
+    link_bps: float
+
+
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
     run_id: str
     name: str
@@ -98,6 +110,11 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     credit: tuple[Peer, ...]
     """The most tokens first."""
     is_audited: bool = False
+    description: str = ""
+    contact: str = ""
+    install_from: str = ""
+    has_text: bool = True
+    needs: Machine | None = None
 
     @property
     def is_over(self) -> bool:
@@ -129,9 +146,17 @@ def figures_of(
     # A score is due in each pass over the fragments, and a slow trainer states it up to a pass later.
     usual_age = 0 if is_over else 2 * charter.training.fragments
     better = (Loss(*point) for point in sums.points if is_over and (point.round, point.loss) == curve.better)
+    needs = needs_of(charter, Choices(on_accelerator=True, rung="lean"))
+    text_bytes = min(sum(each.bytes for each in charter.data.corpora), round(DEFAULT_DISK_GB * 1e9))
+    machine = Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.least_link_bps)
     return Figures(
         run_id=rules.run_id,
         name=printable(charter.run.name),
+        description=charter.run.description,
+        contact=charter.run.contact,
+        install_from=charter.run.install_from,
+        has_text=bool(charter.data.corpora),
+        needs=machine if charter.model.config_json else None,
         parameters=charter.model.parameters,
         frozen_parameters=charter.model.adapter.frozen_parameters,
         origin=printable(charter.model.origin),

@@ -14,7 +14,7 @@ from itertools import count
 
 import msgspec
 
-from peers.terminal.figures import counted, in_date, in_date_and_time, in_percent, in_short
+from peers.terminal.figures import counted, in_bytes, in_date, in_date_and_time, in_mbit_s, in_percent, in_short
 from peers.tools.page.figures import Country, Figures, Loss, Peer, Rollback
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.names import SHORT_ID
@@ -33,6 +33,9 @@ _STYLE = files("peers.tools.page").joinpath("style.css").read_text(encoding="utf
 _STYLE_HASH = base64.b64encode(hashlib.sha256(_STYLE.encode()).digest()).decode()
 POLICY = f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; img-src data:; base-uri 'none'; form-action 'none'"
 """The content security policy. The one image is the empty icon, which keeps browsers from asking for one."""
+UV_URL = "https://docs.astral.sh/uv/getting-started/installation/"
+_INSTALL = "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+"
+"""The sandboxed trainer cannot store bytecode, so without that option it would compile torch at every start."""
 _STATES = {
     "waiting": "Waiting for the first round",
     "training": "Training",
@@ -143,6 +146,8 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
         model = f"One adapter of {in_short(figures.parameters)} parameters for {frozen}"
     verb = "trained" if figures.is_over else "train"
     record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
+    about = f'<p class="lead" id="description">{_text(figures.description)}</p>' * bool(figures.description)
+    contact = f'<p class="lead" id="contact">Contact: {_text(figures.contact)}</p>' * bool(figures.contact)
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8">
 <meta http-equiv="Content-Security-Policy" content="{POLICY}">
@@ -151,8 +156,8 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <style>{_STYLE}</style></head>
 <body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
 <p id="state" class="pill {figures.state}">{_STATES[figures.state]}</p>
-<h1>{_text(figures.name)}</h1>
-<p class="lead">{model}. Its peers {verb} it together, with no coordinator.</p></header>
+<h1>{_text(figures.name)}</h1>{about}
+<p class="lead">{model}. Its peers {verb} it together, with no coordinator.</p>{contact}</header>
 <main>{main}</main>
 <footer><p>Updated {in_date_and_time(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \
@@ -255,14 +260,28 @@ def _rollback(rollback: Rollback) -> str:
 
 def _join(figures: Figures) -> str:
     invite, after = figures.invite or "INVITE", "" if figures.invite else " Ask the founder for the invite."
+    before = ""
     if figures.is_over:
         title, line = "Take the model home", f"tapestry export {invite} --out model/"
         text = "The export is verified against the run's commit records."
     else:
-        title, line = "Take part", f"tapestry join {invite}"
-        text = "Tapestry says what the run needs, and asks once. Add <code>--name TEXT</code> to be named on this page."
+        title, line = "Take part", f"tapestry service install {invite}" + " --data FOLDER" * (not figures.has_text)
+        text = """Tapestry checks your machine, says what the run costs it, and asks before it trains in the background.
+Add <code>--name TEXT</code> to be named on this page. <code>tapestry status</code> shows what you have given, and
+<code>tapestry service remove</code> ends it. To stay in a terminal, give <code>tapestry join</code> the same invite."""
+        text += "" if figures.has_text else " FOLDER holds your own text, which stays on your machine."
         text += "" if figures.is_open else " A member must admit your machine."
-    return f'<section id="join"><h2>{title}</h2><pre><code>{escape(line)}</code></pre><p>{text}{after}</p></section>'
+        if needs := figures.needs:
+            before = f"""<p id="needs">You need about {in_bytes(needs.gpu_bytes)} on a GPU, \
+{in_bytes(needs.memory_bytes)} of memory, {in_bytes(needs.disk_bytes)} of disk beside PyTorch, and an upload of at \
+least {in_mbit_s(needs.link_bps)}. A smaller GPU or a CPU needs more memory, and is slower.</p>"""
+    if figures.install_from:
+        before += f"""<p>On Linux, macOS, or Windows with WSL2, install git and <a href="{UV_URL}">uv</a>. Then type:
+</p><pre><code>{_INSTALL}{escape(figures.install_from)}</code></pre>"""
+    else:
+        after += " The founder can tell you where to get Tapestry."
+    return f"""<section id="join"><h2>{title}</h2>{before}<pre><code>{escape(line)}</code></pre>
+<p>{text}{after}</p></section>"""
 
 
 def _credit(figures: Figures) -> str:

@@ -90,7 +90,7 @@ def check_real_run(executable: str, folder: Path, out: Path, tokens: int) -> Non
         for width, dark in WINDOWS:
             look(browser, run.url, width, dark=dark)
             assert sorted(browser.read(NAMES)) == sorted(name for name, _ in MACHINES)
-            assert browser.read("document.querySelector('pre').textContent") == f"tapestry join {run.invite}"
+            assert browser.read("document.querySelector('pre').textContent") == f"tapestry service install {run.invite}"
             assert browser.read(STATE) == "Training"
             assert browser.read("document.querySelector('path.line').getTotalLength()") > 100
             if (width, dark) == (WIDE, False):

@@ -137,3 +137,24 @@ def test_charter_new_counts_seconds_only_when_asked(tmp_path: Path, config: Path
     for name, kind in (("one", "committee"), ("two", "majority")):
         charter = files.read(tmp_path / name).charter
         assert (charter.quorum.kind, charter.weights.policy, charter.training.round_seconds) == (kind, "tokens", 30)
+
+
+def test_the_pages_texts_are_signed_with_the_charter(tmp_path: Path, config: Path) -> None:
+    url = "https://example.org:8443/a/b.git@v1"
+    about = ("--description", "<b>Für\r\nalle</b> [/x]\n", "--contact", "Ada", "--install-from", f"git+{url}")
+    _found(tmp_path / "run", "--config", config, *about)
+    run = verify_charter(files.read(tmp_path / "run/charter.toml")).run
+    assert (run.description, run.contact, run.install_from) == ("<b>Für alle</b> [/x]", "Ada", url)
+    assert run.description in CliRunner().invoke(app, ["charter", "show", str(tmp_path / "run/charter.toml")]).stdout
+
+
+@pytest.mark.parametrize(
+    ("option", "text"),
+    [
+        pytest.param("--description", "x" * 1001, id="long"),
+        ("--contact", "a\x1b[2J"),
+        *(("--install-from", url) for url in ("https://a.org/b;ls", "https://me:pw@a.org/b", "http://a.org/b", "b")),
+    ],
+)
+def test_a_bad_text_for_the_page_is_refused(tmp_path: Path, config: Path, option: str, text: str) -> None:
+    assert option in _found(tmp_path / "run", "--config", config, option, text, code=1)

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.terminal.figures import in_percent, in_short
-from peers.tools.page.figures import Loss, State, figures_of
+from peers.tools.page.figures import Loss, Machine, State, figures_of
 from peers.tools.page.markup import TOP_PEERS, chart, files_of
 from peers.tools.page.sums import Share, Sums
 from swarm.charter.epochs import Rules
@@ -67,7 +67,7 @@ def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> No
     assert (len(shown["credit"]), sum(each["peers"] for each in shown["countries"])) == (TOP_PEERS, 5000)
     assert files["credit.html"].count(b"scope=row") == len(json.loads(files["credit.json"])["credit"]) == 5000
     assert f"--before {shown['alarm']['good_round'] + 1}" in front and "back to round 13,000" in front
-    assert "43% of 120" in front and "<b>38</b>of 90" in front and f"tapestry join {shown['invite']}" in front
+    assert "43% of 120" in front and "<b>38</b>of 90" in front and f"service install {shown['invite']}" in front
 
 
 def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> None:
@@ -123,3 +123,15 @@ def test_the_loss_names_its_round_and_its_troubles(losses: list[float | None], s
     sums.extend(chain.records, 100)
     made = figures_of(sums, Rules.genesis(make_charter(1)), {}, state=state, invite=None, now_s=CREATED_S)
     assert shown in files_of(made)["index.html"].decode()
+
+
+def test_the_page_leads_to_a_peer_and_the_founders_text_stays_text() -> None:
+    told = replace(figures(3, 9), install_from="https://example.org/t.git", has_text=True)
+    told = replace(told, needs=Machine(7 * 10**9, 9 * 10**9, 30 * 10**9, 1e7))
+    plain = Parsed(files_of(replace(told, description="a", contact="b"))["index.html"])
+    install, join = [text for tag, text in plain.texts if tag == "code"][:2]
+    assert install.startswith("uv tool install ") and install.endswith(" git+https://example.org/t.git")
+    assert join == f"tapestry service install {told.invite}" and "GB on a GPU" in str(plain.texts)
+    for text in HOSTILE:
+        parsed = Parsed(files_of(replace(told, description=text, contact=text))["index.html"])
+        assert parsed.tags == plain.tags and parsed.texts.count(("bdi", text)) >= 2

@@ -1,0 +1,23 @@
+"""Limits what a charter tells visitors of the run's page: its purpose, a contact, and where to get Tapestry."""
+
+import re
+
+from swarm.charter.checks import check_name, check_text
+from swarm.charter.manifest import RunTable
+from swarm.errors import CharterError
+
+MAX_DESCRIPTION_CHARACTERS, MAX_LINE_CHARACTERS = 1000, 200
+_REPOSITORY = re.compile(r"(https://[\w.-]+(:\d+)?|file://)/[\w.~/@%+-]+", re.ASCII)
+"""Visitors paste it into a shell, so it has no character that a shell interprets. Nor can it hold a password."""
+
+
+def check_about(run: RunTable) -> None:
+    check_name("run.name", run.name)
+    check_text("run.description", run.description, MAX_DESCRIPTION_CHARACTERS)
+    check_text("run.contact", run.contact, MAX_LINE_CHARACTERS)
+    check_text("run.install_from", run.install_from, MAX_LINE_CHARACTERS)
+    if run.install_from and not _REPOSITORY.fullmatch(run.install_from):
+        raise CharterError(
+            "run.install_from must be a git URL without a login, such as https://example.org/tapestry.git; "
+            "@TAG or @COMMIT may follow"
+        )
