@@ -170,6 +170,9 @@ nat: setup #: peers behind NATs and firewalls, port forwarding and IPv6, in netw
 python: setup #: `make setup` in a fresh clone on Python 3.14, then real peers, an export and tests there (10 GB of disk)
 	$(BIN)/python -m tests.lab.python --version 3.14 --out benchmarks/results/systems/python-3.14.json
 
+service: setup #: a new user's two lines from the page to a service, with kills, a reboot and an upgrade, in a container
+	$(BIN)/python -m tests.lab.service --out benchmarks/results/systems/service.json
+
 proxy: setup #: peers whose only way out is squid, to port 443, beside dialable ones and NAT, in network namespaces
 	$(BIN)/python -m tests.lab.proxy --out benchmarks/results/home/proxy.json
 

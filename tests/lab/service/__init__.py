@@ -1,0 +1,1 @@
+"""A volunteer goes from the page to a service, in a container with real systemd."""

@@ -1,0 +1,171 @@
+"""`make lab NAME=service`: a new user types the two lines of a run's page, and the peer counts in rounds as a service.
+
+It must count again after kills, a reboot, and an upgrade that first meets a full disk. The lab installs the committed
+code, and needs root, uv, debootstrap and systemd-nspawn. Exit code 1 if a bar is missed.
+"""
+
+import argparse
+import html
+import json
+import re
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from benchmarks.harness import fingerprint, say, to_json
+from swarm import events
+from tests.lab.service.container import UID, USER, Container, Done, call
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL, write_data
+from tests.processes.processes import COMMAND, Peer, entrance_of, wait_for
+from tests.tables import ROOT
+
+DESCRIPTION = '<script>alert("x")</script> [red]A toy[/red] & **more**'
+SOURCE = "srv/tapestry.git"
+
+
+def provide(pc: Container, torch_wheel: Path | None) -> None:
+    """Puts uv and the repository on the PC."""
+    shutil.copy(shutil.which("uv") or sys.exit("this lab needs uv"), pc.root / "usr/local/bin")
+    call("git", "clone", "--bare", "--single-branch", f"file://{ROOT}", pc.root / SOURCE)
+    call("chown", "-R", UID, pc.root / SOURCE)
+    if torch_wheel:
+        shutil.copy(torch_wheel, pc.root / "srv")
+        (pc.root / "srv/torch.txt").write_text(f"torch @ file:///srv/{torch_wheel.name}\n")
+        (pc.root / "etc/profile.d/uv.sh").write_text("export UV_OVERRIDE=/srv/torch.txt UV_PYTHON_DOWNLOADS=never\n")
+
+
+def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
+    """Returns the run's server, which listens in the PC's network, and its page."""
+    (folder / "model.json").write_text(json.dumps(MODEL))
+    call(*COMMAND, "corpus", "pack", write_data(folder / "text", "ada"), "--out", folder / "packed")
+    call(
+        *(*COMMAND, "found", folder / "run", "--name", "spring", "--config", folder / "model.json", "--open"),
+        *("--corpus", folder / "packed", "--batch-size", 2, "--sequence-length", 32, "--round-seconds", 2),
+        *("--description", DESCRIPTION, "--contact", "Ada <ada@example.org>", "--install-from", f"file:///{SOURCE}"),
+    )
+    words = ("--charter", folder / "run/charter.toml", "--json", "--listen", LOOPBACK)
+    server = Peer(folder / "server", *words, by="bootstrap", command=("ip", "netns", "exec", pc.name, *COMMAND))
+    stack.callback(server.kill)
+    entrance_of(server)
+    call(*COMMAND, "page", folder / "server", "--out", folder / "site", "--state", folder / "sums")
+    return server, (folder / "site/index.html").read_text()
+
+
+def told(done: Done, *, fails: bool = False) -> str:
+    text = (done.stdout + done.stderr).strip()
+    say(text[-2500:])
+    assert bool(done.returncode) == fails, text
+    return text
+
+
+def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str, Any]:
+    """All that follows the install line."""
+    seconds: dict[str, int] = {}
+    seen: dict[str, Any] = {"seconds_to_two_counted_rounds_after": seconds}
+
+    def counted() -> list[events.RoundCommitted]:
+        return [each for each in server.happened(events.RoundCommitted) if each.trained]
+
+    def counts_after(what: str) -> None:
+        before, began_s = len(counted()), time.monotonic()  # one round may have been under way
+        wait_for(f"rounds after {what}", lambda: len(counted()) >= before + 2 or time.sleep(1), limit_s=600)
+        seconds[what] = round(time.monotonic() - began_s)
+        say(f"counts {seconds[what]} s after {what}")
+
+    seen["version"] = told(pc.typed("tapestry --version"))
+    seen["has_compiler"] = not pc.typed("command -v cc gcc g++ clang").returncode
+    seen["without_systemd"] = told(pc.typed_online(line), fails=True)
+    told(pc.typed(line))
+    counts_after("install and logout")
+    seen["status"] = told(pc.typed("tapestry status"))
+    seen["second_service"] = told(pc.typed(f"{line} --state second"), fails=True)
+    for number in (signal.SIGKILL, signal.SIGTERM):
+        processes = pc.service_processes()
+        assert processes
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+        counts_after(f"{number.name} to all its processes")
+        assert not any(process.is_running() for process in processes)
+    pc.power_off()
+    pc.boot()
+    counts_after("a reboot")
+    seen["sessions_after_reboot"] = told(pc.as_root("loginctl", "list-sessions", "--no-legend")).count(USER)
+
+    commit = "git -c user.name=a -c user.email=a@example.org commit-tree -p HEAD -m next HEAD^{tree}"
+    told(pc.typed_online(f"cd /{SOURCE} && git update-ref HEAD $({commit})"))
+    filler, upgrade = pc.fill_disk(), f"{install} --upgrade-package tapestry-swarm"
+    seen["full_disk"] = {
+        "upgrade": told(pc.typed_online(upgrade), fails=True),
+        "version": told(pc.typed("tapestry --version")),
+        "status": told(pc.typed("sleep 10; tapestry status")),
+    }
+    filler.unlink()
+    counts_after("the disk has room again")
+    seen["paused"] = told(pc.typed("tapestry pause > /dev/null; sleep 5; tapestry status"))
+    told(pc.typed_online(upgrade))
+    seen["upgraded_version"] = told(pc.typed("tapestry --version"))
+    told(pc.typed(line))
+    counts_after("an upgrade")
+
+    (log,) = pc.home.glob(".local/state/tapestry/run-*/events.jsonl")
+    ready = (events.decode_line(each).event for each in log.read_bytes().splitlines() if b'"TrainerReady"' in each)
+    seen["sandboxes"] = sorted({each.isolation for each in ready})
+    seen["peer_ids"] = len({peer for each in counted() for peer in each.trained})
+    seen["remove"] = told(pc.typed("tapestry service remove --delete"))
+    seen["processes_left"] = len(pc.service_processes())
+    seen["files_left"] = pc.typed("find .config .local/state .cache/tapestry ! -type d").stdout.split()
+    return seen
+
+
+def bars(seen: dict[str, Any], page: str) -> dict[str, bool]:
+    """A round that does not come has ended the lab before."""
+    full = seen["full_disk"]
+    return {
+        "the description stays text": html.escape(DESCRIPTION) in page and "<script" not in page,
+        "one peer counts throughout, without a compiler": seen["peer_ids"] == 1 and not seen["has_compiler"],
+        "it starts at boot without a login": not seen["sessions_after_reboot"],
+        "its trainer is confined": seen["sandboxes"] == ["confined"],
+        "without systemd, the remedy is named": "nohup" in seen["without_systemd"],
+        "a second service is refused with the remedy": "service remove" in seen["second_service"],
+        "a full disk leaves the old version": "No space" in full["upgrade"] and full["version"] == seen["version"],
+        "status names the full disk": "disk is full" in full["status"],
+        "an upgrade upgrades": seen["upgraded_version"] > seen["version"],
+        "nothing is left": not seen["processes_left"] and not seen["files_left"],
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--debian", type=Path, default=ROOT / ".cache/debian", help="keeps the pristine system")
+    parser.add_argument("--torch-wheel", type=Path, help="replaces PyTorch's index, where that cannot be reached")
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    wheel = f" --torch-wheel {options.torch_wheel.name}" if options.torch_wheel else ""
+    result: dict[str, Any] = {"command": f"python -m tests.lab.service{wheel}", "machine": fingerprint()}
+    with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
+        pc = Container(options.debian, Path(scratch), stack)
+        provide(pc, options.torch_wheel)
+        pc.boot()
+        server, page = found(pc, Path(scratch), stack)
+        install, join = result["lines"] = [html.unescape(each) for each in re.findall("<pre><code>(.*?)<", page)]
+        result["tools"] = told(pc.typed("uv --version; systemctl --version | head -1")).splitlines()
+        told(pc.typed_online(install))
+        result |= volunteer(pc, server, install, join)
+    met = bars(result, page)
+    print(text := to_json(result | {"bars": met}))
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(met.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
