@@ -14,16 +14,7 @@ from peers.cli.charter.text import size_in_words
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.founding import corpora, plan
-from peers.founding.options import (
-    ChatTemplateOption,
-    ContactOption,
-    DescriptionOption,
-    InstallFromOption,
-    LoraOption,
-    LoraTargetsOption,
-    RunOptions,
-    option,
-)
+from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
 from peers.founding.recipe import is_for_cpus
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import in_bytes
@@ -38,7 +29,7 @@ from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 
 _MEMBER = "founder"
-_members = partial(option, "Several members")
+_members, _page = partial(option, "Several members"), partial(option, "Public page")
 
 
 def _recipe(metavar: str, text: str, least: float | None = None, most: float | None = None) -> Any:
@@ -84,9 +75,9 @@ def found(
     identity: Annotated[
         Path | None, typer.Option(metavar="KEY", help="Your key file; a new one is made beside FOLDER if left out.")
     ] = None,
-    description: DescriptionOption = "",
-    contact: ContactOption = "",
-    install_from: InstallFromOption = "",
+    description: Annotated[str, _page("TEXT", "The run's purpose, in up to 1,000 characters.")] = "",
+    contact: Annotated[str, _page("TEXT", "Who runs it, and how to reach them.")] = "",
+    install_from: Annotated[str, _page("URL", "Git repository that volunteers install Tapestry from.")] = "",
     member: Annotated[
         list[str] | None, _members("NAME=COUNTRY", "A member to invite. Repeat for each, yourself included.")
     ] = None,

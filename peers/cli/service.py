@@ -89,7 +89,7 @@ def _words(options: Options) -> Iterator[str]:
 
 
 def run(final_model: FinalModel, **typed: Any) -> None:
-    """What the service starts: `tapestry join`, with exit code 0 only if no work is left."""
+    """Run `tapestry join` for the service manager. The exit code is 0 only if no work is left."""
     from peers.running.status import note_idle
     from peers.running.totals import Totals
 

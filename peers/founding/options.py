@@ -40,9 +40,6 @@ _model, _people, _quorum, _inner, _rounds, _overlap, _privacy, _quality = (
 LoraOption = Annotated[int | None, _model("RANK", "Train only a LoRA adapter on --adopt, such as 16.")]
 LoraTargetsOption = Annotated[list[str] | None, _model("NAME,...", "The layers to adapt; all linear ones if left out.")]
 ChatTemplateOption = Annotated[Path | None, _model("FILE_OR_MODEL", "For --adopt: a Jinja file, or a model's.")]
-DescriptionOption = Annotated[str, option("Public page", "TEXT", "The run's purpose, in up to 1,000 characters.")]
-ContactOption = Annotated[str, option("Public page", "TEXT", "Who runs it, and how to reach them.")]
-InstallFromOption = Annotated[str, option("Public page", "URL", "Git repository that volunteers install from.")]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +47,9 @@ class RunOptions:
     """None leaves a value to the preset (`presets.py`), which may choose it by the model."""
 
     name: str = ""
+    description: str = ""
+    contact: str = ""
+    install_from: str = ""
     regions: tuple[Region, ...] = ()
     members: tuple[Member, ...] = ()
     founders: tuple[PeerId, ...] = ()
@@ -80,9 +80,6 @@ class RunOptions:
     lora: LoraOption = None
     lora_targets: LoraTargetsOption = None
     chat_template: ChatTemplateOption = None
-    description: DescriptionOption = ""
-    contact: ContactOption = ""
-    install_from: InstallFromOption = ""
 
     is_open: Annotated[bool, _people(None, "Admit volunteers without a member's passport.", "--open")] = False
     mixed: Annotated[bool, _people(None, "Admit members' peers, and volunteers as one member.", "--mixed")] = False

@@ -308,7 +308,8 @@ def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_r
     typed = {each.opts[0] for each in get_command(app).commands["charter"].commands["new"].params}  # pyright: ignore
     no_single_key = {"out", "--adopt", "--corpus", "--open", "--mixed", "--seed", "--json"}
     no_single_key |= {"--link-mbit", "--phase-seconds", "--chat-template"}
-    assert {*OPTIONS.values()} == typed - no_single_key
+    only_of_found = {"--description", "--contact", "--install-from"}
+    assert {*OPTIONS.values()} - only_of_found == typed - no_single_key
 
 
 def test_the_help_of_a_new_charter_begins_with_what_everybody_needs(tmp_path: Path) -> None:
