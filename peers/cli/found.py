@@ -29,7 +29,7 @@ from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 
 _MEMBER = "founder"
-_members = partial(option, "Several members")
+_members, _page = partial(option, "Several members"), partial(option, "Public page")
 
 
 def _recipe(metavar: str, text: str, least: float | None = None, most: float | None = None) -> Any:
@@ -75,6 +75,9 @@ def found(
     identity: Annotated[
         Path | None, typer.Option(metavar="KEY", help="Your key file; a new one is made beside FOLDER if left out.")
     ] = None,
+    description: Annotated[str, _page("TEXT", "The run's purpose, in up to 1,000 characters.")] = "",
+    contact: Annotated[str, _page("TEXT", "Who runs it, and how to reach them.")] = "",
+    install_from: Annotated[str, _page("URL", "Git repository that volunteers install Tapestry from.")] = "",
     member: Annotated[
         list[str] | None, _members("NAME=COUNTRY", "A member to invite. Repeat for each, yourself included.")
     ] = None,
@@ -155,6 +158,9 @@ def found(
     codes = (*all_codes(), rules.UNNAMED_JURISDICTION)  # the place of the bootstrap node is not known yet
     options = RunOptions(
         name=name,
+        description=description,
+        contact=contact,
+        install_from=install_from,
         regions=(Region(name="world", jurisdictions=codes),),
         members=(Member(name=_MEMBER, key=founder.peer_id),),
         founders=(founder.peer_id, opening.peer_id),
