@@ -26,6 +26,9 @@ settings.load_profile("tapestry")
 for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
     del os.environ[name]
 
+# Tests share the processors, so a trainer of low priority would starve. On a laptop's battery it would rest.
+os.environ["TAPESTRY_DEDICATED"] = "1"
+
 # Visits of the tests' runs leave nothing in the user's cache.
 _RECORDS = tempfile.TemporaryDirectory()
 os.environ["TAPESTRY_RECORD_CACHE"] = _RECORDS.name

@@ -43,6 +43,8 @@ class Device:
     """The number of devices. Of unequal ones, the other fields describe what all of them have."""
     free_bytes: int | None = None
     """Memory that was left when the driver had started, which takes some itself; None if unknown, and on a CPU."""
+    headroom_bytes: int = 0
+    """Memory that the trainer leaves free."""
 
     @property
     def precision(self) -> Precision:

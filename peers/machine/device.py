@@ -8,6 +8,7 @@ is that of the forward and backward pass (torch's autocast). The rung decides th
 
 import gc
 import platform
+import re
 import sys
 from contextlib import suppress
 from typing import Any
@@ -89,8 +90,9 @@ def _compute_on(kind: str, index: int | None) -> None:
     try:
         if index:
             torch.accelerator.set_device_index(index)
-        ones_NN = torch.ones(8, 8, device=kind)
-        ones_NN.mm(ones_NN).sum().item()
+        with torch.enable_grad():  # autograd's thread makes a cuBLAS handle of its own, best while the card is empty
+            ones_NN = torch.ones(8, 8, device=kind).requires_grad_()
+            torch.autograd.grad(ones_NN.mm(ones_NN).sum(), ones_NN)[0].sum().item()
     except (RuntimeError, AssertionError) as error:
         if is_out_of_memory(error):
             raise NoMemoryError("the driver", _card(kind, index or 0), cause_of(error)) from None
@@ -152,13 +154,9 @@ def peak_bytes(device: Device) -> int | None:
     return None if device.kind in ("cpu", "mps") else torch.accelerator.max_memory_allocated()
 
 
-_OUT_OF_MEMORY = (
-    "can't allocate memory",
-    "CUDA error: out of memory",
-    "HIP error: out of memory",
-    "MPS backend out of memory",
-    "BLAS_STATUS_ALLOC_FAILED",
-    "CUDNN_STATUS_ALLOC_FAILED",
+_OUT_OF_MEMORY = re.compile(
+    r"can't allocate memory|(error:|\]:|backend) out of memory|OUT_OF_(DEVICE_)?MEMORY"
+    r"|(BLAS|CUDNN)_STATUS_\w*(ALLOC\w*_FAILED|NOT_INITIALIZED)"
 )
 """Of plain RuntimeErrors, from the CPU's allocator and from libraries that ask an accelerator's driver directly."""
 
@@ -168,7 +166,7 @@ def is_out_of_memory(error: BaseException) -> bool:
     error = _unwrapped(error)
     if isinstance(error, torch.OutOfMemoryError | MemoryError):
         return True
-    return isinstance(error, RuntimeError) and any(words in str(error) for words in _OUT_OF_MEMORY)
+    return isinstance(error, RuntimeError) and bool(_OUT_OF_MEMORY.search(str(error)))
 
 
 def cause_of(error: BaseException) -> str:
@@ -215,15 +213,17 @@ class Shortage:
 
 
 def keep_within_free(device: Device) -> None:
-    """Makes allocations fail beyond the memory that is free now.
+    """Makes allocations fail beyond the memory that is free now, less the headroom.
 
     Otherwise WSL2 and macOS go on in the machine's own memory, many times slower than with smaller micro-batches.
     """
     module: Any = torch.get_device_module(device.kind)
     if hasattr(module, "set_per_process_memory_fraction"):
         held_bytes, total_bytes = _held_and_total(device)
-        # Never 0, which MPS takes for no limit.
-        module.set_per_process_memory_fraction(max(1e-9, 1 - held_bytes / total_bytes - _FOR_LIBRARIES))
+        most_bytes = total_bytes - held_bytes - max(device.headroom_bytes, _FOR_LIBRARIES * total_bytes)
+        module.set_per_process_memory_fraction(max(1e-9, most_bytes / total_bytes))  # MPS takes 0 for no limit
+        if held_bytes and torch.accelerator.memory_reserved() > most_bytes:
+            release_memory()  # torch looks at its limit only when no cached block fits
 
 
 def _held_and_total(device: Device) -> tuple[int, int]:

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from peers.machine.accelerator import Choice, Device, cpu
-from peers.machine.drivers import builds, present, why_not
+from peers.machine.drivers import builds, hide_integrated, present, why_not
 from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.sandbox import levels
 
@@ -59,6 +59,7 @@ def find(
     here = present(root, builds_here)
     if choice == "cpu" or (choice == "auto" and here is None):
         return cpu()
+    hide_integrated(root)
     came = attempt(choice) if attempt else start(choice, tuple(shown)).came
     if came.code == 0:
         return _described(came)

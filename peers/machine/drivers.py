@@ -2,6 +2,7 @@
 
 import os
 import platform
+import re
 import sys
 from collections.abc import Set
 from contextlib import suppress
@@ -16,6 +17,10 @@ from swarm.errors import DeviceError
 
 _LEAST_AMD_BYTES = 4 * 2**30
 """A chip with less memory of its own is a processor's graphics unit, which torch's usual build may not support."""
+_MOST_INTEGRATED_SIMDS = 32
+"""Those of a Radeon 890M. Its memory would not tell, since the BIOS may give it much."""
+_AMD_RUNS_AS = {1003: "10.3.0", 1100: "11.0.0"}
+"""RDNA 2 and 3: a chip for which torch has no code runs that of its generation's largest."""
 
 _NVIDIA_VENDOR, _INTEL_VENDOR = "0x10de", "0x8086"
 _VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
@@ -92,6 +97,10 @@ def why_not(
         remedy = f"unset {hidden}, which hides it"
     elif (root / "dev/nvidiactl").exists() and not (root / "dev/nvidia-uvm").exists():
         remedy = "run `nvidia-modprobe -u -c 0` as root, which makes the missing /dev/nvidia-uvm"
+    elif here.build == "ROCm" and re.search("invalid device function|no kernel image", cause):
+        remedy = "torch has no code for one of its chips, so name the others in ROCR_VISIBLE_DEVICES"
+        if alike := _AMD_RUNS_AS.get(max(_amd_chips(root), default=(0, 0))[1] // 100):
+            remedy += f", or try `export HSA_OVERRIDE_GFX_VERSION={alike}`"
     else:
         remedy = here.remedy
     found = f"this machine has {here.name}, and it does not start ({cause})"
@@ -125,3 +134,23 @@ def _has_amd_card(root: Path) -> bool:
             if int(file.read_text()) > _LEAST_AMD_BYTES:
                 return True
     return False
+
+
+def hide_integrated(root: Path) -> None:
+    """Keeps a processor's graphics unit beside an AMD card from all later processes, unless the user names devices."""
+    sizes = [simds for simds, _ in _amd_chips(root)]
+    kept = [str(index) for index, simds in enumerate(sizes) if simds > _MOST_INTEGRATED_SIMDS or simds == max(sizes)]
+    if len(kept) < len(sizes) and os.environ.keys().isdisjoint(_VISIBLE):
+        os.environ["ROCR_VISIBLE_DEVICES"] = ",".join(kept)
+
+
+def _amd_chips(root: Path) -> list[tuple[int, int]]:
+    """Each GPU's SIMD units and version (100301 for gfx1031), in ROCm's order."""
+    nodes = sorted(root.glob("sys/class/kfd/kfd/topology/nodes/*/properties"), key=lambda path: int(path.parent.name))
+    return [(simds, _number(node, "gfx_target_version ")) for node in nodes if (simds := _number(node, "simd_count "))]
+
+
+def _number(file: Path, label: str = "") -> int:
+    with suppress(OSError, IndexError):
+        return int(re.findall(rf"(?m)^{label}(\d+)", file.read_text())[0])
+    return 0

@@ -191,6 +191,8 @@ def _check_rung(charter: Charter, choices: Choices) -> None:
         why = f"is for runs in mode diloco, and this one is in mode {charter.training.mode}"
     elif choices.is_private:
         why = "does not work with differential privacy, which the policy demands"
+    elif choices.found_kind == "mps":
+        why = "saves nothing on a Mac, whose GPU has no memory of its own"
     elif choices.on_accelerator:
         why = "needs a chain of layers, and the layers of this model take more than the output of the one before"
     raise UsageError(f"--rung {choices.rung} {why}: leave it out")

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from peers.machine import trainer_memory
 from peers.machine.accelerator import Form, Rung
-from peers.machine.step_memory import shape_of
-from peers.machine.trainer_memory import Choices, Holding, Taken, inner_state_bytes, ranks_of
+from peers.machine.step_memory import kept_bytes, shape_of
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices, Holding, Taken, inner_state_bytes, ranks_of
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
 from swarm.storage import write_budget
@@ -31,6 +31,8 @@ _NODE_BYTES = 190 * 10**6
 """The command, the node and the daemon, without any vector."""
 _USABLE = 0.9
 """Share of a memory that a peer plans with: an allocator cannot use all of it, and other programs grow."""
+_SCORE_BYTES = 6
+"""Kept for each of attention's scores by a layer on MPS, which has no fused kernel for training."""
 _ON_A_CPU = Choices()
 
 
@@ -104,7 +106,7 @@ def rungs_for(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
     wants_parts = choices.split == "parts" and ranks_of(charter, choices) > 1
     if not is_plain or not choices.is_built_in or wants_parts:
         return ("float32",)
-    streams = choices.on_accelerator and shape_of(charter.model).is_chain
+    streams = choices.on_accelerator and choices.found_kind != "mps" and shape_of(charter.model).is_chain
     return ("float32", "lean", "streamed") if streams else ("float32", "lean")
 
 
@@ -120,6 +122,13 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
         # A rung may fill the device: a trainer whose memory runs out steps down.
         resident: list[Rung] = [each for each in rungs if each != "streamed"]
         held: list[Rung] = [each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes]
+        # Computing activations twice costs more than lean weights do. Shards are always checkpointed.
+        shape, length = shape_of(charter.model), charter.training.sequence_length
+        further_bytes = kept_bytes(shape, length) + shape.layers * _scores_bytes(charter, choices)
+        free_bytes = min(choices.device_bytes, _free_bytes(choices))
+        is_roomy = taken["float32"].accelerator_bytes + further_bytes <= _USABLE * free_bytes
+        if "lean" in held and not (is_roomy or ("float32" in held and _shards_float32(charter, choices))):
+            held = ["lean"]
         rungs = tuple(held) or rungs[-1:]
     # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
     for placement in (IN_MEMORY, IN_FILES):
@@ -128,6 +137,20 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
             if left_bytes is None or footprint(charter, placement, has_trainer=True).memory_bytes <= left_bytes:
                 return rung
     return min(rungs, key=lambda rung: taken[rung].host_bytes)
+
+
+def headroom_bytes(charter: Charter, choices: Choices) -> int:
+    """The accelerator's memory to leave free: a tenth on a shared machine, and on a Mac all that the host needs."""
+    rung = rung_of(charter, choices)
+    left_bytes = _free_bytes(choices) - _trainer(charter, choices, rung).accelerator_bytes
+    for_host = (choices.found_kind == "mps") * (left_bytes - max(0, spare_memory_bytes(charter, choices, rung)))
+    # Never more than half of what the smallest step leaves, or a run that fits the card would wait for ever.
+    return max(0, for_host, choices.is_shared * min(choices.device_bytes // 10, left_bytes // 2))
+
+
+def _free_bytes(choices: Choices) -> int:
+    """Of the accelerator, before the driver took its part."""
+    return choices.device_free_bytes + DRIVER_BYTES if choices.device_free_bytes else choices.device_bytes
 
 
 def rungs_below(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
@@ -157,10 +180,11 @@ def holding_of(charter: Charter, choices: Choices) -> Holding:
 
     def fits(way: Holding) -> bool:
         host_bytes, accelerator_bytes = trainer_memory.with_adapter(charter, choices, way)
-        if choices.on_accelerator:
-            return accelerator_bytes <= _USABLE * (choices.device_free_bytes or choices.device_bytes)
+        fits_card = accelerator_bytes <= _USABLE * (choices.device_free_bytes or choices.device_bytes)
+        if choices.on_accelerator and choices.found_kind != "mps":
+            return fits_card
         beside_bytes = _NODE_BYTES + footprint(charter, IN_MEMORY, has_trainer=True).memory_bytes
-        return beside_bytes + host_bytes <= _USABLE * choices.memory_bytes
+        return fits_card and beside_bytes + host_bytes + accelerator_bytes <= _USABLE * choices.memory_bytes
 
     return next(filter(fits, ways), ways[-1])
 
@@ -179,7 +203,19 @@ def _shards_float32(charter: Charter, choices: Choices) -> bool:
     return whole_bytes > _USABLE * (choices.device_free_bytes or choices.device_bytes)
 
 
+def _scores_bytes(charter: Charter, choices: Choices) -> int:
+    scores = shape_of(charter.model).heads * charter.training.sequence_length**2
+    return _SCORE_BYTES * scores if choices.found_kind == "mps" and choices.is_built_in else 0
+
+
 def _trainer(charter: Charter, choices: Choices, rung: Rung) -> Taken:
+    host_bytes, card_bytes = _in_two_memories(charter, choices, rung)
+    card_bytes += 2 * _scores_bytes(charter, choices)  # with their gradient
+    is_unified = choices.found_kind == "mps" and card_bytes > 0  # a Mac has one memory, and one allowance for a driver
+    return Taken(host_bytes + is_unified * (card_bytes - DRIVER_BYTES), card_bytes)
+
+
+def _in_two_memories(charter: Charter, choices: Choices, rung: Rung) -> Taken:
     if not choices.has_trainer:
         return Taken(0, 0)
     if choices.is_gateway:

@@ -3,7 +3,9 @@
 Asks the kernel and never torch: a peer measures before anything slow is imported.
 """
 
+import os
 import shutil
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -86,3 +88,15 @@ def _link_bps() -> float | None:
         return None
     mbits = (cards[name].speed for name, destination, *_ in routes if destination == "00000000" and name in cards)
     return next((mbit * 1e6 for mbit in mbits if mbit > 0), None)  # virtual interfaces have no speed
+
+
+def spare_cores() -> int:
+    """All physical cores that this process may use but one, unless OMP_NUM_THREADS names a number."""
+    with suppress(KeyError, ValueError):
+        return max(1, int(os.environ["OMP_NUM_THREADS"]))
+    cores = psutil.cpu_count(logical=False) or os.cpu_count() or 1
+    with suppress(AttributeError, OSError, ValueError):  # macOS has neither limit, and no quota reads "max"
+        cores = min(cores, len(os.sched_getaffinity(0)))
+        quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
+        cores = min(cores, quota // period)
+    return max(1, cores - 1)

@@ -29,6 +29,7 @@ _NAMES = {
     "width": ("hidden_size", "n_embd", "d_model", "dim"),
     "inner_width": ("intermediate_size", "n_inner", "ffn_dim", "d_ff"),
     "layers": ("num_hidden_layers", "n_layer", "n_layers", "num_layers"),
+    "heads": ("num_attention_heads", "n_head", "n_heads"),
     "words": ("vocab_size",),
     "experts": ("num_local_experts", "num_experts", "n_routed_experts"),
     "expert_width": ("moe_intermediate_size", "intermediate_size"),
@@ -54,6 +55,7 @@ class Shape:
     width: int = 0
     inner_width: int = 0
     layers: int = 0
+    heads: int = 0
     words: int = 0
     experts: int = 0
     """Of each layer of a mixture, but for its first `dense_layers`."""
@@ -130,6 +132,12 @@ def least_whole_bytes(shape: Shape, length: int) -> int:
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
     in_layer = HALF_BYTES * (length * shape.kept_by_layer + 2 * shape.of_layer)
     return max(inputs + of_head + piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
+
+
+def kept_bytes(shape: Shape, length: int) -> int:
+    """The further memory of one sequence without checkpointing: activations, and weights in half precision."""
+    of_token = HALF_BYTES * shape.kept_by_layer + FLOAT_BYTES * (2 * shape.width + shape.inner_width)
+    return max(0, shape.layers - 1) * (length * of_token + HALF_BYTES * shape.of_layer)
 
 
 def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:

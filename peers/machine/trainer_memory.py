@@ -55,6 +55,8 @@ class Choices(TrainerOptions):
     """Whether the peer's own script trains: only the size of its weights is known."""
     is_gateway: bool = False
     """Whether a cluster's job trains, on other hosts."""
+    is_shared: bool = False
+    """Whether the machine's owner comes first."""
     has_bf16: bool = True
     """Whether the device has units for bf16, which decides the precision in such a run."""
     memory_bytes: int = 0
@@ -71,7 +73,7 @@ class Choices(TrainerOptions):
 
     @property
     def threads_of_rank(self) -> int:
-        return max(1, self.threads // self.ranks)
+        return max(1, (self.threads or 1) // self.ranks)
 
 
 @dataclass(frozen=True)

@@ -38,6 +38,7 @@ _REFUSALS = {
     401: "it is gated or private: accept its terms there, then log in with `hf auth login` or set HF_TOKEN",
     403: "it is gated, or a proxy forbids it: accept its terms there, then log in with `hf auth login` or set HF_TOKEN",
     404: "it has no such model or commit",
+    429: "it limits this address's requests: try again later, or log in with `hf auth login`",
 }
 
 Place = TypeVar("Place")
@@ -247,14 +248,17 @@ class _Download:
     def _stream(self, file: File, part: Path, offset: int) -> int:
         """Writes what one request brings. Returns the offset after that."""
         import httpx2
-        from huggingface_hub import get_session, hf_hub_url
-        from huggingface_hub.utils import build_hf_headers  # pyright: ignore[reportPrivateImportUsage]
+        from huggingface_hub import errors, hf_hub_url
+        from huggingface_hub.utils import build_hf_headers, http_stream_backoff  # pyright: ignore[reportPrivateImportUsage]
 
         url = hf_hub_url(self.named.repo, file.name, revision=self.named.revision)
         headers = build_hf_headers() | {"Accept-Encoding": "identity", "Range": f"bytes={offset}-"}
         has_answered, before_bytes = False, self.folder.whole_bytes()
+        waits_for = (429,) if self.window_s > QUICK_S else ()  # a rate limit is waited out once peers have failed
         try:
-            with get_session().stream("GET", url, headers=headers, timeout=SILENT_S) as answer:
+            with http_stream_backoff(
+                "GET", url, headers=headers, timeout=SILENT_S, retry_on_exceptions=(), retry_on_status_codes=waits_for
+            ) as answer:
                 if (status := answer.status_code) not in (200, 206):
                     raise ModelError(_REFUSALS.get(status, f"it answers {status}"))
                 has_answered, offset = True, offset if status == 206 else 0
@@ -267,6 +271,8 @@ class _Download:
                         write_at(part, data, offset)
                     offset += len(data)
                     self._require_pace(len(data))
+        except errors.HfHubHTTPError:
+            raise ModelError(_REFUSALS[429]) from None
         except (httpx2.HTTPError, httpx2.InvalidURL, OSError, ValueError, ImportError):  # the last two: a bad proxy
             if not has_answered:
                 raise ModelError("it cannot be reached: check the network, or HTTPS_PROXY") from None

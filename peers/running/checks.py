@@ -50,6 +50,8 @@ def check_ready(typed: Options) -> list[str]:
         raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(given)}")
     if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
         raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
+    if typed.machine == "shared" and (given := _given(typed, ("trainer", "cluster", "no_trainer"))):
+        raise UsageError(f"--machine shared is for the built-in trainer: leave it out, or {given[0]}")
     typed_name(typed.name)
     memory_limit_bytes(typed.memory_gb)
     monthly_bytes(typed.monthly_gb)
@@ -73,6 +75,7 @@ def check_ready(typed: Options) -> list[str]:
 
 def _given(typed: Options, names: Iterable[str]) -> list[str]:
     """The flags of those options that differ from their defaults."""
+    names = (name for name in names if (name, typed.threads) != ("threads", 1))  # releases took that anywhere
     return [f"--{name.replace('_', '-')}" for name in names if getattr(typed, name) not in (getattr(Options, name), [])]
 
 

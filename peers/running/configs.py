@@ -20,7 +20,7 @@ from peers.data.shards.own import place_for
 from peers.machine.accelerator import Device, cpu, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.fit import Planned
-from peers.machine.resources import room_here
+from peers.machine.resources import room_here, spare_cores
 from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
 from peers.machine.trainer_memory import Choices
 from peers.machine.trainer_options import TrainerOptions
@@ -148,7 +148,8 @@ def for_trainer(
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
     room = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
-    settled = replace(options, seed=own_seed(options.seed, me), devices=sandbox.ranks)
+    threads = options.threads or (spare_cores() if options.is_shared and device.kind == "cpu" else 1)
+    settled = replace(options, seed=own_seed(options.seed, me), devices=sandbox.ranks, threads=threads)
     choices = Choices(
         **{field.name: getattr(settled, field.name) for field in fields(TrainerOptions)},
         found_kind=device.kind,
@@ -159,6 +160,7 @@ def for_trainer(
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),
         is_gateway=options.cluster is not None,
+        is_shared=options.is_shared,
         is_private=is_private,
         dp=None if text is None else text.dp,
     )

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -31,6 +31,7 @@ _MONTHLY_HELP = "The most traffic in any 31 days, both ways together. The peer r
 MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit lie in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
+_MACHINE_HELP = "shared: low priority, and room on the GPU; auto: shared without --data or a passport."
 _LEVELS = ", ".join(map(levels.typed, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
 
@@ -98,6 +99,7 @@ class Options(TrainerOptions, _FirstOptions):
         bool, _trainer("Be an auxiliary peer: average, vote and keep the model, and train nothing.", "--no-trainer")
     ] = False
 
+    machine: Annotated[Literal["auto", "shared", "dedicated"], _limits(_MACHINE_HELP)] = "auto"
     hours: Annotated[str | None, _limits("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
     max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None
     upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
@@ -147,6 +149,11 @@ class Options(TrainerOptions, _FirstOptions):
     def takes_corpora(self) -> bool:
         """Whether it trains on the run's own text."""
         return not (self.data or self.no_trainer or self.cluster)
+
+    @property
+    def is_shared(self) -> bool:
+        is_volunteer = self.takes_corpora and not self.passport and os.environ.get("TAPESTRY_DEDICATED") != "1"
+        return is_volunteer if self.machine == "auto" else self.machine == "shared"
 
     @property
     def unlabelled_data(self) -> Path | None:

@@ -312,6 +312,7 @@ class Peer:
                 has_driver=training.sandbox.has_driver,
                 own=tuple(filter(None, (training.packed, training.cluster))),
                 withheld=() if training.command else HOLD_KEYS,
+                nice=10 if training.options.is_shared else 0,
             )
             self._output_fd = os.dup(output.fileno())
         assert trainer.stderr is not None

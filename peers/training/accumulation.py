@@ -68,6 +68,7 @@ class Accumulator:
         self._computes_twice: bool = getattr(model, "is_activation_checkpointing", False)
         self._largest = self.setting
         self._compiled: tuple[Loss, Setting] | None = None
+        self._fitted: Setting | None = None
         self._shortage = Shortage(device)
         self._grown_s = -math.inf
         self._untold = ""
@@ -113,6 +114,9 @@ class Accumulator:
         """
         self._grow()
         while (failed := self.attempt(tokens_BL)) is not None:
+            if failed.is_out_of_memory and self._fitted == self.setting:
+                self._fitted = None  # the cache may only have been fragmented, and is empty now
+                continue
             if failed.is_out_of_memory and self._shrink(len(tokens_BL), failed.cause):
                 continue
             if self.compiled is None:
@@ -120,6 +124,7 @@ class Accumulator:
                 raise NoMemoryError(what, self._device, failed.cause)
             self.compiled = None
             self._untold = f"steps are not compiled from now on ({failed.cause})"
+        self._fitted = self.setting
         if self._untold:
             self.tell(self._untold)
             self._untold = ""

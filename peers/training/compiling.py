@@ -15,7 +15,7 @@ from peers.machine.accelerator import Device
 from peers.machine.device import wait_for
 from peers.models.loss import Loss
 from peers.training.accumulation import Accumulator, Setting
-from peers.training.attempts import Failed
+from peers.training.attempts import Failed, clean_up
 from swarm.clock import process_s, thread_cpu_s
 
 WORTH_AFTER_S = 1800.0
@@ -58,7 +58,7 @@ class Compiling:
             torch._inductor.config.compile_threads = torch.get_num_threads()  # pyright: ignore
         accumulator.compiled = compiled = _compiled(self._loss)
         timed = accumulator.attempt(tokens_BL) or self._timed(tokens_BL, compiled)
-        self._model.zero_grad(set_to_none=True)
+        clean_up(self._model)  # the cache has the blocks of both ways
         self._tried, self._tried_s = accumulator.setting, process_s()
         if isinstance(timed, Failed):
             why = "that needs more memory" if timed.is_out_of_memory else "torch cannot do that here"

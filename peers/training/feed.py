@@ -47,7 +47,7 @@ class Feed:
         self.waited_s = 0.0
         """Time in which steps waited for tokens."""
         self._batches = batches
-        self._may_pin = device.kind != "cpu"
+        self._may_pin = device.kind not in ("cpu", "mps")  # a Mac has one memory
         self._drawn: queue.Queue[Tensor | BaseException] = queue.Queue(_AHEAD)
         self._ready: list[Tensor] = []
         self._failure: BaseException | None = None

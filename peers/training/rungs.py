@@ -50,7 +50,7 @@ class Rungs:
             return self._below[0]  # waiting would bring nothing
         if self._ranks.any(is_so=memory_info(self._device.kind)[0] == 0):
             return None  # another program has taken what the trainer freed, and would take more
-        left_bytes = self._device.memory_bytes - held_bytes  # the driver is among those that hold some
+        left_bytes = self._device.memory_bytes - self._device.headroom_bytes - held_bytes  # the driver holds some too
         return next((rung for rung in self._below if self._takes_bytes(rung) <= left_bytes), None)
 
     def step_down(self, rung: Rung, what: str) -> None:

@@ -100,6 +100,9 @@ def train(config: TrainerConfig) -> None:
         has_bf16="bf16" in device.precisions,
         memory_bytes=options.memory_bytes or device.memory_bytes,
     )
+    if choices.on_accelerator:
+        beside_others = replace(choices, device_free_bytes=device.free_bytes or 0)
+        device = replace(device, headroom_bytes=needs.headroom_bytes(charter, beside_others))
     is_sharded = needs.is_sharded(charter, choices)
     if is_sharded and options.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")

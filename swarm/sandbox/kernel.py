@@ -6,6 +6,7 @@ import platform
 import struct
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 MACHINE = platform.machine()
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -126,6 +127,14 @@ def keep_from_new_privileges() -> None:
 def hide_memory() -> None:
     """Keeps processes without capabilities from tracing this one or opening its memory, until it calls `exec`."""
     prctl(_PR_SET_DUMPABLE, 0)
+
+
+def nice_session(nice: int) -> None:
+    """Linux shares processors among sessions first, whatever the priority of their processes. Raises OSError."""
+    prctl(_PR_SET_DUMPABLE, 1)  # a hidden process's files are root's
+    with suppress(OSError):
+        Path("/proc/self/autogroup").write_text(str(nice))
+    hide_memory()
 
 
 def drop_capabilities() -> None:

@@ -119,6 +119,9 @@ def _guard(spec: Spec, own: Namespaces, missing: dict[str, str], alive: int, tel
     if select.select([alive], [], [], 0)[0]:
         os._exit(FAILED)  # the launcher died before it was being watched
     os.setsid()  # else the program could slow down all that its terminal runs, through /proc/self/autogroup
+    with suppress(OSError):
+        if spec.nice and os.nice(spec.nice) and kernel.is_supported():
+            kernel.nice_session(spec.nice)
     uncovered = _enter_view(spec, own) if own.has_view else ()
     if kernel.is_supported() and spec.highest != levels.NONE:
         _filter_calls(_sockets(spec, own, uncovered), missing)

@@ -36,6 +36,7 @@ class Spec(NamedTuple):
     """Whether the program starts an accelerator's driver, which needs a little more at the lower levels."""
     file_fd: int = -1
     """Shared vectors in a file, if the program has any."""
+    nice: int = 0
 
     @property
     def descriptors(self) -> tuple[int, ...]:

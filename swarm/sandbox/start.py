@@ -64,6 +64,7 @@ def start_sandboxed(
     own: Sequence[Path] = (),
     withheld: Collection[str] = (),
     file_fd: int = -1,
+    nice: int = 0,
 ) -> subprocess.Popen[bytes]:
     """Starts a command that sees its data, programs and scratch folder, and nothing else.
 
@@ -85,6 +86,7 @@ def start_sandboxed(
         own: other folders that it may write.
         withheld: variables that it does not get of this process's environment.
         file_fd: the shared vectors in a file.
+        nice: lowers its priority.
     """
     spec = Spec(
         parent_pid=os.getpid(),
@@ -101,10 +103,12 @@ def start_sandboxed(
         highest=highest,
         has_driver=has_driver,
         file_fd=file_fd,
+        nice=nice,
     )
     # A proxy's address may hold a password.
     withheld = {*withheld, *(name for name in os.environ if name.lower().endswith("_proxy"))}
     environment = {
+        "TORCH_DISABLE_NATIVE_JIT": "1",  # else some products need a C compiler, even without `torch.compile`
         **{name: value for name, value in os.environ.items() if name not in withheld},
         "TMPDIR": str(scratch.temporary.absolute()),
         **{name: str(scratch.path.absolute() / "cache" / folder) for name, folder in _CACHES.items()},

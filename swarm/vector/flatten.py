@@ -284,7 +284,7 @@ class _Buffer:
         self._event: Any = None if device.type == "cpu" else torch.Event(device.type)
         self._goes_to: Tensor | None = None
         try:
-            self.elements = torch.empty(elements, pin_memory=device.type != "cpu")
+            self.elements = torch.empty(elements, pin_memory=device.type not in ("cpu", "mps"))
         except RuntimeError:
             self.elements = torch.empty(elements)
 

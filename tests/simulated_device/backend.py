@@ -85,7 +85,7 @@ def _device_module() -> ModuleType:
         get_device_name=lambda index: DRIVER.machine.cards[index].name,
         get_amp_supported_dtype=lambda: [_DTYPES[name] for name in DRIVER.card.precisions],
         set_per_process_memory_fraction=lambda fraction: setattr(DRIVER, "fraction", fraction),
-        empty_cache=lambda: None,
+        empty_cache=DRIVER.empty_cache,
         synchronize=lambda device=None: synchronize_all(),
         manual_seed_all=lambda seed: None,
         get_rng_state=lambda device=None: torch.get_rng_state(),
@@ -106,7 +106,7 @@ def _accelerator() -> dict[str, Any]:
 
     def stats(index: int) -> dict[str, Any]:
         held = {"all": {"current": DRIVER.used_bytes, "peak": DRIVER.peak_bytes}}
-        return {"allocated_bytes": held, "reserved_bytes": held}
+        return {"allocated_bytes": held, "reserved_bytes": {"all": {"current": DRIVER.reserved_bytes}}}
 
     return {
         "getDeviceIndex": lambda: DRIVER.index,
@@ -117,5 +117,5 @@ def _accelerator() -> dict[str, Any]:
         "isAllocatorInitialized": lambda: True,
         "getDeviceStats": stats,
         "resetPeakStats": lambda index: setattr(DRIVER, "peak_bytes", DRIVER.used_bytes),
-        "emptyCache": lambda: None,
+        "emptyCache": DRIVER.empty_cache,
     }

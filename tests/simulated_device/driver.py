@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 
-from .machine import Card, Installed
+from .machine import SHOWN, Card, Installed
 
 
 class Driver:
@@ -21,6 +21,10 @@ class Driver:
         self.machine = machine
         self.index = 0
         self.used_bytes = self.peak_bytes = 0
+        self.reserved_bytes = 0
+        """Used or cached. Like torch, the allocator keeps freed memory, and checks its limit only for new memory."""
+        self._shown_fd, name = tempfile.mkstemp(prefix=SHOWN)
+        Path(name).unlink()
         self.fraction = 1.0
         """The share of the card that this process has limited itself to."""
         self.pinned_bytes = 0
@@ -34,18 +38,30 @@ class Driver:
         """Free and total bytes of a card."""
         self._start()
         total_bytes = self.machine.cards[index].memory_bytes
-        own_bytes = self.used_bytes if index == self.index else 0
+        own_bytes = self.reserved_bytes if index == self.index else 0
         return max(0, total_bytes - self.machine.taken_bytes(index) - own_bytes), total_bytes
 
     def allocate(self, size_bytes: int) -> None:
         free_bytes, total_bytes = self.memory_info(self.index)
-        if size_bytes > max(0, min(free_bytes, self.fraction * total_bytes - self.used_bytes)):
-            raise torch.OutOfMemoryError(f"sim out of memory. Tried to allocate {size_bytes} bytes, {free_bytes} free")
+        if (new_bytes := self.used_bytes + size_bytes - self.reserved_bytes) > 0:
+            if new_bytes > min(free_bytes, self.fraction * total_bytes - self.reserved_bytes):
+                self.empty_cache()
+                raise torch.OutOfMemoryError(
+                    f"sim out of memory. Tried to allocate {size_bytes} bytes, {free_bytes} free"
+                )
+            self._reserve(self.reserved_bytes + new_bytes)
         self.used_bytes += size_bytes
         self.peak_bytes = max(self.peak_bytes, self.used_bytes)
 
     def free(self, size_bytes: int) -> None:
         self.used_bytes -= size_bytes
+
+    def empty_cache(self) -> None:
+        self._reserve(self.used_bytes)
+
+    def _reserve(self, size_bytes: int) -> None:
+        self.reserved_bytes = size_bytes
+        os.pwrite(self._shown_fd, size_bytes.to_bytes(8), 0)
 
     def pin(self, tensor: torch.Tensor) -> torch.Tensor:
         """A copy that counts as pinned memory."""

@@ -5,11 +5,14 @@ import os
 import shutil
 import struct
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Self
 
 KIND = "sim"
+SHOWN = "simulated-card-"
+"""Each process holds a deleted file of this name, with the number of bytes that it has reserved."""
 _PACKAGE = "simulated_device"
 _CARDS, _TAKEN = "cards.json", "taken"
 _COUNT = struct.Struct("q")
@@ -55,6 +58,16 @@ class Machine:
     def fill(self, size_bytes: int, card: int = 0) -> None:
         """Lets another program hold so much of a card's memory from now on; 0 ends that program."""
         fill(self._packages / _PACKAGE, size_bytes, card)
+
+
+def reserved_bytes(pid: int) -> int:
+    """A process's memory, as a driver sees it from outside a sandbox."""
+    with suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                if link.readlink().name.startswith(SHOWN):
+                    return int.from_bytes(link.read_bytes())
+    return 0
 
 
 def fill(package: Path, size_bytes: int, card: int) -> None:

@@ -33,6 +33,7 @@ def planned_here(state: Path, choice: Choice = "auto", granted_bytes: int | None
     room = room_here(state, device, granted_bytes)
     choices = Choices(
         devices=device.count,
+        found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         has_bf16="bf16" in device.precisions,

@@ -1,8 +1,11 @@
 """Finds the router, exchanges datagrams with it, and speaks NAT-PMP in them."""
 
 import asyncio
+import re
 import socket
 import struct
+import subprocess
+import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -39,7 +42,11 @@ class Mapping:
 
 
 def default_gateway(routes: Path = Path("/proc/net/route")) -> Gateway:
-    """The router of the best IPv4 default route (Linux). Raises RouterError."""
+    """The router of the best IPv4 default route. Raises RouterError."""
+    if sys.platform == "darwin":
+        with suppress(OSError, subprocess.SubprocessError, IndexError):
+            said = subprocess.check_output(["/sbin/route", "-n", "get", "default"], text=True, timeout=_WAITS_S[-1])
+            return Gateway(re.findall(r"gateway: (\d+(?:\.\d+){3})\s", said)[0])
     rows: list[list[str]] = []
     with suppress(OSError):
         rows = [line.split() for line in routes.read_text().splitlines()[1:]]

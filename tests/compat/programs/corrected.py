@@ -1,3 +1,6 @@
 """Breaks that are accepted, because the release itself gave something wrong: each by its place, with the reason."""
 
-CORRECTED: dict[str, str] = {}
+CORRECTED: dict[str, str] = dict.fromkeys(
+    ("tapestry join --threads", "tapestry peer --threads"),
+    "a volunteer was told that all cores train, and one did; on a dedicated machine the default still means 1",
+)

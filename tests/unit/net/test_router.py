@@ -85,6 +85,15 @@ def test_the_router_is_that_of_the_best_default_route(tmp_path: Path) -> None:
     assert default_gateway(routes).host == "192.168.1.1"
 
 
+def test_a_mac_asks_its_route_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = iter(["   route to: default\n    gateway: 192.168.1.1\n  interface: en0\n", "  interface: utun3\n"])
+    monkeypatch.setattr("sys.platform", "darwin")
+    monkeypatch.setattr("subprocess.check_output", lambda *_, **__: next(answers))
+    assert default_gateway(tmp_path / "none").host == "192.168.1.1"
+    with pytest.raises(RouterError, match="no IPv4 router"):
+        default_gateway(tmp_path / "none")
+
+
 async def _refused(router: Router) -> str:
     said: list[str] = []
     async with Forwarding(PORT, lambda: router.gateway, said.append) as kept:

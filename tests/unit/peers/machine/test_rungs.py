@@ -39,7 +39,8 @@ def test_gaming_pcs_take_open_models(case: Case) -> None:
 @pytest.mark.parametrize(
     ("gpu_gb", "memory_gb", "rung", "has_files"),
     [
-        (24, 32, "float32", False),
+        (32, 32, "float32", False),
+        (24, 32, "lean", False),  # float32 would compute activations twice
         (12, 32, "lean", False),
         (12, 8, "lean", True),
         (6, 32, "streamed", False),
@@ -59,7 +60,7 @@ def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
         cards = replace(described(gpu_gb, 128).choices, devices=2)
         return rung_of(BILLION, cards), is_sharded(BILLION, cards)
 
-    ways = [way(gpu_gb) for gpu_gb in (24, 12, 9.5, 6)]
+    ways = [way(gpu_gb) for gpu_gb in (32, 12, 9.5, 6)]
     assert ways == [("float32", False), ("float32", True), ("lean", False), ("streamed", False)]
 
 
@@ -91,9 +92,9 @@ def test_a_days_writes_count_the_files() -> None:
 
 
 def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
-    assert rungs_below(BILLION, described(24, 32).choices) == ("lean", "streamed")
-    assert rungs_below(BILLION, described(24, 20.3).choices) == ("lean",), "the node's vectors stay in memory"
-    assert rungs_below(BILLION, described(24, 32).on("float32").choices) == ()
+    assert rungs_below(BILLION, described(32, 32).choices) == ("lean", "streamed")
+    assert rungs_below(BILLION, described(32, 20.3).choices) == ("lean",), "the node's vectors stay in memory"
+    assert rungs_below(BILLION, described(32, 32).on("float32").choices) == ()
 
 
 def test_other_trainers_stay_in_float32() -> None:
@@ -143,7 +144,7 @@ def test_the_largest_model_of_a_rung_is_the_last_that_fits() -> None:
     found = largest(runs, pc)
     assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest(runs, described(0, 64))
     for rung, run in found.items():
-        assert run is not None and pc.needs(run).rung == rung
+        assert run is not None and pc.on(rung).fit(run) is not Fit.TOO_SMALL
         assert pc.on(rung).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
     assert not any(largest(runs, described(0.5, 64)).values())
 
@@ -168,6 +169,6 @@ def test_a_model_whose_layers_are_no_chain_is_refused_before_its_download(field:
 
     small = described(6, 32)
     assert small.fit(gemma(0)) is Fit.GOOD and small.fit(gemma(8)) is Fit.TOO_SMALL
-    assert rungs_below(gemma(8), described(24, 32).choices) == ("lean",)
+    assert rungs_below(gemma(8), described(32, 32).choices) == ("lean",)
     with pytest.raises(UsageError, match="layers of this model take more"):
         check_fit(written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)), small.on("streamed"))

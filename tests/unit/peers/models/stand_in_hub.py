@@ -29,6 +29,8 @@ class Hub(HTTPServer):
         self.most_bytes = 2**60
         """After so many bytes of a data set's files, the hub is busy."""
         self.requests = 0
+        self.limited = 0
+        """So many of the first requests meet a rate limit."""
         self.downloaded: list[str] = []
 
 
@@ -36,7 +38,9 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         hub, path = cast(Hub, self.server), unquote(urlsplit(self.path).path)
         hub.requests += 1
-        if hub.fault in ("busy", "portal"):
+        if hub.requests <= hub.limited:
+            self._answer(429, {"Retry-After": "0"})
+        elif hub.fault in ("busy", "portal"):
             self._answer(503 if hub.fault == "busy" else 200, {}, b"<html>")
         elif f"/datasets/{DATASET}/" in path:
             self._of_dataset(hub, path.partition(f"/{DATASET}/")[2])

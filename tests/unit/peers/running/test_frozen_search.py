@@ -207,6 +207,16 @@ def test_a_command_names_why_each_source_failed(machine: Machine) -> None:
         provide(machine.state, machine.model, (), from_peers, id)
 
 
+def test_a_command_waits_out_the_hubs_rate_limit_after_asking_peers(machine: Machine) -> None:
+    asked_after: list[int] = []
+    machine.hub.limited = 8
+    with pytest.raises(NetworkError, match=r"limits this address's requests[^;]*$"):
+        provide(machine.state, machine.model, (), lambda *_: asked_after.append(machine.hub.requests), id)
+    machine.hub.limited = machine.hub.requests + 2
+    provide(machine.state, machine.model, (), lambda *_: None, id)
+    assert asked_after == [1] and frozen_of(machine.state, machine.model)
+
+
 def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
     assert here_bytes(machine.state, None, machine.model) == (0, 0)
     machine.fill_cache()

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.resources import Room
 from peers.running import state_folders
+from peers.running.options import Options
 from swarm.charter import passport as passports
 from swarm.clock import unix_s
 from swarm.node.lifecycle.preflight_process import Found
@@ -120,3 +121,17 @@ def test_a_policy_that_changes_while_the_peer_waits_counts(machine: Any, monkeyp
     assert machine.type(INVITE).exit_code == 0
     assert machine.node.policy == read_policy(policy).digest != before
     assert machine.training.sandbox.lowest == "confined"
+
+
+def test_only_a_shared_machine_takes_more_threads_by_itself(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", "5")
+    for words, threads in (("", 1), ("--machine shared", 5), ("--machine shared --threads 1", 1)):
+        assert machine.type(f"{INVITE} {words}").exit_code == 0
+        assert (machine.training.options.threads, machine.training.options.is_shared) == (threads, bool(words))
+    assert "for the built-in trainer" in machine.type(f"{INVITE} --machine shared --trainer python").stderr
+
+
+def test_only_a_volunteers_machine_is_shared_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("TAPESTRY_DEDICATED")
+    others = {"data": Path(), "passport": Path(), "cluster": Path(), "no_trainer": True, "machine": "dedicated"}
+    assert Options().is_shared and not any(Options(**{name: value}).is_shared for name, value in others.items())

@@ -2,6 +2,8 @@
 
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -10,6 +12,7 @@ import torch
 from peers.machine.accelerator import Device
 from peers.training.feed import Feed
 from swarm.errors import DataError
+from swarm.vector.flatten import _Buffer
 
 CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
 
@@ -53,3 +56,15 @@ def test_a_step_that_waits_for_text_says_so(monkeypatch: pytest.MonkeyPatch) -> 
     late = (batch for batch in counting(4) if is_told.wait())
     with Feed(late, CPU, starved=is_told.set) as feed:
         assert len(feed.take(4)) == 4 and is_told.is_set()
+
+
+@pytest.mark.parametrize("kind", ["mps", "cuda"])
+def test_a_mac_is_asked_for_no_pinned_memory(kind: str) -> None:
+    with patch("torch.Event"), patch("torch.empty") as empty:
+        _Buffer(torch.device(kind), 8)
+    with (
+        patch("torch.Tensor.pin_memory", side_effect=RuntimeError) as pin,
+        Feed(counting(4), replace(CPU, kind=kind)) as feed,
+    ):
+        feed.take(4)
+    assert pin.called == empty.call_args.kwargs["pin_memory"] == (kind != "mps")

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 import pytest
 import torch
-from simulated_device import kernels
+from simulated_device import kernels, machine
 from simulated_device.driver import DRIVER
 
 from benchmarks.home.charters import draft
@@ -288,6 +288,29 @@ def test_torch_is_limited_to_the_memory_that_is_free() -> None:
     torch.empty(CARD.memory_bytes // 5, dtype=torch.uint8, device="sim")
     with pytest.raises(torch.OutOfMemoryError):
         torch.empty(CARD.memory_bytes // 3, dtype=torch.uint8, device="sim")
+
+
+def test_the_cache_is_given_back_when_another_program_takes_the_headroom() -> None:
+    card = replace(CARD, headroom_bytes=CARD.memory_bytes // 10)
+    keep_within_free(card)
+    with pytest.raises(torch.OutOfMemoryError):
+        torch.empty(CARD.memory_bytes * 19 // 20 - DRIVER.used_bytes, dtype=torch.uint8, device="sim")
+    torch.empty(CARD.memory_bytes * 17 // 20 - DRIVER.used_bytes, dtype=torch.uint8, device="sim")
+    keep_within_free(card)
+    assert DRIVER.reserved_bytes > 0.8 * CARD.memory_bytes
+    machine.fill(Path(machine.__file__).parent, card.headroom_bytes, 0)
+    keep_within_free(card)
+    assert DRIVER.reserved_bytes == DRIVER.used_bytes
+
+
+def test_one_unlucky_allocation_does_not_shrink_the_micro_batch() -> None:
+    step = step_on(CARD, EXACT)
+    step.accumulator.backward(TOKENS_BL)
+    right = gradient_of(step)
+    for number in (5, 150):
+        with failing(number):
+            step.accumulator.backward(TOKENS_BL)
+        assert step.accumulator.setting == (4, False) and torch.equal(gradient_of(step), right)
 
 
 def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -148,10 +148,9 @@ def test_a_pass_that_fails_anywhere_is_made_again(right_N: torch.Tensor) -> None
         gradient(step)
     before_bytes = DRIVER.used_bytes
     for number in range(2, len(callers), len(callers) // 4):
-        step.accumulator.search_anew("")
         with failing(number):
             assert distance(gradient(step), right_N) < 0.01
-        assert step.accumulator.micro_batch == 2 and DRIVER.used_bytes == before_bytes
+        assert step.accumulator.micro_batch == 4 and DRIVER.used_bytes == before_bytes
 
 
 def test_scores_are_those_of_the_lean_rung() -> None:

@@ -63,7 +63,7 @@ def is_same_on_both(step: InnerStep) -> bool:
 
 def test_ranks_agree_on_precision_and_memory() -> None:
     assert (CARDS.name, CARDS.precision, CARDS.count) == ("New / Old", "fp16", 2)
-    assert CARDS.memory_bytes == CARDS.free_bytes == 2**25
+    assert CARDS.memory_bytes == 2**25 and CARDS.free_bytes == pytest.approx(2**25, abs=2048), "less the probe's cache"
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_shards_go_on_with_less_wherever_one_rank_runs_out_of_memory() -> None:
     of_weights = [number for number, name in enumerate(allocations) if name.endswith("alloc_storage")]
     others = range(1, len(allocations), 11 if IS_THOROUGH else len(allocations) // 3)
     for number in (*of_collectives[:: 1 if IS_THOROUGH else 3], of_collectives[-1], of_weights[-1], *others):
-        step.accumulator.micro_batch = 2
+        step.accumulator.micro_batch, step.accumulator._fitted = 2, None  # else the same size is tried again
         with failing(on_second(number)):
             step.accumulator.backward(OURS_BL)
         assert step.accumulator.micro_batch == 1 and distance(gradient_of(step), right) < 1e-5, number

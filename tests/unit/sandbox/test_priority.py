@@ -1,0 +1,24 @@
+"""The priority and the settings with which a sandboxed program starts."""
+
+import os
+import sys
+from functools import partial
+
+import pytest
+
+from peers.machine import sandboxed
+
+PROGRAM = """
+import os
+group = open("/proc/self/autogroup").read() if os.path.exists("/proc/self/autogroup") else ""
+print(os.nice(0), os.environ["TORCH_DISABLE_NATIVE_JIT"], *group.split()[-1:])
+"""
+
+
+@pytest.mark.parametrize("nice", [0, 3])
+def test_a_program_and_its_session_get_the_priority(nice: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sandboxed, "start_sandboxed", partial(sandboxed.start_sandboxed, nice=nice))
+    came = sandboxed.run_inside([sys.executable, "-c", PROGRAM], 60, has_driver=True)
+    assert came.code == 0, came.errors
+    own, without_jit, *session = map(int, came.output.split())
+    assert own == min(19, os.nice(0) + nice) and without_jit and session in ([], [nice])
