@@ -123,6 +123,9 @@ fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the midd
 streamed: setup #: a whole peer on a simulated card that holds a quarter of the weights (two minutes of one core)
 	$(BIN)/python -m tests.lab.streamed --out benchmarks/results/rungs/simulated-device.json
 
+game: setup #: a game takes half of a peer's simulated card, and later only its time; the peer returns (five minutes)
+	$(BIN)/python -m tests.lab.game --out benchmarks/results/rungs/game.json
+
 rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
 	$(BIN)/python -m tests.lab.rollback > benchmarks/results/home/rollback.json
 

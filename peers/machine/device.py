@@ -10,6 +10,7 @@ import gc
 import platform
 import re
 import sys
+import tempfile
 from contextlib import suppress
 from typing import Any
 
@@ -17,6 +18,8 @@ import msgspec
 import torch
 
 from peers.machine.accelerator import Choice, Device, Precision, cpu, together
+from peers.machine.contention import RESERVED
+from swarm.clock import pause_s
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.spawn import write_cause
 
@@ -29,6 +32,7 @@ _NOTICEABLE = 1 / 32
 """A share of a card's memory. Smaller changes are a desktop's noise."""
 _FOR_LIBRARIES = 0.01
 """A share that stays free for cuBLAS and NCCL, which allocate beside torch."""
+_REPORT_EVERY_S = 0.25
 _COMPUTE_DEVICE = "compute_device"
 
 
@@ -224,6 +228,14 @@ def keep_within_free(device: Device) -> None:
         module.set_per_process_memory_fraction(max(1e-9, most_bytes / total_bytes))  # MPS takes 0 for no limit
         if held_bytes and torch.accelerator.memory_reserved() > most_bytes:
             release_memory()  # torch looks at its limit only when no cached block fits
+
+
+def report_reserved(index: int) -> None:
+    """Tells the supervisor for ever how much of a card torch holds. Run it in a thread."""
+    with tempfile.NamedTemporaryFile(prefix=RESERVED) as file:
+        while True:
+            file.truncate(torch.accelerator.memory_reserved(index) // 1024)
+            pause_s(_REPORT_EVERY_S)
 
 
 def _held_and_total(device: Device) -> tuple[int, int]:

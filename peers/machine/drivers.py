@@ -57,7 +57,7 @@ def present(root: Path, built_for: Set[str]) -> Present | None:
     if (device / "dxg").exists() and any((root / "usr/lib/wsl/lib").glob("libcuda.so*")):
         return Present("an NVIDIA GPU (/dev/dxg)", "CUDA", "update the NVIDIA driver of Windows, then `wsl --update`")
     groups = "its user has to be in the groups `render` and `video`"
-    if (device / "kfd").exists() and ("ROCm" in built_for or _has_amd_card(root)):
+    if (device / "kfd").exists() and ("ROCm" in built_for or amd_loads(root)):
         return Present("an AMD GPU (/dev/kfd)", "ROCm", groups)
     if (device / "dxg").exists() and ("ROCm" in built_for or (root / "opt/rocm/lib/librocdxg.so").exists()):
         bridge = "install AMD's librocdxg for WSL2, then `export HSA_ENABLE_DXG_DETECTION=1`"
@@ -128,12 +128,14 @@ def _out_of_tree() -> set[str]:
     return set(entry_points(group="torch.backends").names) if loads else set()
 
 
-def _has_amd_card(root: Path) -> bool:
-    for file in (root / "sys/class/drm").glob("card*/device/mem_info_vram_total"):
-        with suppress(OSError, ValueError):
-            if int(file.read_text()) > _LEAST_AMD_BYTES:
-                return True
-    return False
+def amd_loads(root: Path = Path("/"), *, has_trainer: bool = False) -> list[nvidia.Load]:
+    """Of each AMD card. The driver does not say who keeps a card busy."""
+    found: list[nvidia.Load] = []
+    for card in (root / "sys/class/drm").glob("card*/device"):
+        used, total = _number(card / "mem_info_vram_used"), _number(card / "mem_info_vram_total")
+        if total > _LEAST_AMD_BYTES:
+            found.append(nvidia.Load(used, total - used, 0 if has_trainer else _number(card / "gpu_busy_percent")))
+    return found
 
 
 def hide_integrated(root: Path) -> None:

@@ -1,10 +1,11 @@
-"""Asks NVIDIA's driver for its cards, and chooses the CUDA build of torch for them. Imports no torch."""
+"""Asks NVIDIA's driver for its cards and their load, and chooses the CUDA build of torch for them. Imports no torch."""
 
 import os
 import platform
 import re
 import shutil
 import subprocess
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -52,9 +53,33 @@ class Driver:
     """Continues a sentence that begins with "nvidia-smi"."""
 
 
+@dataclass(frozen=True)
+class Load:
+    used_bytes: int
+    free_bytes: int
+    busy_percent: int
+    """Of other programs than the trainer; 0 if unknown."""
+
+
+def loads(*, has_trainer: bool) -> list[Load]:
+    """Of each visible card; empty if the driver does not tell."""
+    visible, rows, drawing = os.environ.get("CUDA_VISIBLE_DEVICES"), list[str](), list[str]()
+    program, chosen = _program(Path("/")) or "nvidia-smi", ("-i", visible) if visible else ()
+    with suppress(OSError, subprocess.SubprocessError):
+        rows = _query(program, "memory.used,memory.free,utilization.gpu", *chosen)
+        if has_trainer:  # it keeps the card busy itself, but draws nothing. The columns: card, pid, type, percent
+            drawing = re.findall(r"(?m)^\s*\d+\s+\d+\s+\S*G\s+(\d+)", _run(program, "pmon", "-c", "1", *chosen))
+    found = (map(int, match.groups("0")) for row in rows if (match := re.match(r"(\d+) MiB, (\d+) MiB, (\d+)?", row)))
+    return [Load(used << 20, free << 20, sum(map(int, drawing)) if has_trainer else busy) for used, free, busy in found]
+
+
+def _program(root: Path) -> str | None:
+    return shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=root / "usr/lib/wsl/lib")
+
+
 def ask(root: Path, torch_said: str = "") -> Driver:
     """The driver's series and cards. Where nvidia-smi is missing or fails, /proc and torch's warnings tell a part."""
-    program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=root / "usr/lib/wsl/lib")
+    program = _program(root)
     try:
         module = re.search(r"\s(\d{3,})\.\d+", (root / "proc/driver/nvidia/version").read_text())
     except OSError:
@@ -130,10 +155,12 @@ def _ask_program(program: str) -> Driver:
     return Driver(int(found[0][1]) if found else None, cards)
 
 
-def _query(program: str, fields: str) -> list[str]:
-    command = [program, f"--query-gpu={fields}", "--format=csv,noheader"]
-    told = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=_LIMIT_S, check=True)
-    return told.stdout.splitlines()
+def _query(program: str, fields: str, *more: str) -> list[str]:
+    return _run(program, f"--query-gpu={fields}", "--format=csv,noheader", *more).splitlines()
+
+
+def _run(*words: str) -> str:
+    return subprocess.run(words, capture_output=True, text=True, errors="replace", timeout=_LIMIT_S, check=True).stdout
 
 
 def _capability(text: str) -> int | None:

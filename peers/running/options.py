@@ -31,7 +31,7 @@ _MONTHLY_HELP = "The most traffic in any 31 days, both ways together. The peer r
 MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit lie in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
-_MACHINE_HELP = "shared: low priority, and room on the GPU; auto: shared without --data or a passport."
+_MACHINE_HELP = "shared: low priority, and rests for games and on battery; auto: shared without --data or a passport."
 _LEVELS = ", ".join(map(levels.typed, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
 

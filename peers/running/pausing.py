@@ -18,7 +18,7 @@ _SPAN = re.compile(rf"{_TIME}\s*(?:[-\u2010-\u2015\u2212~\u301c]|to)\s*{_TIME}")
 """Word processors turn a hyphen into a dash, and Japanese has a wave for it."""
 _PAUSED = "paused"
 """This file exists while a volunteer needs the machine for something else."""
-_RESTS = "rests"
+RESTS = "rests"
 """This file exists while the peer runs without a trainer. The peer writes it, `pause` reads it."""
 _HOURS, _CAP = "hours", "monthly-bytes"
 """These files hold the peer's `--hours` and `--monthly-gb`, if it has them."""
@@ -85,7 +85,7 @@ def is_paused(state: Path) -> bool:
 
 def rests(state: Path) -> bool:
     """Whether the peer has no trainer now."""
-    return (state / _RESTS).exists()
+    return (state / RESTS).exists()
 
 
 def rests_until(state: Path, now: datetime) -> tuple[str, str] | None:
@@ -111,6 +111,6 @@ def begin(state: Path, hours: Hours | None = None, monthly_bytes: int = 0) -> No
 
 def say_rests(state: Path, *, rests: bool) -> None:
     if rests:
-        (state / _RESTS).touch()
+        (state / RESTS).touch()
     else:
-        (state / _RESTS).unlink(missing_ok=True)
+        (state / RESTS).unlink(missing_ok=True)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from peers.machine.contention import Contention
 from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
 from peers.models.state0_file import state0_from_weights
@@ -29,6 +30,7 @@ from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.signals import stop_on_signals
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.sandbox.start import TEMPORARY
 
 FREE_WITHIN_S = 3.0
 """A paused trainer has so long to end its step. Then it is killed, which frees the accelerator's memory."""
@@ -64,6 +66,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             is_compared = True
             if rules := compare():
                 is_outdated = configs.placed(node, training, planned, rules) != (node, training)
+        schedule.contention.has_stepped |= isinstance(stamped.event, events.TrainingProgress)
         for listener in listeners:
             listener(stamped)
         if is_outdated:
@@ -83,6 +86,10 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         training, device, planned = configs.for_trainer(options, me, text)
         if not options.no_trainer:
             screen.say_sandbox(training.sandbox)
+        if options.is_shared:
+            schedule.contention = Contention(training.options.device_bytes * training.options.on_accelerator)
+            files_of_trainer = state / TEMPORARY, state / pausing.RESTS
+            threading.Thread(target=schedule.contention.watch, args=files_of_trainer, daemon=True).start()
         first = None
         if scout is not None and text is None:
             first = supervisor.Peer(node, training, see, scout)
@@ -143,7 +150,7 @@ def _trains_all_weights(node: NodeConfig, hidden: Sequence[Path]) -> bool:
 
 
 class Schedule:
-    """Runs a peer whenever this machine is free. It leaves the run for a pause, its `--hours` and its data cap.
+    """Runs a peer whenever this machine is free. It leaves the run for a pause, a game, its hours or its cap.
 
     `run` blocks until the last round or until `stop`. A signal handler may call `stop`.
     """
@@ -154,6 +161,7 @@ class Schedule:
         """`resume` is the command line that ends a pause of this peer."""
         self._state, self._hours, self._show, self._resume = state, hours, show, resume
         self._cap = cap
+        self.contention = Contention()
         self._peer: Peer | None = None
         self._is_stopped = False
         self._leaves_to_rest = False
@@ -176,7 +184,7 @@ class Schedule:
             return f"resting: {error}"
         if self._hours is not None and not self._hours.allow(datetime.fromtimestamp(unix_s())):
             return f"resting until {self._hours.begin:%H:%M}: its hours are {self._hours}"
-        return ""
+        return self.contention.reason
 
     def run(self, first: Peer | None, another: Callable[[], Peer]) -> Path | None:
         """Runs `first`, and `another` after each rest. Returns the exported Shared Base. Raises as `Peer.run`."""
@@ -204,7 +212,7 @@ class Schedule:
             while not self.reason_to_rest() or self._is_stopped:
                 if has_ended.wait(_LOOK_EVERY_S):
                     return
-            self._leaves_to_rest, is_paused = True, pausing.is_paused(self._state)
+            self._leaves_to_rest, is_paused = True, pausing.is_paused(self._state) or self.contention.reason
             peer.stop(FREE_WITHIN_S if is_paused else None)
             # A voter's node may hand over for longer. On a busy machine even a killed trainer takes seconds to end.
             while is_paused and not has_ended.wait(_LOOK_EVERY_S):

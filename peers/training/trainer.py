@@ -9,6 +9,7 @@ import os
 import shutil
 import socket
 import sys
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -58,6 +59,7 @@ def train(config: TrainerConfig) -> None:
     from peers.data.shards.chat_files import has_conversations
     from peers.data.shards.mixture import Mixture
     from peers.machine import needs
+    from peers.machine.device import report_reserved
     from peers.models.chat_scoring import first_answers
     from peers.models.files import await_files, await_frozen
     from peers.models.lora.adapter_folder import save_adapter
@@ -103,6 +105,8 @@ def train(config: TrainerConfig) -> None:
     if choices.on_accelerator:
         beside_others = replace(choices, device_free_bytes=device.free_bytes or 0)
         device = replace(device, headroom_bytes=needs.headroom_bytes(charter, beside_others))
+    if choices.is_shared and device.kind not in ("cpu", "mps"):
+        threading.Thread(target=report_reserved, args=[torch.accelerator.current_device_index()], daemon=True).start()
     is_sharded = needs.is_sharded(charter, choices)
     if is_sharded and options.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")

@@ -20,6 +20,7 @@ SCRATCH_VARIABLE = "TAPESTRY_SCRATCH"
 
 SCRATCH_NAME = "trainer"
 """Name of that folder, below the state folder."""
+TEMPORARY = f"{SCRATCH_NAME}/tmp"
 
 _CACHES = {
     "XDG_CACHE_HOME": "",
@@ -42,7 +43,7 @@ class Scratch:
         self.path = state / SCRATCH_NAME
         """The folder that the trainer can write."""
         self.root = state / "trainer.root"
-        self.temporary = self.path / "tmp"
+        self.temporary = state / TEMPORARY
         shutil.rmtree(self.temporary, ignore_errors=True)
         for folder in (self.path, self.root, self.temporary):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -125,6 +125,7 @@ def test_a_policy_that_changes_while_the_peer_waits_counts(machine: Any, monkeyp
 
 def test_only_a_shared_machine_takes_more_threads_by_itself(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "5")
+    monkeypatch.setattr("peers.running.run.Contention.watch", lambda *_: None)
     for words, threads in (("", 1), ("--machine shared", 5), ("--machine shared --threads 1", 1)):
         assert machine.type(f"{INVITE} {words}").exit_code == 0
         assert (machine.training.options.threads, machine.training.options.is_shared) == (threads, bool(words))

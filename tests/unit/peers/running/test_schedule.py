@@ -95,3 +95,14 @@ def test_a_stop_during_a_rest_names_the_export_of_the_last_peer(tmp_path: Path) 
     paused = Schedule(tmp_path, None, lambda text: (shown.append(text), paused.stop()), "tapestry resume --state x")
     assert paused.run(peer, pytest.fail) == peer.exported
     assert shown == ["paused: this machine is free; `tapestry resume --state x` goes on"]
+
+
+def test_a_game_frees_the_machine_like_a_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = Machine(tmp_path, monkeypatch)
+    first, second, _ = machine.peers
+    assert first.begun.wait(LIMIT_S)
+    monkeypatch.setattr(schedule.Contention, "reason", "a game")
+    assert first.ended.wait(LIMIT_S) and first.limits == [FREE_WITHIN_S] and not second.begun.wait(0.1)
+    monkeypatch.setattr(schedule.Contention, "reason", "")
+    assert second.begun.wait(LIMIT_S)
+    machine.end()

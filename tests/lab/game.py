@@ -1,0 +1,125 @@
+"""A game takes half of a peer's simulated card, and later only its time. The peer gives way and returns, both times.
+
+The game takes whatever is free until it has enough. `nvidia-smi` is a script that prints the simulated card's state.
+"""
+
+import argparse
+import os
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from benchmarks.harness import fingerprint, say, to_json
+from swarm import events
+from swarm.charter.manifest import Training
+from swarm.charter.signing import run_id
+from tests.processes.conftest import LOOPBACK, Bootstrap
+from tests.processes.papers import MODEL, Papers
+from tests.processes.processes import Peer, descendants, wait_for
+from tests.simulated_device import Card, Machine
+from tests.simulated_device.machine import reserved_bytes
+from tests.simulated_device.smi import Smi
+
+CARD = Card(memory_bytes=2**26, precisions=())
+WIDE = MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 2}
+"""Its weights, gradients and optimizer state take over half of the card, so an emptied cache would not be enough."""
+TRAINING = Training(inner_steps=1, batch_size=8, sequence_length=64, inner_lr=1e-3)
+BAR_S, PLAYS_S, LIMIT_S = 10.0, 10.0, 600.0
+
+
+class Game:
+    def __init__(self) -> None:
+        self.wanted_bytes = self.held_bytes = self.percent = self.trainer_bytes = 0
+
+    def run(self, machine: Machine, smi: Smi, peer: Peer) -> None:
+        while peer.is_running:
+            self.trainer_bytes = sum(map(reserved_bytes, descendants(peer.pid)))
+            self.held_bytes = min(self.wanted_bytes, CARD.memory_bytes - self.trainer_bytes)
+            machine.fill(self.held_bytes)
+            used_bytes = self.held_bytes + self.trainer_bytes
+            smi.show(used_bytes, CARD.memory_bytes - used_bytes, 100 if self.trainer_bytes else 0, self.percent)
+            time.sleep(0.2)
+
+
+def measure(folder: Path) -> dict[str, Any]:
+    papers = Papers(folder / "papers", model=WIDE, training=TRAINING, chunk_elements=2**16)
+    alone = replace(papers.charter.genesis, peers=(papers.peers["ada"].peer_id,))
+    papers.charter = replace(papers.charter, genesis=alone)
+    papers.run_id = run_id(papers.charter)
+    papers.sign(papers.charter, papers.charter_path)
+    machine, smi, game = Machine(folder, [CARD]), Smi(folder), Game()
+    with ExitStack() as stack:
+        bootstrap = Bootstrap(papers, folder / "bootstrap")
+        stack.callback(bootstrap.kill)
+        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--machine", "shared")
+        words += ("--anyway", "--rung", "float32")  # a real card's driver alone takes more than this card has
+        peer = Peer(folder / "ada", *words, environment=machine.environment | {"PATH": smi.path})
+        (thread := threading.Thread(target=game.run, args=(machine, smi, peer))).start()
+        stack.callback(thread.join)
+        stack.callback(peer.kill)
+        _counts_after_s(peer)
+        nice = os.getpriority(os.PRIO_PROCESS, peer.child("peers.training.trainer"))
+        memory, busy = _play(peer, game, CARD.memory_bytes // 2, 0), _play(peer, game, 0, 60)
+        starts = len(peer.happened(events.NodeStarted))
+    return {
+        "card_bytes": CARD.memory_bytes,
+        "trainer_nice": nice,
+        "game_wants_memory": memory,
+        "game_wants_time": busy,
+        "bars": {
+            "trainer_held_over_half_and_left_a_tenth": 0.5 < memory["trainer_share"] <= 0.9,
+            "half_of_the_card_within_ten_seconds": memory["served_s"] <= BAR_S,
+            "its_time_within_ten_seconds": busy["served_s"] <= BAR_S,
+            "resumed_once_after_each_game": starts == 3,
+        },
+    }
+
+
+def _play(peer: Peer, game: Game, wanted_bytes: int, percent: int) -> dict[str, float]:
+    time.sleep(PLAYS_S)  # the peer must not rest without a game
+    found = {"trainer_share": round(game.trainer_bytes / CARD.memory_bytes, 2)}
+    game.wanted_bytes, game.percent = wanted_bytes, percent
+    found["served_s"] = _until_s(peer, lambda: game.held_bytes == wanted_bytes and not game.trainer_bytes)
+    say(str(found))
+    time.sleep(PLAYS_S)
+    game.wanted_bytes = game.percent = 0
+    return found | {"counts_again_s": _counts_after_s(peer)}
+
+
+def _counts_after_s(peer: Peer) -> float:
+    def rounds() -> int:
+        return sum(peer.id in each.contributors for each in peer.happened(events.RoundCommitted))
+
+    before = rounds()
+    return _until_s(peer, lambda: rounds() > before)
+
+
+def _until_s(peer: Peer, is_so: Callable[[], bool]) -> float:
+    began_s = time.monotonic()
+    wait_for("the peer", lambda: is_so() or not peer.is_running, LIMIT_S)
+    assert peer.is_running, peer.stderr
+    return round(time.monotonic() - began_s, 1)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    result: dict[str, Any] = {"command": "python -m tests.lab.game", "machine": fingerprint()}
+    with tempfile.TemporaryDirectory() as scratch:
+        result |= measure(Path(scratch))
+    print(text := to_json(result))
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(result["bars"].values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
