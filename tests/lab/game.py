@@ -1,6 +1,7 @@
 """A game takes half of a peer's simulated card, and later only its time. The peer gives way and returns, both times.
 
 The game takes whatever is free until it has enough. `nvidia-smi` is a script that prints the simulated card's state.
+The trainer's session gets its normal share of the processors back, because it would starve beside other suites.
 """
 
 import argparse
@@ -10,7 +11,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.papers import MODEL, Papers
-from tests.processes.processes import Peer, descendants, wait_for
+from tests.processes.processes import Peer, command_line, descendants, wait_for
 from tests.simulated_device import Card, Machine
 from tests.simulated_device.machine import reserved_bytes
 from tests.simulated_device.smi import Smi
@@ -40,12 +41,16 @@ class Game:
 
     def run(self, machine: Machine, smi: Smi, peer: Peer) -> None:
         while peer.is_running:
-            self.trainer_bytes = sum(map(reserved_bytes, descendants(peer.pid)))
+            trainers = [pid for pid in descendants(peer.pid) if "peers.training.trainer" in command_line(pid)]
+            for pid in trainers:
+                with suppress(OSError):
+                    Path(f"/proc/{pid}/autogroup").write_text("0")
+            self.trainer_bytes = sum(map(reserved_bytes, trainers))
             self.held_bytes = min(self.wanted_bytes, CARD.memory_bytes - self.trainer_bytes)
             machine.fill(self.held_bytes)
             used_bytes = self.held_bytes + self.trainer_bytes
             smi.show(used_bytes, CARD.memory_bytes - used_bytes, 100 if self.trainer_bytes else 0, self.percent)
-            time.sleep(0.2)
+            time.sleep(0.5)
 
 
 def measure(folder: Path) -> dict[str, Any]:
@@ -71,6 +76,8 @@ def measure(folder: Path) -> dict[str, Any]:
     return {
         "card_bytes": CARD.memory_bytes,
         "trainer_nice": nice,
+        "session_nice": 0,
+        "load_average": round(os.getloadavg()[1], 1),
         "game_wants_memory": memory,
         "game_wants_time": busy,
         "bars": {
