@@ -406,7 +406,7 @@ def steering() -> Rows:
     run = _read(name)
     loss, back = run["unseen_loss"], run["rollback"]["round"]
     yield "step", "round", "loss on unseen text"
-    yield "the owner begins to negate its means", run["fault_from_round"], ""
+    yield "the rate begins to rise", run["fault_from_round"], ""
     yield (
         "the alarm names this base; the founder exports a little later",
         run["jump"]["round"],
@@ -520,6 +520,15 @@ def audit_power() -> Rows:
     for row in _read(name := "faults/audit-power.json")["rows"]:
         lists = ("; ".join(f"{each:,}" for each in row[field]) for field in ("sequences", "t"))
         yield row["model"], f"{row['parameters'] / 1e6:.1f} M", *lists, row["t_of_a_copy"]
+    yield f"Source: {_origin(name)}."
+
+
+def audit_costs() -> Rows:
+    run = _read(name := "faults/audits.json")
+    first = run["first_two_audits_s"] / run["trainers_s"]
+    yield "rounds", "audits", "trainers checked", "bytes", "time", "time with the first two audits"
+    shares = (f"{100 * share:.1f} %" for share in (run["bytes_share"], run["time_share"], run["time_share"] + first))
+    yield run["rounds"], len(run["t"]), run["checked_on_the_page"], *shares
     yield f"Source: {_origin(name)}."
 
 
