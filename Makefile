@@ -4,6 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 export OMP_NUM_THREADS ?= 1
+export TAPESTRY_DEDICATED ?= 1
 # Order in sets of names decides who is told first: fixed, a failure in virtual time is the same the next time.
 export PYTHONHASHSEED ?= 0
 # Tests start hundreds of processes, and each would compile the sources anew.
@@ -122,6 +123,9 @@ fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the midd
 streamed: setup #: a whole peer on a simulated card that holds a quarter of the weights (two minutes of one core)
 	$(BIN)/python -m tests.lab.streamed --out benchmarks/results/rungs/simulated-device.json
 
+game: setup #: a game takes half of a peer's simulated card, and later only its time; the peer returns (five minutes)
+	$(BIN)/python -m tests.lab.game --out benchmarks/results/rungs/game.json
+
 rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
 	$(BIN)/python -m tests.lab.rollback > benchmarks/results/home/rollback.json
 
@@ -169,6 +173,9 @@ nat: setup #: peers behind NATs and firewalls, port forwarding and IPv6, in netw
 
 python: setup #: `make setup` in a fresh clone on Python 3.14, then real peers, an export and tests there (10 GB of disk)
 	$(BIN)/python -m tests.lab.python --version 3.14 --out benchmarks/results/systems/python-3.14.json
+
+service: setup #: a new user's two lines from the page to a service, with kills, a reboot and an upgrade, in a container
+	$(BIN)/python -m tests.lab.service --out benchmarks/results/systems/service.json
 
 proxy: setup #: peers whose only way out is squid, to port 443, beside dialable ones and NAT, in network namespaces
 	$(BIN)/python -m tests.lab.proxy --out benchmarks/results/home/proxy.json

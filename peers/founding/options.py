@@ -47,6 +47,9 @@ class RunOptions:
     """None leaves a value to the preset (`presets.py`), which may choose it by the model."""
 
     name: str = ""
+    description: str = ""
+    contact: str = ""
+    install_from: str = ""
     regions: tuple[Region, ...] = ()
     members: tuple[Member, ...] = ()
     founders: tuple[PeerId, ...] = ()

@@ -20,6 +20,7 @@ SCRATCH_VARIABLE = "TAPESTRY_SCRATCH"
 
 SCRATCH_NAME = "trainer"
 """Name of that folder, below the state folder."""
+TEMPORARY = f"{SCRATCH_NAME}/tmp"
 
 _CACHES = {
     "XDG_CACHE_HOME": "",
@@ -42,7 +43,7 @@ class Scratch:
         self.path = state / SCRATCH_NAME
         """The folder that the trainer can write."""
         self.root = state / "trainer.root"
-        self.temporary = self.path / "tmp"
+        self.temporary = state / TEMPORARY
         shutil.rmtree(self.temporary, ignore_errors=True)
         for folder in (self.path, self.root, self.temporary):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -64,6 +65,7 @@ def start_sandboxed(
     own: Sequence[Path] = (),
     withheld: Collection[str] = (),
     file_fd: int = -1,
+    nice: int = 0,
 ) -> subprocess.Popen[bytes]:
     """Starts a command that sees its data, programs and scratch folder, and nothing else.
 
@@ -85,6 +87,7 @@ def start_sandboxed(
         own: other folders that it may write.
         withheld: variables that it does not get of this process's environment.
         file_fd: the shared vectors in a file.
+        nice: lowers its priority.
     """
     spec = Spec(
         parent_pid=os.getpid(),
@@ -101,10 +104,12 @@ def start_sandboxed(
         highest=highest,
         has_driver=has_driver,
         file_fd=file_fd,
+        nice=nice,
     )
     # A proxy's address may hold a password.
     withheld = {*withheld, *(name for name in os.environ if name.lower().endswith("_proxy"))}
     environment = {
+        "TORCH_DISABLE_NATIVE_JIT": "1",  # else some products need a C compiler, even without `torch.compile`
         **{name: value for name, value in os.environ.items() if name not in withheld},
         "TMPDIR": str(scratch.temporary.absolute()),
         **{name: str(scratch.path.absolute() / "cache" / folder) for name, folder in _CACHES.items()},
