@@ -111,8 +111,9 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
 
         assert done("run", "rollback", *founder, "--round", 0)["lost_rounds"] > 0
         wait_for("the rollback", lambda: "back to round 0" in ada.stderr)
-        done("run", "set", *founder, "--inner-lr", 0.01)
-        wait_for("the new rate", lambda: all("at rate 0.01\n" in loop.stdout for loop in (ada, bo)))
+        # At 0.01 BatchNorm's statistics trail the weights, and even a lone loop is at times right on half the images.
+        done("run", "set", *founder, "--inner-lr", 0.002)
+        wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (ada, bo)))
         seen = len(ada.stdout)
         wait_for("a low loss", has_learnt)
         done("export", invite, "--out", tmp_path / "meanwhile")
