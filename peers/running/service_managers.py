@@ -50,6 +50,7 @@ class Systemd:
 
     def definition(self, command: Sequence[str], environment: Mapping[str, str], state: Path) -> bytes:
         # No Protect* options: in a user unit they would take the namespaces that the trainer's sandbox needs.
+        # A nice value counts only within a control group, so the unit itself gets a tenth of a game's weight.
         return f"""[Unit]
 Description=Tapestry peer
 StartLimitIntervalSec=0
@@ -65,6 +66,7 @@ RestartSec={RESTART_S}
 SuccessExitStatus={START_AGAIN}
 RestartForceExitStatus={START_AGAIN} SIGTERM SIGINT SIGHUP
 LimitCORE=0
+CPUWeight=10
 
 [Install]
 WantedBy=default.target
