@@ -129,6 +129,9 @@ game: setup #: a game takes half of a peer's simulated card, and later only its 
 rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
 	$(BIN)/python -m tests.lab.rollback > benchmarks/results/home/rollback.json
 
+straggler: setup #: what one PC's slow link costs the others, in virtual time (five minutes)
+	$(BIN)/python -m tests.lab.straggler > benchmarks/results/home/straggler.json
+
 thousand: setup #: ten rounds of 1,000 home PCs on shared uplinks, in virtual time (ten minutes of one core)
 	$(BIN)/python -m tests.lab.thousand --out benchmarks/results/home/thousand.json
 

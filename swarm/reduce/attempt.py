@@ -235,6 +235,7 @@ class Arrivals:
         self._held_s: defaultdict[int, float] = defaultdict(float)
         """Seconds for which this peer stopped reading from a seat, because other chunks had to be closed first."""
         self._stragglers = Stragglers(self._part_s)
+        self._waits_for_all = attempt.run.charter.training.due != "seconds" or attempt.run.secure is not None
         self._slowest_s: float | None = None
         self.took_s: float | None = None
         """Seconds until the last result; None while a result is missing."""
@@ -256,9 +257,9 @@ class Arrivals:
             self._held_s[seat] += monotonic_s() - came_s
 
     def stragglers(self, awaited: Set[int]) -> list[int]:
-        """The seats that a round by the clock goes on without, and warns of. A secure sum needs all its parts."""
+        """The senders that a round goes on without, and warns of."""
         attempt, run, roster = self._attempt, self._attempt.run, self._attempt.roster
-        if run.charter.training.due != "seconds" or run.secure is not None or attempt.failed:
+        if self._waits_for_all or attempt.failed:
             return []  # the parts for an heir are late through no fault of their senders
         found = self._stragglers.among(awaited & attempt.plan.neighbours(attempt.seat))
         rest = (number for number, seat in enumerate(roster.seats) if seat.contributes and number not in found)
@@ -268,6 +269,27 @@ class Arrivals:
             text = f"round {roster.round} goes on without …{roster.peers[seat][-8:]}: its link is too slow for this run"
             attempt.sink(events.Note(text=text, is_warning=True))
         return found
+
+    def is_holding_up(self) -> bool:
+        """Whether this owner or leader is past its deadline, and a much faster owner has gone on without it.
+
+        Senders cannot tell a slow owner from one that waits for others, so the owner itself has to step aside.
+        """
+        attempt, plan, roster, me = self._attempt, self._attempt.plan, self._attempt.roster, self._attempt.seat
+        if self._waits_for_all or attempt.results.are_complete or monotonic_s() - self._began_s < attempt.limit_s:
+            return False
+        is_needed = plan.vectors_through(me) > 1 or roster.peers[me] == roster.ballot.leader
+        if not is_needed or attempt.delivery.contribution is None:
+            return False
+        bitmaps = {
+            attempt.results[chunk].contributors
+            for chunk in range(attempt.run.grid.chunks)
+            if chunk in attempt.results
+            and (above := attempt.above(chunk)) is not None
+            and roster.seats[above].down_bps > 2 * roster.seats[me].up_bps
+        }
+        givers = sum(seat.contributes for seat in roster.seats)
+        return any(me not in counted and 2 * len(counted) > givers for counted in map(roster.contributors, bitmaps))
 
     def _part_s(self, seat: int) -> float:
         """All parts for this owner may take half a round, or their time at half of the charter's slowest link."""

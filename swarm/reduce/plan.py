@@ -342,6 +342,8 @@ class ReducePlan:
         vector_bps = None
         if len(set(weights)) > 1:
             known = [(weight, rate) for weight, rate in zip(weights, rates_bps, strict=True) if rate > 0]
+            if self._owning is not None and self._owning.vector_bps:  # rounds by the clock go on without a straggler
+                known = [(weight, rate if weight else max(rate, self._owning.unknown_bps)) for weight, rate in known]
             vector_bps = min(rate / (1 + (len(numbers) - 2) * weight / sum(weights)) for weight, rate in known)
         return Group(frozenset(numbers), (), able, first, vector_bps)
 

@@ -258,6 +258,9 @@ class Reduction:
         """Gives stragglers up. Returns the peers that owe something, and how long each may send nothing but answers."""
         for seat in self.arrivals.stragglers((owing := self._owner.awaited()).keys()):
             self._lose(seat, "its link is too slow")
+        if self.arrivals.is_holding_up():
+            self._abandon("this peer's link is too slow, so it leaves its chunks to others")
+            return {}
         due = dict.fromkeys(self._exchanges, math.inf) | owing
         return {self.roster.peers[seat]: limit_s for seat, limit_s in due.items()}
 

@@ -40,6 +40,9 @@ from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import Int8Chunks
 from swarm.vector.turns import map_chunks, on_loop, rms_by_turns
 
+_SLOW_ROUNDS = 3
+"""As many as `swarm.net.tcp.rates` remembers."""
+
 
 class Masking:
     """How this peer enters the secure sums of one roster."""
@@ -121,7 +124,16 @@ class Aggregator:
         """This peer's reduction of the latest attempt with a roster. It serves other peers until the next one."""
         self.masks = Standing(replica.store, replica.archive)
         self.examiner: Examiner | None = None
+        self.slow_round: int | None = None
+        """The last round in which this peer's link held others up."""
         self.forget_updates()
+
+    @property
+    def up_bps(self) -> int:
+        """For this peer's join. The meter is late to notice a slow link, which must own no chunks meanwhile."""
+        if self.slow_round is not None and 0 <= self._replica.round - self.slow_round <= _SLOW_ROUNDS:
+            return self._replica.run.charter.deadlines.slowest_bps // 10
+        return self._peer.link.rates_bps[0]
 
     def forget_updates(self) -> None:
         """Forgets what this peer has kept of others' updates as an owner: founders have taken their rounds back."""

@@ -45,7 +45,7 @@ def sealed_join(
             dialable=ctx.peer.is_dialable,
             tokens=0 if offer is None else offer.tokens,
             reduce_s=ctx.limit_s(Phase.REDUCE, ballot.attempt),
-            up_bps=ctx.peer.link.rates_bps[0],
+            up_bps=ctx.aggregator.up_bps,
             down_bps=ctx.peer.link.rates_bps[1],
             accepted=_reported_vote(ctx),
             tokens_per_s=0.0 if offer is None else offer.tokens_per_s,

@@ -173,6 +173,8 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
         await reduction.run()
     finally:
         measuring.cancel()
+        if reduction.arrivals.is_holding_up():
+            ctx.aggregator.slow_round = reduction.roster.round
     took_s = reduction.arrivals.took_s = monotonic_s() - began_s
     roster, chunks = reduction.roster, ctx.run.grid.chunks
     ctx.sink(events.Reduced(round=roster.round, attempt=roster.ballot.attempt, chunks=chunks, reduce_s=took_s))

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.charter.needs import stated
+from tests.simulated.home import context
 from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
 
 ROUND_S, PEERS = 100.0, 4
@@ -31,5 +32,31 @@ def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
             await sim.until_round(4, 0, within_s=2 * ROUND_S)
             assert sim.committed(3) < 3, "it is still fetching results"
             assert not [each for each in sim.peers[0].of(events.PeerLost) if each.role == "expected"]
+
+    run_virtual(main())
+
+
+def test_a_slow_owner_steps_aside_and_owns_nothing_for_a_while() -> None:
+    async def main() -> None:
+        made = clocked(make_charter(1, elements=64 * 2048, chunk_elements=2048, regions=REGIONS[:1]), ROUND_S)
+        charter = stated(replace(made, deadlines=replace(made.deadlines, slowest_bps=50_000)))
+        sim = Simulation(charter, link=Link(window_bytes=2048))
+        for number in range(5):
+            rate_bps = 50_000 if number else 10**7
+            sim.network.declare_rates(peer_identity(number).peer_id, rate_bps, rate_bps)
+            await sim.start(number, trains=number > 0, dialable=number < 3)
+        await sim.until_round(4, within_s=10 * ROUND_S)
+        sim.network.limit_link(sim.peers[2].id, 1000)
+        await sim.until_round(5, 0, within_s=10 * ROUND_S)
+        for number, peer in sim.peers.items():
+            reasons = [each.reason for each in (*peer.of(events.PeerLost), *peer.of(events.RoundAborted))]
+            assert any("leaves its chunks" in reason for reason in reasons) == (number == 2)
+            assert number == 2 or not any("no result within" in reason for reason in reasons)
+
+        sim.network.limit_link(sim.peers[2].id, 10**6)
+        await sim.until_round(10, within_s=10 * ROUND_S)
+        ctx, rosters = context(sim, 0), [sim.decided(0, number).roster for number in (7, 10)]
+        owned = [ctx.aggregator.plan_of(ctx.run, each).root.owned[each.index[sim.peers[2].id]] for each in rosters]
+        assert owned[0] == 0 < owned[1]
 
     run_virtual(main())

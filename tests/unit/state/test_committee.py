@@ -29,7 +29,7 @@ def roster_of(*kinds: str) -> Roster:
             contributes="auxiliary" not in kind,
             dialable="nat" not in kind,
             tokens=1,
-            up_bps=10**9 if "auxiliary" in kind else 20 * 10**6,
+            up_bps=10**9 if "auxiliary" in kind else 10**6 if "slow" in kind else 20 * 10**6,
             down_bps=10**9,
             is_auxiliary="auxiliary" in kind,
             is_part_time="hours" in kind,
@@ -70,6 +70,12 @@ def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, ne
     roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
     plan = ReducePlan(roster, 95, 2, owning=Owning(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
     assert plan.root.owned[0] == owned and plan.root.owned.total() == 95
+
+
+def test_a_straggler_owns_no_chunks_and_does_not_limit_the_lanes_of_others() -> None:
+    roster = roster_of("member auxiliary", "", "", "slow")
+    plan = ReducePlan(roster, 95, 2, owning=Owning(frozenset(), 3_500_000, 10**7, 5_250_000))
+    assert not plan.root.owned[3] and plan.lane_rate_bps(1, 95) == 10**7
 
 
 def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight() -> None:
