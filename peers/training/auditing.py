@@ -11,7 +11,6 @@ Shapes: P audited peers, n elements of their parts, L tokens, T tiles of R rows 
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from typing import NamedTuple
@@ -22,7 +21,7 @@ from torch import Tensor
 from torch.nn.functional import normalize, pad
 
 from peers.data.shards.provided import Start
-from peers.machine.device import NoMemoryError
+from peers.machine.device import NoMemoryError, is_out_of_memory
 from peers.training.step import InnerStep
 from swarm.chain.run import Run
 from swarm.clock import process_s
@@ -66,8 +65,11 @@ class Auditing:
             return
         if (audit := self._files.take()) is not None:
             self._work = self._passes(audit)
-        with suppress(NoMemoryError):  # the examiner asks another peer
+        try:
             deque(islice(self._work, -(-self._step.rows // 2)), maxlen=0)
+        except (NoMemoryError, RuntimeError) as error:  # without memory here, the examiner asks another peer
+            if not (isinstance(error, NoMemoryError) or is_out_of_memory(error)):
+                raise
 
     def _passes(self, audit: Audit) -> Iterator[None]:
         step, rows, began_s = self._step, list[tuple[float, ...]](), process_s()
@@ -93,7 +95,7 @@ class Auditing:
                 for whitening, gradient_TRC in pairs:
                     whitening.add(gradient_TRC)
             else:
-                gradient_n = _unit_vector(whiten(gradient_TRC) for whiten, gradient_TRC in pairs)
+                gradient_n = _unit_vector(whiten(gradient_TRC) for whiten, gradient_TRC in pairs).cpu()
                 rows.append(tuple((directions_Pn @ gradient_n).clamp(-1, 1).tolist()))
             seconds += process_s() - began_s
         self._files.keep_cosines(wire.Cosines(audit.opened.id, tuple(rows), seconds))
@@ -116,12 +118,12 @@ class _Piece(NamedTuple):
 
     def gradient(self) -> Tensor:
         if (whole := self.span.whole.grad) is None:
-            return self.tiles(torch.zeros(self.stop - self.start))
-        return self.tiles(whole.reshape(-1)[self.start : self.stop].cpu().float())
+            return self.tiles(torch.zeros(self.stop - self.start, device=self.span.whole.device))
+        return self.tiles(whole.reshape(-1)[self.start : self.stop].float())
 
 
 class _Whitening:
-    """Of one piece's gradients. All calls of `add` come first."""
+    """Of one piece's gradients, on their device: a core would take longer than a GPU's pass. Call `add` first."""
 
     def __init__(self) -> None:
         self._rows_TRR = self._columns_TCC = torch.zeros(())
@@ -151,10 +153,10 @@ def _unit(x_TRC: Tensor) -> Tensor:
 
 
 def _inverse_root(covariance_TCC: Tensor) -> Tensor:
-    """Up to a factor. Computed in float64, because unused embeddings make the covariance singular."""
-    values_TC, vectors_TCC = torch.linalg.eigh(covariance_TCC.double())
+    """Up to a factor. Unused embeddings make the covariance singular, so this needs float64, which a GPU may lack."""
+    values_TC, vectors_TCC = torch.linalg.eigh(covariance_TCC.cpu().double())
     scales_TC = (normalize(values_TC.clamp(min=0), p=1) * values_TC.shape[1] + _DAMPING).rsqrt()
-    return (vectors_TCC * scales_TC[:, None]).float() @ vectors_TCC.mT.float()
+    return ((vectors_TCC * scales_TC[:, None]).float() @ vectors_TCC.mT.float()).to(covariance_TCC.device)
 
 
 def _unit_vector(tiles: Iterable[Tensor]) -> Tensor:

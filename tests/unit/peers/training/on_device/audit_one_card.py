@@ -1,0 +1,37 @@
+"""An audit on one small card."""
+
+from collections import deque
+from pathlib import Path
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.home.charters import draft
+from peers.machine.accelerator import Device, cpu
+from peers.machine.device import probe
+from peers.training.auditing import Auditing
+from peers.training.step import StepOptions
+from swarm.chain.run import Run
+from swarm.net import wire
+from swarm.node.audits.trainer_side import Audit, AuditFiles, places_of
+from tests.unit.peers.training.on_device.common import TOKENS_BL, TRAINING, failing, step_on
+
+
+def test_an_audit_gives_the_cosines_of_the_cpu_and_is_dropped_without_memory(tmp_path: Path) -> None:
+    def audit(device: Device, failing_allocation: int | None = None) -> tuple[wire.Cosines, list[str]]:
+        (folder := tmp_path / f"{device.kind}-{failing_allocation}").mkdir()
+        step, files = step_on(device, StepOptions(precision="fp32")), AuditFiles(folder)
+        run = Run(replace(draft(step.model.num_parameters()), training=TRAINING))
+        (place,) = places_of(run, 1, (0,))
+        part = bytes(run.codec.encode(np.random.default_rng(0).standard_normal(place.stop, np.float32)))
+        files.give(Audit(wire.OpenAudit(7, 1, (0,), 1, 1), [(part,)], [bytes(TOKENS_BL[0].tolist())]))
+        auditing = Auditing(run, step, files, deque())
+        with failing(failing_allocation) as callers:
+            auditing.advance()
+            auditing.advance()
+        return files.cosines(), callers
+
+    ours, callers = audit(probe("sim"))
+    assert ours.rows[0] == pytest.approx(audit(cpu())[0].rows[0], rel=0.02)
+    assert audit(probe("sim"), callers.index("peers.training.auditing.__call__"))[0] == wire.Cosines()
