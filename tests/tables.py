@@ -280,6 +280,15 @@ def lossy() -> Rows:
     yield f"Source: {_origin('home/lossy.json')}."
 
 
+def straggler() -> Rows:
+    yield "slow PC", "Mbit/s up, down", "rounds in two hours", "longest pause", "the others' tokens"
+    for row in (rows := _read("home/straggler.json")["rows"]):
+        share = row["others_tokens_per_s"] / rows[0]["others_tokens_per_s"]
+        link, pause = f"{row['up_mbit']:g}, {row['down_mbit']:g}", f"{row['longest_pause_s'] / 60:.1f} min"
+        yield row["slow_pc"], link, row["rounds"], pause, f"{100 * share:.1f} %"
+    yield f"Source: {_origin('home/straggler.json')}."
+
+
 def wan() -> Rows:
     yield "scenario", "links", "MB", "forming, s", "data, s", "of the ideal", "whole round, s"
     names = [f"wan/{path.name}" for path in sorted(RESULTS.glob("wan/*.json"))]
