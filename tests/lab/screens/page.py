@@ -11,6 +11,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from peers.tools.page.figures import Figures
 from peers.tools.page.markup import TOP_PEERS, files_of
 from tests.lab.screens import checks, chromium
@@ -58,6 +60,7 @@ def check_extremes(executable: str, folder: Path) -> None:
         "many": figures(5000, 26_000, is_damaged=True),
         "hostile": figures(len(HOSTILE), 900, names=HOSTILE, run_name=HOSTILE[1] + HOSTILE[6], state="finished"),
     }
+    scenes["hostile"] = replace(scenes["hostile"], description="".join(HOSTILE), contact=HOSTILE[1] + HOSTILE[6])
     with chromium.Browser(executable) as browser:
         for name, shown in scenes.items():
             (folder / name).mkdir(parents=True, exist_ok=True)
@@ -90,7 +93,8 @@ def check_real_run(executable: str, folder: Path, out: Path, tokens: int) -> Non
         for width, dark in WINDOWS:
             look(browser, run.url, width, dark=dark)
             assert sorted(browser.read(NAMES)) == sorted(name for name, _ in MACHINES)
-            assert browser.read("document.querySelector('pre').textContent") == f"tapestry service install {run.invite}"
+            install, join = browser.read("[...document.querySelectorAll('#join pre')].map((each) => each.textContent)")
+            assert install.startswith("uv tool install") and join == f"tapestry service install {run.invite}"
             assert browser.read(STATE) == "Training"
             assert browser.read("document.querySelector('path.line').getTotalLength()") > 100
             if (width, dark) == (WIDE, False):

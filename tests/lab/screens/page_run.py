@@ -36,6 +36,8 @@ class RealRun:
         done("corpus", "pack", folder / "english", *packing)
         (folder / "model.json").write_text(json.dumps(TOY))
         words = ("--config", folder / "model.json", "--corpus", folder / "packed", *RECIPE)
+        words += ("--description", "A toy model learns to write fortune cookies.", "--contact", "run@example.org")
+        words += ("--install-from", "https://example.org/tapestry.git")
         self._found = done("found", folder / "run", "--name", "Fortunes", "--open", *words)
         self._server = self._start("server", "bootstrap", "--charter", self._found["charter"], "--json")
         self.invite: str = entrance_of(self._server)["invite"]
