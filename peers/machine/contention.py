@@ -4,6 +4,7 @@ Under WSL2 the driver names no process's memory. So the trainer reports its own,
 """
 
 import math
+import random
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,6 +35,7 @@ class Contention:
         self._idle_bytes = self._usual_bytes = self._last_bytes = math.inf
         """The memory that is not torch's: without a trainer, the least beside one, and at the last look."""
         self._wanted_s = self._until_s = -math.inf
+        self._calm_s = CALM_S
         self._was_wanted = self._is_on_battery = False
 
     @property
@@ -66,7 +68,7 @@ class Contention:
         self.has_stepped, self._usual_bytes, self._last_bytes = False, math.inf, used_bytes
         is_held = used_bytes - self._idle_bytes > _OF_A_GAME * self._card_bytes
         if is_held and process_s() < self._wanted_s + HELD_S:
-            self._until_s = process_s() + CALM_S
+            self._until_s = process_s() + self._calm_s
         elif not self._was_wanted:
             self._idle_bytes = used_bytes
 
@@ -85,7 +87,10 @@ class Contention:
     def _note(self, cards: list[Load], *, has_grown: bool) -> None:
         is_wanted = has_grown or any(card.busy_percent >= _BUSY_PERCENT for card in cards)
         if is_wanted and self._was_wanted:
-            self._wanted_s, self._until_s = process_s(), process_s() + CALM_S
+            # Two users' peers take each other for a game, and would leave and return together for ever.
+            if (worked_s := process_s() - self._until_s) > 0:
+                self._calm_s = CALM_S * (random.uniform(1, 3) if worked_s < HELD_S else 1)
+            self._wanted_s, self._until_s = process_s(), process_s() + self._calm_s
         self._was_wanted = is_wanted
 
 

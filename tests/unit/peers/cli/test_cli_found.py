@@ -101,11 +101,11 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    said = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7)
+    said = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada")
     assert "keep all votes from strangers" in said and "of memory" in said and "no GPU" in said
     assert "help little" not in said
     text = Path("run/charter.toml").read_text()
-    Path("new.toml").write_text(text.replace("round_seconds = 7", "round_seconds = 9"))
+    Path("new.toml").write_text(text.replace("round_seconds = 7", "round_seconds = 9").replace('"Ada"', '"Bo"'))
     volunteer = Identity.generate()
     ours, key = "--charter run/charter.toml", "--identity run-founder.key"
     for line in (
@@ -116,7 +116,7 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
         result = CliRunner().invoke(app, line.split())
         assert result.exit_code == 0, result.output
     rules = governed(Path("run/charter.toml"), [Path("a.json"), Path("r.json")])
-    assert rules.charter.training.round_seconds == 9
+    assert (rules.charter.training.round_seconds, rules.charter.run.contact) == (9, "Bo")
     assert rules.revoked.withdraws(passport.volunteer(volunteer, rules.charter, "DE", 2, 1, run=rules.run_id))
 
 

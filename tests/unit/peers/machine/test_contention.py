@@ -1,5 +1,6 @@
 """A shared machine rests for a game and on battery, and never because of its own trainer."""
 
+import random
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -64,6 +65,24 @@ def test_an_idle_program_that_keeps_its_memory_is_trained_beside(pc: Pc) -> None
 
 def test_a_game_is_noticed_before_the_first_step(pc: Pc) -> None:
     assert not pc.rests(3, 500) and not pc.rests(3, 900, 2000) and pc.rests(2, 3000, 2000)
+
+
+@pytest.mark.parametrize("apart_s", [0, 2, 15, 200])
+def test_of_two_users_services_on_one_card_one_ends_up_training(apart_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each takes the other for a game. A trainer needs 20 s to start, and gives its memory back in 5."""
+    random.seed(apart_s)
+    pcs, ages_s, held_s, training = (Pc(), Pc()), [0, -apart_s], [0, 0], list[tuple[bool, ...]]()
+    monkeypatch.setattr(contention, "process_s", lambda: len(training))
+    for _ in range(3600):
+        taken = [3000 * (each > 0) for each in held_s]
+        for me, one in enumerate(pcs):
+            is_on = ages_s[me] > 0 or held_s[me] > 0
+            busy = 99 * (not is_on and taken[1 - me] > 0)
+            rests = ages_s[me] >= 0 and one.rests(1, 500 + taken[1 - me], taken[me] if is_on else None, busy)
+            ages_s[me] = 0 if rests else ages_s[me] + 1
+            held_s[me] = 5 if ages_s[me] > 20 else held_s[me] - 1
+        training.append(tuple(age_s > 20 for age_s in ages_s))
+    assert set(training[600:]) in ({(True, False)}, {(False, True)})
 
 
 def test_a_laptop_rests_on_battery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
