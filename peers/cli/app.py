@@ -23,11 +23,33 @@ from peers.demo.cli import demo
 from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, watch
 from peers.tools.cli.export import final_model
 
-_HELP = """Train one language model with others over the internet, and keep your data at home.
+_HELP = """Usage: tapestry COMMAND [OPTIONS]
 
-Streaming DiLoCo without a coordinator: a Kademlia DHT, quantised all-reduce with error feedback, Paxos commits and \
-a sandboxed trainer.
-"""
+Train one language model with others, and keep your data at home.
+
+  tapestry join INVITE              take part in a run, in this terminal
+  tapestry service install INVITE   take part in the background
+  tapestry status                   see what this machine does and has given
+  tapestry demo                     watch a whole run on this machine
+
+{groups}
+
+`tapestry COMMAND --help` explains a command.
+Other options: --version, --install-completion, --show-completion"""
+
+
+class _Root(TapestryGroup):
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        groups = (f"{group + ':':18}{', '.join(commands)}" for group, commands in _GROUPS.items())
+        formatter.write(_HELP.format(groups="\n".join(groups)))
+
+    def invoke(self, ctx: Any) -> Any:
+        commands: list[Any] = [self]
+        for command in commands:  # Typer would show `<bool>` beside a flag, as if it took a value
+            commands += getattr(command, "commands", {}).values()
+            for option in command.get_params(ctx):
+                option.metavar = "" if getattr(option, "is_flag", False) else option.metavar
+        return super().invoke(ctx)
 
 
 def _exporting(command: Callable[..., None]) -> Callable[..., None]:
@@ -74,11 +96,7 @@ _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
 }
 
 app = typer.Typer(
-    name="tapestry",
-    cls=TapestryGroup,
-    help=_HELP,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
+    name="tapestry", cls=_Root, pretty_exceptions_enable=False, context_settings={"help_option_names": ["-h", "--help"]}
 )
 service.app.command("run", hidden=True)(_exporting(service.run))
 
@@ -97,9 +115,9 @@ def options(
 ) -> None: ...
 
 
-for group, commands in _GROUPS.items():
+for commands in _GROUPS.values():
     for name, command in commands.items():
         if isinstance(command, typer.Typer):
-            app.add_typer(command, name=name, rich_help_panel=group)
+            app.add_typer(command, name=name)
         else:
-            app.command(name, rich_help_panel=group)(command)
+            app.command(name)(command)

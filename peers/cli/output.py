@@ -20,6 +20,7 @@ import typer
 from typer.core import TyperGroup
 from typer.exceptions import Abort, TyperException
 
+from peers.terminal.wrapping import wrapped
 from swarm.errors import TapestryError, UsageError
 from swarm.printable import printable
 
@@ -127,12 +128,12 @@ def _with_home(word: str) -> str:
 
 def show(document: Mapping[str, Any], text: str, *, as_json: bool) -> None:
     """Prints a command's result: the document for programs, or the text for people."""
-    print(msgspec.json.encode(document).decode() if as_json else text, flush=True)
+    print(msgspec.json.encode(document).decode() if as_json else wrapped(text, sys.stdout), flush=True)
 
 
 def say(text: str) -> None:
     """Prints a line for people on stderr, without control characters: it may quote other peers."""
-    print(printable(text), file=sys.stderr, flush=True)
+    print(wrapped(printable(text), sys.stderr), file=sys.stderr, flush=True)
 
 
 def _fail(cause: str, code: int) -> NoReturn:

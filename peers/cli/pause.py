@@ -1,6 +1,5 @@
 """`tapestry pause` and `tapestry resume`: free the machine for other work, and take part again."""
 
-from datetime import datetime
 from pathlib import Path
 from typing import Annotated
 
@@ -8,7 +7,7 @@ import typer
 
 from peers.cli.output import JsonFlag, show
 from peers.running import pausing, state_folders
-from swarm.clock import pause_s, process_s, unix_s
+from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, UsageError
 
 State = Annotated[Path | None, typer.Option(help="State folder of one peer; all in their default folders if left out.")]
@@ -33,24 +32,24 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
                     f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
                 )
             pause_s(_LOOK_EVERY_S)
-    rests = {name: f"; it was resting, and will not begin at {at}" for name, (at, _) in _resting(running).items()}
-    lines = [f"paused: {folder}{rests.get(str(folder), '')}" for folder in running]
+    ends = {folder: pausing.limit_of(folder)[1] for folder in running}
+    lines = [f"paused: {one}{at and f'; it was resting, and will not begin at {at}'}" for one, at in ends.items()]
     text = "\n".join((*lines, f"`{pausing.command('resume', state)}` ends the pause"))
     show({"paused": [str(folder) for folder in running]}, text, as_json=as_json)
 
 
 def resume(state: State = None, as_json: JsonFlag = False) -> None:
-    """Let a paused machine take part again. Outside its hours or at its data cap, it rests on."""
+    """Let a paused machine take part again. It rests on for a game, on battery, or by its hours or data cap."""
     running = _running(state, "nothing is paused")
     resumed = [folder for folder in running if pausing.resume(folder)]
-    limits = _resting(running).items()
-    resting = {name: at for name, (at, _) in limits}
-    rests = {name: f"{name} rests until {at}, by the {limit} that it was started with" for name, (at, limit) in limits}
+    limits = [(str(folder), *pausing.limit_of(folder)) for folder in running]
+    resting = {name: at for name, _, at in limits if at}
+    rests = {name: f"{name} is {reason}" for name, reason, _ in limits if reason}
     if not resumed:
         doing = (rests.get(str(folder), f"{folder} is running") for folder in running)
         raise StateError(f"nothing is paused: {'; '.join(doing)}")
     names = [str(folder) for folder in resumed]
-    lines = [f"the pause is over, and {rests[name]}" if name in rests else f"goes on: {name}" for name in names]
+    lines = [f"the pause is over, but {rests[name]}" if name in rests else f"goes on: {name}" for name in names]
     show({"resumed": names, "resting_until": resting}, "\n".join(lines), as_json=as_json)
 
 
@@ -65,8 +64,3 @@ def _running(state: Path | None, otherwise: str) -> list[Path]:
         f"{otherwise}: no peer runs {where if state is None else f'with {state}'}. A peer that has ended goes on when "
         "you type its `tapestry join` line again"
     )
-
-
-def _resting(folders: list[Path]) -> dict[str, tuple[str, str]]:
-    now = datetime.fromtimestamp(unix_s())
-    return {str(folder): rest for folder in folders if (rest := pausing.rests_until(folder, now))}

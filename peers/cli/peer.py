@@ -88,6 +88,7 @@ def checked_screen(options: Options, *, is_detailed: bool) -> "tuple[Screen, Tot
     from peers.running.totals import Totals
 
     totals, console = Totals(options.folder), Console(stderr=options.as_json)
+    is_detailed |= options.verbose
     screen = Screen(console, totals, is_detailed=is_detailed, may_ask=not options.yes, state=options.state)
     screen.warn(warnings)
     return screen, totals

@@ -61,7 +61,6 @@ def install(**typed: Any) -> None:
         )
     manager.check()
     screen, _ = peer.checked_screen(options, is_detailed=False)
-    screen.how_to_stop = "it will run in the background until you type `tapestry service remove`"
     with ended_by_signals(), ExitStack() as undo:
         if before is not None:
             say("stopping the service; a voter first hands its vote over")
@@ -73,7 +72,8 @@ def install(**typed: Any) -> None:
         undo.pop_all()
     manager.enable()
     note = manager.outlast_logout()
-    text = f"The peer now runs as your service. {note}\n`tapestry status` shows what it does. Its log: {manager.log}"
+    text = f"The peer now runs as your service, until you type `tapestry service remove`. {note}\n"
+    text += f"`tapestry status` shows what it does. Its log: {manager.log}"
     show({"file": str(manager.file), "state": str(state), "note": note}, text, as_json=options.as_json)
 
 

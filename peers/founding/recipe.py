@@ -11,6 +11,8 @@ from typing import Literal
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
+from peers.machine.accelerator import CPU_TFLOPS as CPU_TFLOPS
+from peers.machine.accelerator import GPU_TFLOPS
 from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, SecureSum, Training
 from swarm.charter.model import Model, context_of, text_config
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
@@ -23,8 +25,6 @@ MOST_EPOCHS = 4
 TINY = 5_000_000
 """Models with fewer parameters are for trying things out on a CPU."""
 _ANCHOR = 1e9
-GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
-"""Speeds in training: of a gaming GPU, and of one or two cores."""
 CLUSTER_TFLOPS, USUAL_CLUSTERS = 1000.0, 3
 """A peer of this speed or more is planned as a cluster. Without `--peers`, a run has so many of them."""
 _NODE_NS, _SENT_NS, _SECURE_FACTOR = 12.0, 24.0, 1.35

@@ -26,6 +26,8 @@ Rung = Literal["float32", "lean", "streamed"]
 RungChoice = Literal["auto", "float32", "lean", "streamed"]
 States = Literal["full", "8bit"]
 """The precision of AdamW's states on the float32 rung."""
+GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
+"""Speeds in training: of a gaming GPU, and of one or two cores."""
 PREFERRED: tuple[Precision, ...] = ("bf16", "fp16", "fp32")
 """bf16 has float32's range and needs no loss scaling, fp16 does; float32 works everywhere."""
 

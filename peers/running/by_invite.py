@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from peers.data.shards.own import places_of
-from peers.machine.accelerator import Device
+from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
 from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.fit import Planned, check_fit, frozen_in_words
 from peers.machine.wear import HOME_BPS
@@ -18,14 +18,16 @@ from peers.models.resolver import Hub
 from peers.models.state0_file import state0_from_weights
 from peers.running import cluster, consent, jurisdiction, messages
 from peers.running.messages import sentences
-from peers.running.options import Options
+from peers.running.options import Options, monthly_bytes
+from peers.running.pausing import parse_hours
 from peers.running.screen import Screen
-from peers.terminal.figures import in_bytes, in_mbit_s, in_words
+from peers.terminal.figures import counted, in_bytes, in_mbit_s, in_percent, in_words
+from peers.terminal.wrapping import clipped
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.countries import code_of, listed, named
-from swarm.charter.manifest import Charter, Training
+from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
@@ -35,12 +37,12 @@ from swarm.node.discovery.charters import governed
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found, PreflightProcess
-from swarm.printable import printable
+from swarm.node.training.updates import most_missed
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
 
-_AUXILIARY = "this machine will be an auxiliary peer: it averages, may vote and keeps the model, and trains nothing"
+_TOO_SLOW = "is probably too slow for this run"
 _FAST_BPS = 1e9
 """A short trial cannot measure links faster than this."""
 _LEAST_BPS = 8_000.0
@@ -51,52 +53,90 @@ _MOST_LISTED = 12
 """Most jurisdictions that an error message lists."""
 
 
+def summary(options: Options, charter: Charter, found: Found, planned: Planned) -> list[str]:
+    """The run, this machine's use, its text and a month's cost, each within 80 columns."""
+    model, needs, (place, round_s) = charter.model, planned.needs(charter), _place(charter, found, planned)
+    what = f" {'adapts' if model.is_adapter else 'trains'} a model of {in_words(model.all_parameters)} parameters"
+    if download_bytes := _download_bytes(model, planned):
+        what += f" from {'Hugging Face' if Hub(model.origin).named else 'other peers'}"
+    elif found.peers:
+        what += f", on {counted(found.peers, 'machine')}"
+    use = f"Your {'GPU' if planned.choices.on_accelerator else 'CPU'} {_verdict(charter, found, planned)}"
+    text = "Your text stays here. Updates leave, and can reveal something about it."
+    if options.takes_corpora:
+        text = "It trains on text that the run brings, and on none of yours."
+    elif options.no_trainer:
+        use, text = "This machine can help as an auxiliary peer", "It averages, may vote and keeps the model."
+    elif options.cluster:
+        use = "This machine is your cluster's gateway"
+        text = text if options.data else "Without --data, the job's text counts as open. Updates can reveal some of it."
+    text_bytes = min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9) * options.takes_corpora
+    disk_bytes, once_bytes = needs.disk_bytes + text_bytes, download_bytes + text_bytes
+    cost = f"The pace is not known yet: {in_bytes(sum(place.round_bytes))} of traffic a round"
+    if round_s:
+        day, days = place.daily(round_s), 30 * (parse_hours(options.hours).share_of_day if options.hours else 1)
+        if cap_bytes := monthly_bytes(options.monthly_gb):
+            once_bytes = min(once_bytes, cap_bytes)
+            days = min(days, (cap_bytes - once_bytes) / day.traffic_bytes)
+        traffic, writes = (in_bytes(once_bytes + days * each) for each in (day.traffic_bytes, day.written_bytes))
+        cost = f"A month: electricity, {traffic} of traffic, {writes} of writes"
+        disk_bytes += days * day.growth_bytes
+    use += f". It takes {in_bytes(needs.memory_bytes)} of memory."
+    return [
+        f'"{clipped(charter.run.name, 76 - len(what))}"{what}.',
+        use,
+        text,
+        f"{cost}, {in_bytes(disk_bytes)} of disk.",
+    ]
+
+
+def _verdict(charter: Charter, found: Found, planned: Planned) -> str:
+    """Judges by the speeds that `found` plans with, since nothing has been trained here yet."""
+    training, choices = charter.training, planned.choices
+    tflops = choices.ranks * (GPU_TFLOPS if choices.on_accelerator else CPU_TFLOPS * choices.threads_of_rank)
+    tokens = training.batch_size * training.sequence_length
+    step_s = 6 * charter.model.all_parameters * tokens / (tflops * 1e12)
+    if 0 < (most_missed(Run(charter)) - 1) * training.round_seconds < step_s:
+        return _TOO_SLOW
+    if choices.on_accelerator:
+        return "can help"
+    is_behind = 0 < 2 * training.round_seconds < step_s * training.round_steps
+    is_behind |= step_s * found.tokens_per_s > 10 * tokens
+    return f"{'adds little' if is_behind else 'can help'}, at {in_percent(tflops / GPU_TFLOPS)} of a GPU's speed"
+
+
 def estimate_lines(options: Options, charter: Charter, found: Found, device: Device, planned: Planned) -> Sequence[str]:
-    """The lines that a user reads before the question."""
+    """The details behind the summary."""
     needs = planned.needs(charter)
-    text = "your text, which never leaves it" if options.data else "text that the run brings"
     several = "" if planned.choices.ranks == 1 else f"{planned.choices.ranks} x "
-    whose = "each GPU's" if several else "the GPU's"
-    gpu = f", {in_bytes(needs.accelerator_bytes)} of {whose}" if needs.accelerator_bytes else ""
-    corpora = charter.data.corpora if options.takes_corpora else ()
-    text_bytes = min(sum(each.bytes for each in corpora), options.data_disk * 1e9)
-    disk = f"{in_bytes(needs.disk_bytes + text_bytes)} of disk in {options.folder}"
-    shared = f"a shared model of {in_words(needs.parameters)} parameters"
-    if frozen := charter.model.adapter.frozen_parameters:
-        shared = f"a shared adapter of {in_words(needs.parameters)} parameters on {in_words(frozen)} frozen ones"
+    gpu = f", {in_bytes(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
     link = f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"
-    work = _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}"
-    if options.cluster is not None:
-        work = f"this machine will be the gateway of your cluster's job in {options.cluster}, and reads no text"
-        if options.data is None:
-            work += "; without --data, that text counts as open"
     return (
-        f"{charter.run.name}: {shared}; {_others(found)}",
-        work,
-        f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
+        f"{charter.run.name}: {in_words(needs.parameters)} shared parameters; {_others(found)}",
+        f"it works with {several}{device.name}{gpu}, and {in_bytes(needs.disk_bytes)} of disk in {options.folder}",
         *([] if needs.frozen is None else [frozen_in_words(needs.frozen)]),
         *_frozen(charter.model, found, planned),
-        *found.notes,
         *([] if found.reachable is None else [messages.sentence(found.reachable)[0]]),
-        *_use(charter, found, planned),
+        *_use(*_place(charter, found, planned)),
         *([link] if found.up_bps else []),
-        *(text for text, _ in ([] if found.clock is None else sentences(found.clock))),
     )
+
+
+def _download_bytes(model: Model, planned: Planned) -> int:
+    is_needed = model.is_adapter and planned.choices.has_trainer
+    return model.adapter.frozen_bytes - planned.frozen_here(model)[0] if is_needed else 0
 
 
 def _frozen(model: Model, found: Found, planned: Planned) -> list[str]:
     """The download of an adapter run's frozen weights, and who will hear of it."""
-    if not (model.is_adapter and planned.choices.has_trainer):
+    if not (size_bytes := _download_bytes(model, planned)):
         return []
-    weights = f"it adapts {printable(model.origin)}, with {in_words(model.adapter.frozen_parameters)} frozen parameters"
-    if not (size_bytes := model.adapter.frozen_bytes - planned.frozen_here(model)[0]):
-        return [f"{weights}, which seem to be on this machine"]
     source = "other peers"
     if Hub(model.origin).named:
         source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
     minutes = 8 * size_bytes / max(found.down_bps, _LEAST_BPS) / 60 if found.down_bps else 0.0
     lasting = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
-    return [f"{weights}: it downloads {in_bytes(size_bytes)} once, from {source}{lasting}"]
+    return [f"it downloads {in_bytes(size_bytes)} of {model.origin} once, from {source}{lasting}"]
 
 
 def _others(found: Found) -> str:
@@ -108,8 +148,8 @@ def _others(found: Found) -> str:
     return f"{trains} it, at round {found.round}"
 
 
-def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
-    """The bytes of a round among today's peers; and those of a day, if the pace is known."""
+def _place(charter: Charter, found: Found, planned: Planned) -> tuple[PeerInRun, float]:
+    """This peer among today's peers, and the seconds of a round: 0 if neither the charter nor their pace tells."""
     is_dialable = found.reachable is None or found.reachable.how not in ("behind NAT", "through a proxy")
     others = RunPeers(trainers=found.peers, auxiliary=found.auxiliary, dialable=found.dialable)
     company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
@@ -117,27 +157,27 @@ def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
     place = PeerInRun(
         charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
     )
+    training, transfer_s = charter.training, 8 * max(place.round_bytes) / link_bps if planned.room.link_bps else 0.0
+    if training.round_seconds:
+        return place, max(training.round_seconds, transfer_s)
+    by_steps = training.inner_steps * training.batch_size * training.sequence_length
+    tokens = training.target_tokens / max(1, found.peers) or by_steps
+    return place, tokens / found.tokens_per_s + transfer_s if found.tokens_per_s else 0.0
+
+
+def _use(place: PeerInRun, round_s: float) -> list[str]:
+    """The bytes of a round; and those of a day, if the pace is known."""
     sent, received = place.round_bytes
     said = [f"{place.among}, it sends {in_bytes(sent)} and receives {in_bytes(received)} a round"]
-    transfer_s = 8 * max(sent, received) / link_bps if planned.room.link_bps else 0.0
-    if round_s := _round_s(charter.training, found, transfer_s):
+    if round_s:
         day, voting = place.daily(round_s), replace(place, votes=True).daily(round_s)
         more = f"; if it comes to vote, the disk grows by {in_bytes(voting.growth_bytes)}" if voting != day else ""
         said.append(day.sentence + place.once + more)
-    if not is_dialable:
+    if not place.is_dialable:
         return [*said, "it owns no chunks of the all-reduce, since nobody can dial it"]
     percent = max(1, round(100 * place.owned))
     share = f"these figures are for {percent} % of them" if place.owned else "faster peers own them today"
     return [*said, f"it may own chunks of the all-reduce: {share}, and it carries more as peers behind NAT join"]
-
-
-def _round_s(training: Training, found: Found, transfer_s: float) -> float:
-    """0 if neither the charter nor the peers' pace tells."""
-    if training.round_seconds:
-        return max(training.round_seconds, transfer_s)
-    by_steps = training.inner_steps * training.batch_size * training.sequence_length
-    tokens = training.target_tokens / max(1, found.peers) or by_steps
-    return tokens / found.tokens_per_s + transfer_s if found.tokens_per_s else 0.0
 
 
 def _carried(rate_bps: float) -> str:
@@ -159,8 +199,8 @@ def enter(
     Raises:
         TapestryError: the peer cannot work here; nothing of the model was downloaded.
     """
-    screen.say("looking for the run, and trying this machine's link", "dim")
-    found = scout.found()
+    with screen.console.status("looking for the run, and trying this machine's link"):
+        found = scout.found()
     founding = Run(files.read(options.folder / CHARTER_NAME).charter)
     charter = asyncio.run(governed(founding, (), DiskStore(options.folder))).charter  # members may have closed the run
     cluster.check_run(options, charter)
@@ -175,19 +215,24 @@ def enter(
         plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))
     plan = replace(plan, is_returning=(options.folder / INVITE_NAME).exists() or bool(snapshot_rounds(options.folder)))
     screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
-    for line in (*estimate_lines(options, charter, found, device, plan), screen.how_to_stop):
-        screen.say(line)
+    screen.warn((*found.notes, *(text for text, _ in (sentences(found.clock) if found.clock else ()))))
+    country = _jurisdiction(options, charter, screen) if options.passport is None and charter.admits_volunteers else ""
+    for line in estimate_lines(options, charter, found, device, plan):
+        screen.detail(line)
     consent.tell(charter, plan, screen)
-    for line in consent.public_lines(options.folder, options.name, found.peer_id):
+    lines = [*summary(options, charter, found, plan), consent.public_line(options, found.peer_id, country)]
+    is_known = consent.agreement(options, screen).exists() and not (screen.is_detailed or options.name)
+    for line in lines[:1] if is_known else lines:
         screen.say(line)
     if found.reachable is not None:
         screen.reach = found.reachable.how
         if found.reachable.how == "direct":
             node = msgspec.structs.replace(node, seen_host=found.reachable.host)
-    consent.ask(options, charter, plan, screen)
+    consent.ask(options, charter, plan, screen, is_of_use=_TOO_SLOW not in lines[1])
     replace_file(options.folder / INVITE_NAME, [_invite(options).encode()])
-    if options.passport is None and charter.admits_volunteers:
-        node = msgspec.structs.replace(node, jurisdiction=_jurisdiction(options, charter, screen))
+    if country:
+        (options.folder / _KEPT).write_text(f"{country}\n")
+        node = msgspec.structs.replace(node, jurisdiction=country)
     elif options.passport is None:
         passport = _passport(options, charter, found.peer_id, scout, screen)
         node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
@@ -210,24 +255,25 @@ def _jurisdiction(options: Options, charter: Charter, screen: Screen) -> str:
         if (guess := _guess(options, charter)) is None:
             raise UsageError(f"say whose law applies to this machine: give --jurisdiction as {_choice(charter)}")
         code, because = guess.code, f": {guess.because}"
-    screen.say(f"the law of {named(code)} applies here{because} (--jurisdiction says another)")
-    (options.folder / _KEPT).write_text(f"{code}\n")
+    screen.detail(f"the law of {named(code)} applies here{because} (--jurisdiction says another)")
     return code
 
 
 def _stated(options: Options, charter: Charter, screen: Screen) -> str | None:
     """The jurisdiction that is typed, remembered, or answered in a terminal. Raises UsageError as `_jurisdiction`."""
-    kept = options.folder / _KEPT
-    code = options.country(charter.jurisdictions) or (kept.read_text().strip() if kept.exists() else "")
+    kept, has_text = options.folder / _KEPT, options.data or options.cluster
+    # Without text a guess is only shown in the summary, so it is no answer for text that comes later.
+    is_kept = kept.exists() and not (has_text and screen.asks and not consent.agreement(options, screen).exists())
+    code = options.country(charter.jurisdictions) or (kept.read_text().strip() if is_kept else "")
     if code:
         return _of_run(code, "--jurisdiction", charter)
-    if not screen.asks:
-        return None
     guess = _guess(options, charter)
+    if not screen.asks or (guess and charter.admits_volunteers and not has_text):
+        return None
     default = None if guess is None else guess.code
     if default == UNNAMED_JURISDICTION:
         screen.say(f"{default} means that you name no country; text that must stay in a country cannot be used then")
-    question = "whose law applies here? Type a country's name or code" + (f" [{named(default)}]" if default else "")
+    question = "whose law applies here? Type a country" + (f" [{named(default)}]" if default else "")
     while True:
         answer = str(typer.prompt(question, default=default, show_default=False, err=options.as_json))
         try:

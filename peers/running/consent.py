@@ -1,8 +1,9 @@
-"""Tells the user the rung, the placement and what the run's public page will show, and asks before a peer takes part.
+"""Asks before a peer takes part, and remembers the answer, so that the same line asks only once.
 
 Only a terminal is asked. `--yes`, a service and a script get the same lines, and the peer goes on.
 """
 
+import hashlib
 from pathlib import Path
 
 import typer
@@ -12,8 +13,10 @@ from peers.machine.fit import Planned
 from peers.running.options import Options, typed_name
 from peers.running.screen import Screen
 from peers.terminal.figures import in_bytes
+from peers.terminal.wrapping import clipped
 from swarm import names
 from swarm.charter.manifest import Charter
+from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.storage.disk import replace_file
 
 
@@ -21,19 +24,29 @@ def tell(charter: Charter, planned: Planned, screen: Screen) -> None:
     needs = planned.needs(charter)
     screen.rung = needs.rung or ""
     for text, style in wear.lines(needs, wear.least_round_s(charter, needs, planned.room.link_bps)):
-        screen.say(text, style)
+        (screen.say if style else screen.detail)(text, style)
 
 
-def ask(options: Options, charter: Charter, planned: Planned, screen: Screen) -> None:
+def agreement(options: Options, screen: Screen) -> Path:
+    """This file exists once the user has agreed. Other work, other text or another sandbox needs a new answer."""
+    places = [str(path and path.resolve()) for path in (options.data, options.policy, options.cluster)]
+    terms = ascii((options.no_trainer, places, options.data and screen.sandbox))
+    return options.folder / f"agreed-{hashlib.sha256(terms.encode()).hexdigest()[:16]}"
+
+
+def ask(options: Options, charter: Charter, planned: Planned, screen: Screen, *, is_of_use: bool = True) -> None:
     """Ends the command if the user declines. Without an invite, only heavy writes are worth a question."""
     needs = planned.needs(charter)
     round_s = wear.least_round_s(charter, needs, planned.room.link_bps)
     is_heavy = wear.is_heavy(needs, round_s)
-    if not screen.asks or not (is_heavy or options.invited):
-        return
+    needed = [agreement(options, screen)] * bool(options.invited) + [options.folder / "agreed-writes"] * is_heavy
+    missing = [path for path in needed if not path.exists()]
     cost = f", and write up to {in_bytes(wear.file_bytes_a_day(needs, round_s))} a day to this disk" if is_heavy else ""
-    if not typer.confirm(f"take part{cost}?", default=not is_heavy, err=options.as_json):
+    question = f"Take part{cost or ' (--verbose tells more)' * (not screen.is_detailed)}?"
+    if missing and screen.asks and not typer.confirm(question, default=is_of_use and not is_heavy, err=options.as_json):
         raise typer.Exit
+    for path in missing:
+        replace_file(path, [])
 
 
 def remember_name(state: Path, text: str | None) -> None:
@@ -42,11 +55,8 @@ def remember_name(state: Path, text: str | None) -> None:
         replace_file(state / names.NAME_FILE, [name.encode()])
 
 
-def public_lines(state: Path, text: str | None, me: str) -> list[str]:
-    """The line for the volunteer, before the question."""
-    name, short = names.remembered(state) if text is None else typed_name(text), me[-names.SHORT_ID :]
-    if name:
-        return [
-            f'public: the name "{name}", the id {short}, your country and your credit; --name "" withdraws the name'
-        ]
-    return [f"public: the id {short}, your country and your credit; --name TEXT adds a name"]
+def public_line(options: Options, me: str, country: str) -> str:
+    name = names.remembered(options.folder) if options.name is None else typed_name(options.name)
+    who = f'name "{clipped(name, 16)}"' if name else f"id {me[-names.SHORT_ID :]}"
+    country = "none" if country == UNNAMED_JURISDICTION else country
+    return f"Public: your IP address, country{country and f' ({country})'}, work done and {who}."

@@ -32,8 +32,7 @@ def sentence(event: events.Reachable) -> tuple[str, str]:
 
 def how_to_stop(state: Path | None) -> str:
     """`state` is None for a default state folder."""
-    pause = pausing.command("pause", state)
-    return f"Ctrl+C stops it, and the same line goes on; `{pause}` frees the machine for a while"
+    return f"Ctrl+C stops it; `{pausing.command('pause', state)}` frees the machine for a while"
 
 
 def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
@@ -177,14 +176,9 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.RunEnded():
             return [(f"round {event.round}: {event.reason}", "bold yellow")]
         case events.ChainSwitched():
-            text = f"went over to {event.reason}, now at round {event.to_round}"
-            if not event.rounds_lost:
-                return [(text, "")]
-            lost = (
-                f"rounds {event.fork_round + 1} to {event.from_round} of this side are lost "
-                f"({event.rounds_lost} rounds, weight {event.weight_lost} against {event.weight_won})"
-            )
-            return [(f"{text}: {lost}", "yellow")]
+            text = f"this peer now follows {event.reason}, at round {event.to_round}"
+            lost = f": its rounds {event.fork_round + 1} to {event.from_round} are given up"
+            return [(text + lost, "yellow") if event.rounds_lost else (text, "")]
         case events.ChainsApart():
             return [(event.reason, "red")]
         case events.PrivacySpent():

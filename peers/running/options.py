@@ -121,6 +121,7 @@ class Options(TrainerOptions, _FirstOptions):
         list[str] | None,
         _output("Log to wandb:PROJECT or trackio:PROJECT, if the policy's figures_to allows. Repeatable."),
     ] = None
+    verbose: Annotated[bool, _output("Show all details of the run's cost, and a detailed log.", "--verbose")] = False
     as_json: Annotated[bool, _output("Print one JSON document on stdout; logs go to stderr.", "--json")] = False
 
     @cached_property

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from swarm.errors import StateError, UsageError
-from swarm.node.lifecycle.data_cap import DataCap
+from swarm.storage.disk import replace_file
 
 _TIME = r"(\d{1,2})(?:[:.h]?(\d\d))?\s*(?:([ap])\.?m\.?|h)?"
 _SPAN = re.compile(rf"{_TIME}\s*(?:[-\u2010-\u2015\u2212~\u301c]|to)\s*{_TIME}")
@@ -20,8 +20,8 @@ _PAUSED = "paused"
 """This file exists while a volunteer needs the machine for something else."""
 RESTS = "rests"
 """This file exists while the peer runs without a trainer. The peer writes it, `pause` reads it."""
-_HOURS, _CAP = "hours", "monthly-bytes"
-"""These files hold the peer's `--hours` and `--monthly-gb`, if it has them."""
+_LIMIT = "limit"
+"""The peer keeps `Schedule.limit` in this file, also while it is paused."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +33,10 @@ class Hours:
 
     def __str__(self) -> str:
         return f"{self.begin:%H:%M}-{self.end:%H:%M}"
+
+    @property
+    def share_of_day(self) -> float:
+        return (self.end.hour - self.begin.hour + (self.end.minute - self.begin.minute) / 60) % 24 / 24
 
     def allow(self, now: datetime) -> bool:
         clock = now.time()
@@ -88,25 +92,22 @@ def rests(state: Path) -> bool:
     return (state / RESTS).exists()
 
 
-def rests_until(state: Path, now: datetime) -> tuple[str, str] | None:
-    """The day or time at which a running peer may work again, and the limit that says so; None if it may now."""
-    with suppress(OSError, ValueError, StateError):
-        if day := DataCap(state, int((state / _CAP).read_bytes())).rests_until():
-            return str(day), "--monthly-gb"
+def limit_of(state: Path) -> tuple[str, str]:
     with suppress(OSError, msgspec.DecodeError):
-        if not (hours := msgspec.json.decode((state / _HOURS).read_bytes(), type=Hours)).allow(now):
-            return f"{hours.begin:%H:%M}", "hours"
-    return None
+        return msgspec.json.decode((state / _LIMIT).read_bytes(), type=tuple[str, str])
+    return "", ""
 
 
-def begin(state: Path, hours: Hours | None = None, monthly_bytes: int = 0) -> None:
+def say_limit(state: Path, limit: tuple[str, str]) -> None:
+    if limit != limit_of(state):
+        with suppress(StateError):  # a peer may rest with a full disk
+            replace_file(state / _LIMIT, [msgspec.json.encode(limit)])
+
+
+def begin(state: Path) -> None:
     """Ends a pause when a peer starts: a volunteer who types the command again wants the machine to work."""
     resume(state)
     say_rests(state, rests=True)
-    for name, limit in ((_HOURS, hours), (_CAP, monthly_bytes)):
-        (state / name).unlink(missing_ok=True)
-        if limit:
-            (state / name).write_bytes(msgspec.json.encode(limit))
 
 
 def say_rests(state: Path, *, rests: bool) -> None:

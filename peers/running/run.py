@@ -76,17 +76,16 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         return supervisor.Peer(replace(node, began_s=process_s()), training, see)
 
     with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
-        pausing.begin(state, hours, monthly_bytes(options.monthly_gb))
+        pausing.begin(state)
+        pausing.say_limit(state, schedule.limit())
         status.note_idle(state, "")
-        if cap is not None:
-            screen.say(f"traffic in the last 31 days: {in_bytes(cap.used_bytes())} of {in_bytes(cap.monthly_bytes)}")
         me = Identity.load_or_make(options.key_file).peer_id
         node = configs.for_node(options, lock.descriptor)
         # The scout, the accelerator and the trainer each take seconds to start, so they start side by side.
         scout = early.enter_context(by_invite.start_scout(options, node)) if options.invited else None
         training, device, planned = configs.for_trainer(options, me, text)
         if not options.no_trainer:
-            screen.say_sandbox(training.sandbox)
+            screen.say_sandbox(training.sandbox, has_text=text is not None)
         if options.is_shared:
             schedule.contention = Contention(training.options.device_bytes * training.options.on_accelerator)
             files_of_trainer = state / TEMPORARY, state / pausing.RESTS
@@ -102,10 +101,14 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
                 before, text = text, configs.text_of(options)
                 if before and text and (text.allowed, text.dp) != (before.allowed, before.dp):
                     training, device, planned = configs.for_trainer(options, me, text)
-                    screen.say_sandbox(training.sandbox)
+                    screen.say_sandbox(training.sandbox, has_text=True)
         elif charter.exists() and (rules := compare()):
             consent.ask(options, rules, planned, screen)
         consent.remember_name(state, options.name)  # only now has the volunteer agreed
+        if cap is not None:
+            screen.say(f"traffic in the last 31 days: {in_bytes(cap.used_bytes())} of {in_bytes(cap.monthly_bytes)}")
+        if options.state and options.invited:  # the live lines would break so long a command
+            screen.say(screen.how_to_stop, "dim")
         is_compared = charter.exists()
         if text is not None:
             node, training = text.add_to(node, training, screen)
@@ -142,7 +145,7 @@ def ask_to_take_part(options: Options, screen: Screen) -> None:
         with by_invite.start_scout(options, node) as scout:
             training, device, planned = configs.for_trainer(options, me, text)
             if not options.no_trainer:
-                screen.say_sandbox(training.sandbox)
+                screen.say_sandbox(training.sandbox, has_text=text is not None)
             by_invite.enter(options, node, scout, device, planned, screen)
         consent.remember_name(options.folder, options.name)
 
@@ -191,16 +194,23 @@ class Schedule:
 
     def reason_to_rest(self) -> str:
         """Empty if this machine may work now."""
+        pausing.say_limit(self._state, limit := self.limit())
         if pausing.is_paused(self._state):
             return f"paused: this machine is free; `{self._resume}` goes on"
+        return limit[0]
+
+    def limit(self) -> tuple[str, str]:
+        """Any reason to rest besides a pause, and the day or time of its end if that is known."""
         try:
             if self._cap is not None and (day := self._cap.rests_until()):
-                return f"resting until {day}: the {in_bytes(self._cap.monthly_bytes)} of --monthly-gb are used up"
+                size = in_bytes(self._cap.monthly_bytes)
+                return f"resting until {day}: the {size} of --monthly-gb are used up", str(day)
         except StateError as error:
-            return f"resting: {error}"
+            return f"resting: {error}", ""
         if self._hours is not None and not self._hours.allow(datetime.fromtimestamp(unix_s())):
-            return f"resting until {self._hours.begin:%H:%M}: its hours are {self._hours}"
-        return self.contention.reason
+            at = f"{self._hours.begin:%H:%M}"
+            return f"resting until {at}: its hours are {self._hours}", at
+        return self.contention.reason, ""
 
     def run(self, first: Peer | None, another: Callable[[], Peer]) -> Path | None:
         """Runs `first`, and `another` after each rest. Returns the exported Shared Base. Raises as `Peer.run`."""

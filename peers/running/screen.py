@@ -13,6 +13,7 @@ from typing import Self
 
 from rich.console import Console, Group
 from rich.live import Live
+from rich.progress import BarColumn, Progress, TimeElapsedColumn
 from rich.text import Text
 
 from peers.data.choice import Choice
@@ -21,10 +22,11 @@ from peers.running import messages
 from peers.running.messages import activity, as_seen_by, how_to_stop, sentences
 from peers.running.totals import Totals
 from peers.terminal.figures import in_bytes
+from peers.terminal.wrapping import wrapped
 from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.printable import printable
-from swarm.sandbox.levels import NONE
+from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import warnings
 
 _STATUS_EVERY_S = 60.0
@@ -104,7 +106,7 @@ class Screen:
         self._started: events.NodeStarted | None = None
         self._is_told_voters = False
         self.asks = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
-        self._totals, self._is_detailed = totals, is_detailed
+        self._totals, self.is_detailed = totals, is_detailed
         self._work = self._doing = "starting"
         """The peer's work, and the line that shows it: the cause of a wait takes its place."""
         self._waits = Waits()
@@ -114,10 +116,10 @@ class Screen:
         self._status_at = 0.0
         self._traffic = self._alarm = ""
         self._held_out: events.HeldOutLoss | None = None
-        self.reach = ""
-        """How others reach this machine, as the user was last told."""
-        self.rung = ""
-        """The trainer's rung, as the user was last told."""
+        self.reach = self.rung = self.sandbox = ""
+        """How others reach this machine, and the trainer's rung and sandbox level, as they were last known."""
+        self._first_step: Progress | None = None
+        """From the node's start to the first step. Its bar pulses until the trainer reports a share."""
         self.is_gateway = False
         self.how_to_sign = "tapestry run sign INVITE --identity KEY"
         self._awaited: list[str] = []
@@ -134,7 +136,11 @@ class Screen:
 
     def say(self, text: str, style: str = "") -> None:
         """Prints neither markup nor control characters, since the text may quote other peers."""
-        self.console.print(Text(printable(text), style), soft_wrap=True)
+        self.console.print(Text(wrapped(printable(text), self.console.file), style), soft_wrap=True)
+
+    def detail(self, text: str, style: str = "") -> None:
+        if self.is_detailed:
+            self.say(text, style)
 
     def warn(self, warnings: Iterable[str]) -> None:
         for text in warnings:
@@ -145,15 +151,15 @@ class Screen:
         self.say(choice.sentence)
         self._totals.fields.update(choice.for_peer().about_files)
 
-    def say_sandbox(self, chosen: SandboxChoice) -> None:
-        self.say(
-            chosen.gateway_sentence if self.is_gateway else chosen.sentence, "yellow" if chosen.level == NONE else ""
-        )
+    def say_sandbox(self, chosen: SandboxChoice, *, has_text: bool) -> None:
+        self.sandbox = level = chosen.level
+        say = self.say if self.is_gateway or level == NONE or (has_text and level != CONFINED) else self.detail
+        say(chosen.gateway_sentence if self.is_gateway else chosen.sentence, "yellow" if level == NONE else "")
         self.warn(filter(None, [chosen.fewer]))
 
     def do(self, text: str) -> None:
         """Shows what the machine does while no peer runs."""
-        self._work, self._waits, self._started = text, Waits(), None
+        self._work, self._waits, self._started, self._first_step = text, Waits(), None, None
         self._figures.update(peers="", pace="")
         self._show(text, says_so=True)
 
@@ -166,15 +172,15 @@ class Screen:
 
     def see(self, stamped: events.Stamped) -> None:
         event = stamped.event
-        is_wanted = self._is_detailed or (isinstance(event, events.VotersChanged) and self._voters == 1)
+        is_wanted = self.is_detailed or (isinstance(event, events.VotersChanged) and self._voters == 1)
         is_wanted |= isinstance(event, events.CheckpointBudget)
         for text, style in sentences(event):
             if is_wanted or (style.endswith(("yellow", "red")) and not isinstance(event, _FOR_OPERATORS)):
                 self.say(as_seen_by(self._totals.fields["peer_id"], text), style)
-        is_news = not self._is_detailed and isinstance(event, _MILESTONES)
+        is_news = not self.is_detailed and isinstance(event, _MILESTONES)
         match event:
             case events.Note():
-                is_news = bool(event.holds_up) and not (self._is_detailed or event.is_warning)  # else it is printed
+                is_news = bool(event.holds_up) and not (self.is_detailed or event.is_warning)  # else it is printed
                 if event.holds_up in ("trainer", "files"):
                     self._figures["pace"] = ""
             case events.StateProgress():
@@ -190,17 +196,17 @@ class Screen:
                 self._voters, self._is_told_voters = len(event.voters), True
             case events.RoundCommitted() if event.voters != self._voters and not self._is_told_voters:
                 self._voters = event.voters
-                if event.is_thin and self._is_detailed:
+                if event.is_thin and self.is_detailed:
                     whom = "the only voter" if event.voters == 1 else f"one of the {event.voters} voters"
                     self.say(f"rounds would stop without {whom}, until others join", "yellow")
             case events.TrainingProgress() | events.UpdateReady():
                 self._figures["loss"] = f"loss {event.loss:.3f}" if isfinite(event.loss) else ""
                 if isinstance(event, events.TrainingProgress):
                     self._figures["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
-            case events.Reachable() if event.how != self.reach and not self._is_detailed:
+            case events.Reachable() if event.how != self.reach and not self.is_detailed:
                 self.reach = event.how
                 self.say(*messages.sentence(event))
-            case events.TrainerSetUp() if self.rung not in ("", event.rung) and not self._is_detailed:
+            case events.TrainerSetUp() if self.rung not in ("", event.rung) and not self.is_detailed:
                 self.rung = event.rung
                 self.say(f"the trainer is now {event.reason}", "yellow")
             case events.Traffic():
@@ -227,7 +233,7 @@ class Screen:
                     )
                 if relayed := event.by_kind.get("relayed"):
                     self._figures["relayed"] = f"{relayed / 1e6:.2f} MB relayed"
-            case events.FrameRefused() if self._is_detailed:
+            case events.FrameRefused() if self.is_detailed:
                 self._refused += 1
                 self._figures["refused"] = f"{self._refused} frames refused"
             case _:
@@ -235,11 +241,25 @@ class Screen:
         has_trainer = self._started is None or not self._started.is_auxiliary
         self._work = activity(event, has_trainer=has_trainer, is_gateway=self.is_gateway) or self._work
         self._waits.see(event)
+        self._follow_first_step(event)
         is_download = isinstance(event, events.StateProgress)
         self._show(self._work if is_download else self._waits.instead_of(self._work), says_so=is_news)
-        if not self._is_detailed and not self.console.is_terminal:
+        if not self.is_detailed and not self.console.is_terminal:
             for text in self._brief_log(event, stamped.at):
                 self.say(text)
+
+    def _follow_first_step(self, event: events.AnyEvent) -> None:
+        match event, self._first_step:
+            case events.NodeStarted(), _:
+                self._first_step = Progress("first step", BarColumn(), TimeElapsedColumn(), console=self.console)
+            case events.TrainerSetUp(), Progress(tasks=[]) as bar:
+                bar.add_task("", total=None)
+            case events.Note(done=done), Progress(tasks=[task]) as bar if done:
+                bar.update(task.id, total=1, completed=done)
+            case events.TrainingProgress() | events.PrivacyBudgetSpent() | events.NodeStopped(), _:
+                self._first_step = None
+            case _:
+                pass
 
     def _brief_log(self, event: events.AnyEvent, at: float) -> Iterator[str]:
         if isinstance(event, events.RoundCommitted):
@@ -262,4 +282,4 @@ class Screen:
         alarm = [Text(self._alarm, style="bold red")] if self._alarm else []
         given, how_to_stop = Text(self._totals.given.sentence), Text(self.how_to_stop, style="dim")
         awaited = (Text(printable(line), "yellow") for line in self._awaited)
-        return Group(*alarm, *awaited, work, Text(figures), given, how_to_stop)
+        return Group(*alarm, *awaited, work, *filter(None, [self._first_step]), Text(figures), given, how_to_stop)

@@ -15,6 +15,7 @@ from typing import Protocol
 
 import numpy as np
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from peers.data.handover import ReadSoFar
 from peers.data.shards.own import packed_text
@@ -38,13 +39,14 @@ from swarm.charter.manifest import Charter, SecureSum, Training
 from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
-from swarm.errors import StateError
+from swarm.errors import NetworkError, StateError
 from swarm.node.audits.trainer_side import AuditFiles
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Busy, HeldOut, Skipped, Warned
 from swarm.storage import write_budget
 from swarm.vector.grid import Readable
 
+_SHARE_EVERY_S = 5.0
 _LOOKED_EVERY_S = 0.5
 """Seconds between checks whether the device skipped steps."""
 
@@ -107,6 +109,7 @@ def train_plainly(
         set_rate(optimizer, training)
         return step(tokens_BL)
 
+    hooks = _report_gradients(step, end)
     skipped = SkippedSteps(lambda steps, in_a_row: end.send(Skipped(optimizer.round, steps, in_a_row)))
     waiting = Waiting(step.device, step.options.ranks, lambda text: end.send(Warned(text, holds_up=True)))
     optimizer.handed_over = keep
@@ -121,6 +124,8 @@ def train_plainly(
         if (nats := waiting.until_it_fits(partial(make_step, tokens_BL), optimizer.idle)) is None:
             return
         waiting.has_stepped = True
+        while hooks:
+            hooks.pop().remove()
         optimizer.report(tokens=tokens_BL.shape[0] * (tokens_BL.shape[1] - 1), loss=nats)
         optimizer.count_step()
         if process_s() - looked_s > _LOOKED_EVERY_S:
@@ -128,6 +133,22 @@ def train_plainly(
             looked_s = process_s()
     if waiting.has_stepped:
         kept.keep(optimizer.round, optimizer.steps, is_last=True)  # the node is gone, and hears of no failure
+
+
+def _report_gradients(step: InnerStep, end: TrainerEnd) -> list[RemovableHandle]:
+    """Reports how far a CPU's first step is, which may take minutes. An accelerator lags behind such hooks."""
+    weights = [each for each in step.model.parameters() if each.requires_grad and step.device.kind == "cpu"]
+    done, told_s = 0.0, process_s()
+
+    def count(_: Tensor) -> None:
+        nonlocal done, told_s
+        done = min(0.99, done + 1 / len(weights) / math.ceil(step.rows / step.accumulator.micro_batch))
+        if process_s() - told_s > _SHARE_EVERY_S:
+            told_s = process_s()
+            with suppress(NetworkError):  # a node may have said `Stop` and ended
+                end.send(Busy(f"training: the first step has {done:.0%} of its gradients", done))
+
+    return [each.register_post_accumulate_grad_hook(count) for each in weights]
 
 
 def _sequences_left(tokens_left: int | None, training: Training) -> int:

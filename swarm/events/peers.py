@@ -304,6 +304,8 @@ class Note(Event, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the peer cannot go on until somebody acts."""
     holds_up: Literal["", "peer", "trainer", "files"] = ""
     """The wait whose cause this text gives: that of the peer, of its trainer, or for the files that it trains on."""
+    done: float = 0.0
+    """The finished share of the trainer's first step."""
 
 
 class HandOverBegan(Event, frozen=True, kw_only=True):

@@ -169,9 +169,7 @@ class ChainSwitch:
             self.sink(events.Note(text=text, holds_up="peer"))
             await asyncio.sleep(1.0)
             return False
-        self._report(
-            mark, lost, 0, 0, f"the chain that founders restarted from round {mark.round} in term {newest.term}"
-        )
+        self._report(mark, lost, 0, 0, f"the founders' restart from round {mark.round}")
         return True
 
     async def _go_towards(self, restart: Restart, donors: Sequence[PeerId]) -> bool:

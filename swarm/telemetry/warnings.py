@@ -18,8 +18,8 @@ def clock_error(ahead_s: float, whose: str = "other peers'") -> str:
 
 def one_voter(peer: str) -> str:
     return (
-        f"the run hangs on its one voter, …{peer[-8:]}: rounds pause while that machine is off. Three peers vote as "
-        "soon as three take part and two of them can be dialled"
+        f"only one peer votes, …{peer[-8:]}: if it goes offline, training pauses until it returns. Three vote once "
+        "three take part and two can be dialled"
     )
 
 

@@ -55,7 +55,7 @@ class World:
         self._invite = entrance_of(self.server)["invite"]
 
     def join(self, host: int, name: str, *more: str) -> Peer:
-        peer = self._start(host, name, "join", self._invite, "--data", self._data, *STAND_IN, *more)
+        peer = self._start(host, name, "join", self._invite, "--verbose", "--data", self._data, *STAND_IN, *more)
         peer.wait_for(events.StateReady)
         return peer
 

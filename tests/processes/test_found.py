@@ -75,7 +75,7 @@ def test_a_server_with_the_founders_passport_is_the_members_auxiliary_peer(run: 
 
 def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     server, helper, ada = three_vote(run)
-    assert "hangs on its one voter, this machine" in server.stderr
+    assert "only one peer votes, this machine" in server.stderr
     assert not (run.folder / "run" / OPENING_KEY_NAME).exists()
     for pid in (server.pid, helper.pid, helper.child("swarm.node")):
         assert not any("libtorch" in each.path for each in psutil.Process(pid).memory_maps())
@@ -86,7 +86,7 @@ def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     bo = run.train("bo", "--name", "attic <pc>", "--jurisdiction", "Brazil")
     bo.wait_for(events.FirstCounted)
     wait_for("bo's name", lambda: any(sealed.author == bo.id for sealed in kept_names(server.state)))
-    assert 'public: the name "attic <pc>"' in bo.stdout
+    assert 'work done and name "attic <pc>"' in bo.stdout
     assert bo.happened(events.StateReady)[0].round >= ada.round > 0
     assert bo.end(signal.SIGTERM) == 0, bo.stderr
     made = done("export", run.invite, "--out", run.folder / "model")

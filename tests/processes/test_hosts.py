@@ -52,7 +52,7 @@ def listening(pid: int) -> list:
 
 def commits_rounds(invite: str, home: Path, command: Sequence[str], level: str, *words: object) -> Peer:
     """Joins until two rounds have counted this peer's updates, and checks the level on screen and on record."""
-    peer = Peer(home / "state", invite, "--listen", LOOPBACK, *words, command=command, by="join")
+    peer = Peer(home / "state", invite, "--verbose", "--listen", LOOPBACK, *words, command=command, by="join")
     try:
         first = peer.wait_for(events.FirstCounted)
         peer.wait_for(events.RoundCommitted, lambda event: event.round > first.round and peer.id in event.contributors)

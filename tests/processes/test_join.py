@@ -49,7 +49,7 @@ def test_an_invite_leads_to_a_counted_update(run: Open, tmp_path: Path) -> None:
         refused = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "state")
         assert refused.returncode == 1 and "takes part in this run already" in refused.stderr
         assert newcomer.end(signal.SIGINT) == 0
-        assert "the law of DE (Germany) applies here" in newcomer.stdout
+        assert "country (DE)" in newcomer.stdout
         before = rounds_given(newcomer)
         newcomer = run.join(tmp_path / "state", *STAND_IN)
         newcomer.wait_for(events.FirstCounted)

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.running import consent
+from peers.running.options import Options
 from swarm import names
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
@@ -71,9 +72,8 @@ def test_a_name_is_remembered_changed_and_withdrawn(tmp_path: Path) -> None:
 def test_join_says_what_becomes_public(tmp_path: Path) -> None:
     me = peer_identity(0).peer_id
     consent.remember_name(tmp_path, "attic")
-    (line,) = consent.public_lines(tmp_path, None, me)
-    assert line.startswith('public: the name "attic"') and me[-8:] in line and "country" in line
-    assert "attic" not in consent.public_lines(tmp_path, "", me)[0]
+    assert 'name "attic"' in consent.public_line(Options(state=tmp_path), me, "DE")
+    assert consent.public_line(Options(state=tmp_path, name=""), me, "DE").endswith(f"id {me[-8:]}.")
 
 
 def test_a_statement_needs_its_author_its_run_and_a_country() -> None:

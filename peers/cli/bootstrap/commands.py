@@ -16,6 +16,7 @@ from peers.cli.long_work import FinalModel, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.running import options
 from peers.running.state_folders import bootstrap_folder
+from peers.terminal.wrapping import wrapped
 from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Corpus
@@ -278,7 +279,7 @@ def bootstrap(
 
 
 def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+    print(wrapped(text, sys.stderr), file=sys.stderr, flush=True)
 
 
 def _log(me: str, event: events.AnyEvent) -> None:

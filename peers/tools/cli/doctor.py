@@ -10,6 +10,7 @@ import typer
 from peers.cli.arguments import compact_json
 from peers.cli.output import FAILED, JsonFlag
 from peers.running.options import memory_limit_bytes
+from peers.terminal.wrapping import wrapped
 from swarm.charter import files
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import default_state
@@ -66,6 +67,7 @@ def doctor(
         _check_described(gpu_gb, memory_gb, is_probed=bool(join or listen or state) or device != "auto")
 
     from rich.console import Console
+    from rich.text import Text
 
     from peers.founding.first_model import llamas, run_of_config
     from peers.machine.fit import described
@@ -97,11 +99,12 @@ def doctor(
 
     def say(finding: Finding) -> None:
         found.append(finding)
-        sign = {Verdict.GOOD: "[green]ok   [/green]", Verdict.NOTE: "[yellow]note [/yellow]"}
-        console.print(sign.get(finding.verdict, "[red]wrong[/red]"), end=" ")
-        console.print(f"{finding.check}: {finding.found}", markup=False)
+        signs = {Verdict.GOOD: ("ok   ", "green"), Verdict.NOTE: ("note ", "yellow")}
+        sign, style = signs.get(finding.verdict, ("wrong", "red"))
+        line = wrapped(f"{sign} {finding.check}: {finding.found}", console.file)
+        console.print(Text.assemble((sign, style), line.removeprefix(sign)))
         if finding.remedy:
-            console.print(f"      {finding.remedy}", markup=False, style="dim")
+            console.print(Text(wrapped(f"      {finding.remedy}", console.file), "dim"))
 
     for finding in (*(machine.all_findings(folder, device) if gpu_gb is None else ()), *of_run):
         say(finding)

@@ -69,7 +69,7 @@ def reachability(heard: Sequence[events.AnyEvent]) -> Finding:
                 remedy = "it takes part through an auxiliary peer that the proxy lets it reach, and owns no chunk"
                 return note("reachability", f"this machine goes through the proxy {event.proxy}", remedy)
             if event.how == "behind NAT":
-                remedy = "it takes part, and owns no chunk; `tapestry join` names the TCP port to open in the router"
+                remedy = "it takes part, and owns no chunk; `tapestry join --verbose` names the TCP port to open"
                 return note("reachability", f"others cannot dial {event.host}", remedy)
     return note("reachability", "no other machine dialled back", "--join a peer on another machine")
 

@@ -84,6 +84,7 @@ class Busy(Message, frozen=True):
     """The built-in trainer makes no steps for a while, because of this work or wait."""
 
     text: str
+    done: float = 0.0
 
 
 class Idle(Message, frozen=True):

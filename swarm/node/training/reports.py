@@ -64,7 +64,7 @@ class Reports:
                 holds_up = "trainer" if message.holds_up else ""
                 self._sink(events.Note(text=message.text, is_warning=True, holds_up=holds_up))
             case messages.Busy():
-                self._sink(events.Note(text=message.text, holds_up="trainer"))
+                self._sink(events.Note(text=message.text, holds_up="trainer", done=message.done))
             case messages.Idle() if self.engine is not None and self.engine.training is not None:
                 self.engine.training.set_idle(is_idle=message.is_idle)
             case messages.Skipped():

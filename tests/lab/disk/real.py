@@ -60,7 +60,7 @@ class Swarm:
 
     def join(self, host: int) -> Peer:
         trainer = ("--device", "cpu", "--threads", 1) if host == OTHER else STAND_IN
-        return self._start(host, "join", self._invite, "--data", self._data, *trainer)
+        return self._start(host, "join", self._invite, "--verbose", "--data", self._data, *trainer)
 
     def await_seated(self) -> None:
         seated, after = {peer.wait_for(events.NodeStarted).peer for peer in self.peers.values()}, self.server.round

@@ -95,7 +95,7 @@ class World(Network):
 
     def join(self, on: Sequence[str], name: str, invite: str) -> Peer:
         """A volunteer whose trainer needs no torch."""
-        return self.start(on, name, "join", invite, "--data", self.data, *STAND_IN)
+        return self.start(on, name, "join", invite, "--verbose", "--data", self.data, *STAND_IN)
 
     def run(self, on: Sequence[str], *words: object) -> Running:
         """Runs a command to its end."""

@@ -1,4 +1,4 @@
-"""A peer whose vectors go to files says so, asks in a terminal, and starts its node with that placement."""
+"""A peer sums the run up and asks once. If its vectors go to files, it says so, and starts with that placement."""
 
 import io
 import shutil
@@ -10,13 +10,17 @@ from typing import Any
 
 import msgspec
 import pytest
+from rich.cells import cell_len
 from rich.console import Console
 from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.machine.accelerator import Device
+from peers.machine.fit import described
 from peers.machine.resources import Room
 from peers.machine.sandbox_level import HIGHEST
+from peers.running.by_invite import summary
+from peers.running.options import Options
 from peers.running.screen import Screen
 from peers.running.totals import Totals
 from swarm import events
@@ -46,6 +50,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     signed = passports.issue(samples.ADA, CHARTER, PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
     Path("pass").write_bytes(passports.encode(signed))
     seen = SimpleNamespace(started=[], is_terminal=False, card=Device("cuda", "a card", 12 * 10**9, ("bf16",)))
+    seen.found = Found(peer_id=PEER.peer_id)
     begin = "join --data data --identity key --passport pass --state state"
     seen.type = lambda line, answer=None: CliRunner().invoke(
         app, f"{begin} {line}", input=answer, catch_exceptions=False
@@ -53,7 +58,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def scout(config: Any, *_: object) -> object:
         shutil.copy(charter, config.state)
-        return nullcontext(SimpleNamespace(found=lambda: Found(peer_id=PEER.peer_id)))
+        return nullcontext(SimpleNamespace(found=lambda: seen.found))
 
     def run(peer: Any) -> None:
         path = shutil.copy(charter, peer.settings.state)
@@ -85,7 +90,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @WAYS_IN
 def test_with_enough_memory_it_names_the_rung(pc: Any, way_in: str) -> None:
-    said = pc.type(f"{way_in} --memory-gb 64").stdout
+    said = pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
     assert "on the lean rung" in said and "its vectors lie in memory" in said
     assert pc.started == [(IN_MEMORY, "auto", 1)]
 
@@ -97,7 +102,7 @@ def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_term
     for starts in (1, 2):  # the second start knows the charter
         said = pc.type(f"{way_in} --memory-gb 6 {option}").stdout
         assert said.count("TB of writes a day") == 1 and "of memory for the peer, none lies in a file" in said
-        assert pc.started == [(IN_FILES, "auto", 1)] * starts and "take part" not in said
+        assert pc.started == [(IN_FILES, "auto", 1)] * starts and "Take part" not in said
 
 
 @WAYS_IN
@@ -108,10 +113,45 @@ def test_a_terminal_is_asked_and_the_default_is_no(pc: Any, way_in: str) -> None
     assert pc.type(f"{way_in} --memory-gb 6", "y\n").exit_code == 0 and pc.started == [(IN_FILES, "auto", 1)]
 
 
+def test_consent_has_six_lines_and_is_asked_again_only_for_new_terms(pc: Any) -> None:
+    pc.is_terminal, line = True, f"{INVITE} --memory-gb 64"
+    lines = pc.type(f"{line} --name {'塔' * 40}", "n\n").stdout.splitlines()
+    assert len(lines) == 6 and max(map(cell_len, lines)) < 80 and "can reveal" in lines[2] and not pc.started
+    shutil.copytree("data", "letters")
+    for more in ("", "--data letters", "--memory-gb 6"):
+        assert "Take part" in pc.type(f"{line} {more}", "y\n").stdout
+        again = pc.type(f"{line} {more}").stdout
+        assert "Take part" not in again and "A month" not in again
+    assert len(pc.started) == 6
+
+
+def test_a_weak_sandbox_and_a_wrong_clock_are_told_first(pc: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    pc.type(line := f"{INVITE} --memory-gb 64")
+    weak = replace(HIGHEST, level="system call filter")
+    monkeypatch.setattr("peers.running.configs.choose_level", lambda *_, **__: weak)
+    wrong = Found(peer_id=PEER.peer_id, clock=events.ClockWrong(ahead_s=600.0, peers=1))
+    pc.is_terminal, pc.found = True, msgspec.json.decode(msgspec.json.encode(wrong), type=Found)
+    before, _ = pc.type(line, "n\n").stdout.split("Take part")
+    assert weak.sentence in before and "clock is 10.0 minutes ahead" in before
+
+
+@pytest.mark.parametrize(("gpu_gb", "batch", "verdict"), [(12, 32, "can help"), (0, 1, "little"), (0, 32, "too slow")])
+def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batch: int, verdict: str) -> None:
+    change, found = msgspec.structs.replace, Found(peer_id=PEER.peer_id, peers=50, tokens_per_s=1500.0)
+    training = change(CHARTER.training, batch_size=batch, sequence_length=2048)
+    charter = change(CHARTER, training=training, run=change(CHARTER.run, name="長" * 60))
+    always, night, capped = (
+        summary(options, charter, found, described(gpu_gb, 64))
+        for options in (Options(), Options(hours="22-7"), Options(monthly_gb=500))
+    )
+    assert verdict in always[1] and max(map(cell_len, always)) < 80 and "500 GB of traffic" in capped[3]
+    assert float(night[3].split()[3]) == pytest.approx(float(always[3].split()[3]) * 9 / 24, abs=0.1)
+
+
 @WAYS_IN
 def test_of_several_small_cards_one_streams(pc: Any, way_in: str) -> None:
     pc.card = replace(pc.card, memory_bytes=4 * 10**9, count=2)
-    assert "on the streamed rung" in pc.type(f"{way_in} --memory-gb 64").stdout
+    assert "on the streamed rung" in pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
     assert pc.started == [(IN_MEMORY, "streamed", 1)]
 
 

@@ -104,7 +104,6 @@ def test_a_person_reads_what_it_takes() -> None:
     text = estimated(Found(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
     for word in (
         "3 peers train it, at round 8",
-        "of memory",
         "of disk in /state",
         "24 hours",
         "20 Mbit/s up",
@@ -139,12 +138,6 @@ def test_the_traffic_follows_from_role_peers_and_clock(
     assert 1 < traffic_gb * 1e9 / ((sent + received) * 240e7) < 1.1, "votes, records and the DHT come on top"
     assert ("may own chunks" in text, "owns no chunks" in text) == (how == "direct", how == "behind NAT")
     assert ("open TCP port 24000" in text) == (how == "behind NAT")
-
-
-def test_a_wrong_clock_is_told_before_the_question() -> None:
-    """The scout tells its launcher as JSON."""
-    wrong = Found(peer_id=ME, clock=events.ClockWrong(ahead_s=600.0, peers=1))
-    assert "clock is 10.0 minutes ahead" in estimated(msgspec.json.decode(msgspec.json.encode(wrong), type=Found))
 
 
 def committed(number: int, *peers: str) -> events.RoundCommitted:

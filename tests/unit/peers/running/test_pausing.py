@@ -1,6 +1,7 @@
 """`pause`, `resume` and `--hours` say what is true."""
 # ruff: noqa: RUF001 - other scripts are the subject
 
+import json
 import shlex
 from datetime import datetime
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 from peers.running import pausing, state_folders
 from peers.running.messages import how_to_stop
 from peers.running.pausing import parse_hours
+from peers.running.run import Schedule
 from swarm.errors import UsageError
 from swarm.node.lifecycle.data_cap import DataCap
 from tests.processes.processes import in_process
@@ -46,7 +48,7 @@ def test_what_is_no_span_of_the_day_is_refused(text: str) -> None:
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A default state folder, at noon."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr("peers.cli.pause.unix_s", datetime(2026, 1, 1, 12).timestamp)
+    monkeypatch.setattr("peers.running.run.unix_s", datetime(2026, 1, 1, 12).timestamp)
     folder = state_folders.place_of("ab" * 32)
     folder.mkdir(parents=True)
     return folder
@@ -64,11 +66,14 @@ def test_a_peer_that_has_ended_while_paused_does_not_go_on(word: str, state: Pat
 
 def test_a_peer_outside_its_hours_does_not_go_on(state: Path) -> None:
     with state_folders.lock(state):
-        pausing.begin(state, parse_hours("22-7"))
-        assert f"nothing is paused: {state} rests until 22:00" in in_process("resume").stderr
+        pausing.begin(state)
+        Schedule(state, parse_hours("22-7"), print, "").reason_to_rest()
+        assert f"nothing is paused: {state} is resting until 22:00" in in_process("resume").stderr
         assert "will not begin at 22:00" in in_process("pause").stdout
-        assert in_process("resume").stdout.startswith(f"the pause is over, and {state} rests until 22:00")
-        pausing.begin(state)  # started again, without --hours
+        assert in_process("resume").stdout.startswith(f"the pause is over, but {state} is resting until 22:00")
+        pausing.pause(state)
+        assert json.loads(in_process("resume", "--json").stdout)["resting_until"] == {str(state): "22:00"}
+        Schedule(state, None, print, "").reason_to_rest()  # started again, without --hours
         assert f"{state} is running" in in_process("resume").stderr
         assert "22:00" not in in_process("pause").stdout
         assert in_process("resume").stdout == f"goes on: {state}\n"
@@ -79,13 +84,23 @@ def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
         add(900)
     with state_folders.lock(state):
         for size_bytes, said in (
-            (1000, f"until {cap.rests_until()}, by the --monthly-gb"),
+            (1000, f"until {cap.rests_until()}: the 1.0 kB of --monthly-gb"),
             (2000, "goes on"),
             (0, "goes on"),
         ):
-            pausing.begin(state, None, size_bytes)
+            Schedule(state, None, print, "", DataCap(state, size_bytes) if size_bytes else None).reason_to_rest()
             pausing.pause(state)
             assert said in in_process("resume").stdout
+
+
+@pytest.mark.parametrize(("sign", "said"), [("_is_on_battery", "on battery"), ("_until_s", "uses the GPU")])
+def test_a_game_or_the_battery_outlasts_a_pause(state: Path, sign: str, said: str) -> None:
+    with state_folders.lock(state):
+        pausing.pause(state)
+        schedule = Schedule(state, None, print, "")
+        setattr(schedule.contention, sign, float("inf"))
+        assert schedule.reason_to_rest().startswith("paused")
+        assert said in in_process("resume").stdout and said in in_process("resume").stderr
 
 
 def test_the_advised_lines_reach_a_peer_with_its_own_state_folder(

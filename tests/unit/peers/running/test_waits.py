@@ -121,3 +121,13 @@ def test_an_empty_update_is_no_contribution(tmp_path: Path) -> None:
     )
     assert "committed by 2 peers, 1 contributed" in shown.after(*story)
     assert shown.totals.given == Given() and not any(map(startup.see, story))
+
+
+def test_only_the_first_step_has_a_bar(tmp_path: Path) -> None:
+    shown = Shown(tmp_path)
+    card = {"device": "cpu", "name": "", "memory_bytes": 1, "precision": "fp32"}
+    set_up = events.TrainerSetUp(**card, batch=4, micro_batch=1, reason="")
+    shown.after(samples_started(), set_up, reported(Busy("a quarter", 0.25)))
+    assert shown.screen._lines().renderables[1].tasks[0].percentage == 25
+    shown.after(STEP, set_up)
+    assert len(shown.screen._lines().renderables) == 4

@@ -27,7 +27,7 @@ def watched(*story: events.AnyEvent) -> str:
 @pytest.mark.parametrize(
     ("event", "words"),
     [
-        (ALONE, "hangs on its one voter, …server"),
+        (ALONE, "only one peer votes, …server"),
         (events.HardwareFault(round=3, peer="bo", reason="a wrong digest", is_repaired=False), "hardware at …bo"),
         (events.OwnerRefused(round=3, peer="bo", reason="zeros"), "`tapestry run ban INVITE --identity KEY bo`"),
         (events.OwnerBarred(round=4, peer="bo", rounds=255), "…bo has signed a wrong mean, and owns no chunks"),

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from peers.running import by_invite, jurisdiction
+from peers.running import by_invite, consent, jurisdiction
 from peers.running.options import Options
 from peers.running.screen import Screen
 from peers.running.totals import Totals
@@ -26,15 +26,21 @@ def screen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Screen:
     """On a machine that tells no country."""
     monkeypatch.setattr(jurisdiction, "_of_time_zone", lambda root: "")
     monkeypatch.setattr(jurisdiction, "_of_locale", lambda env: "")
-    return Screen(Console(width=400), Totals(tmp_path), is_detailed=False)
+    return Screen(Console(width=400), Totals(tmp_path), is_detailed=True)
 
 
-def test_the_question_comes_again_and_the_answer_is_kept(
+def test_the_question_comes_again(
     screen: Screen, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("Korea\nNorwya\nFrance\nnorge\n"))
     screen.asks, charter = True, with_codes("NO", "DE", "ZZ")
-    assert [by_invite._jurisdiction(Options(state=tmp_path), charter, screen) for _ in range(2)] == ["NO", "NO"]
+    monkeypatch.setattr(type(charter), "admits_volunteers", True)
+    assert by_invite._jurisdiction(Options(state=tmp_path), charter, screen) == "ZZ", "without text, a guess will do"
+    (tmp_path / "jurisdiction").write_text("ZZ")
+    with_text = Options(state=tmp_path, cluster=tmp_path)
+    assert by_invite._jurisdiction(with_text, charter, screen) == "NO"
+    consent.agreement(with_text, screen).touch()
+    assert by_invite._jurisdiction(with_text, charter, screen) == "ZZ", "after consent, the file counts"
     said = capsys.readouterr().out
     assert said.count("whose law applies here?") == 4
     for words in ("ZZ means that you name no country", "or KR (South Korea)", "FR (France) is none", "of NO (Norway)"):

@@ -23,7 +23,7 @@ from peers.training.step import InnerStep
 from swarm import events
 from swarm.charter.manifest import RateDecay, Recipe, Training
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.training.messages import Base, FromTrainer, Skipped
+from swarm.node.training.messages import Base, Busy, FromTrainer, Skipped
 from swarm.vector.flatten import named_parameters, scatter
 from swarm.vector.outer import OuterStep
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
@@ -104,6 +104,14 @@ def trained(
             node._trainer_socket.close()  # a trainer that failed is not waited for
     node.close()
     return updates, node.said
+
+
+def test_only_the_first_step_reports_its_share(shard: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shares: list[float] = []
+    monkeypatch.setattr("peers.training.inner_loop._SHARE_EVERY_S", -1)
+    monkeypatch.setattr("peers.training.inner_loop.Busy", lambda text, done: shares.append(done) or Busy(text, done))
+    trained(OLD, shard, tmp_path)
+    assert shares == sorted(set(shares)) and shares[0] < 0.2 and shares[-1] == 0.99
 
 
 def by_hand(shard: Path, step: Callable[[nn.Module, Tensor, int], None]) -> list[np.ndarray]:

@@ -1,0 +1,38 @@
+"""Help and printed lines suit a terminal of 80 columns and 24 rows."""
+
+import os
+import shlex
+import termios
+
+import pyte
+import pytest
+from typer.main import get_command
+
+from peers.cli.app import app
+from peers.terminal.wrapping import wrapped
+from tests.processes.processes import in_process
+
+
+def test_the_help_fits_one_screen_and_names_every_command() -> None:
+    text = in_process("--help").stdout
+    assert len(text.splitlines()) < 23 and max(map(len, text.splitlines())) < 80
+    assert set(get_command(app).commands) <= set(text.replace(",", "").split())
+
+
+@pytest.mark.parametrize("command", ["join", "service", "service remove", "bench home"])
+def test_a_flag_shows_no_type(command: str) -> None:
+    text = in_process(*command.split(), "--help").stdout
+    assert "--help" in text and "<bool" not in text
+
+
+@pytest.mark.parametrize("width", [23, 40, 80])
+def test_lines_break_between_words_and_commands_stay_whole(width: int) -> None:
+    prose = "the run's 模型 trains on this machine's text, " * 9
+    command = f"tapestry admit {'i' * 119}" + " --state '/my own disk/a b'" * 9
+    controller, terminal = os.openpty()
+    termios.tcsetwinsize(terminal, (24, width))
+    with os.fdopen(controller), os.fdopen(terminal, "w") as stream:
+        pyte.Stream(screen := pyte.Screen(width, 40)).feed(wrapped(prose, stream))
+        copied = wrapped(command, stream)
+    assert " ".join(screen.display).split() == prose.split()
+    assert "\n" not in copied and shlex.split(copied) == shlex.split(command)
