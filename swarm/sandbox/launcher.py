@@ -192,7 +192,8 @@ def _become_program(spec: Spec, own: Namespaces, missing: dict[str, str], uncove
     if not levels.is_enough(level, spec.required):
         _fail(levels.refusal(level, levels.with_remedy(level, detail), spec.required))
     message = json.dumps({"t": "Confined", "isolation": level, "detail": detail}).encode() + b"\n"
-    os.write(spec.control_fd, message)
+    with suppress(BrokenPipeError):  # the node was stopped early, which the program finds out by itself
+        os.write(spec.control_fd, message)
     try:
         os.chdir(spec.folder if os.access(spec.folder, os.X_OK) else "/")
         os.execvp(spec.command[0], spec.command)
