@@ -152,6 +152,16 @@ cluster: setup .cache/titan/.ready #: a consortium of three clusters in network 
 	for part in quality requeue fragments; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
 	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
 
+# Torch's CUDA build hides the one in .venv, whose other packages are found behind it.
+.cache/cuda/.ready: tests/lab/cuda/requirements.txt
+	$(BIN)/python -m venv $(@D)
+	$(@D)/bin/pip install --quiet --no-compile --requirement $<
+	echo "$(CURDIR)"/$(VENV)/lib/*/site-packages > $$(echo $(@D)/lib/*/site-packages)/tapestry.pth
+	@touch $@
+
+cuda: setup .cache/cuda/.ready #: all rungs and adapters on fake CUDA tensors, their kernels, and predicted speeds (no GPU; 6 GB of disk)
+	.cache/cuda/bin/python -m tests.lab.cuda --out benchmarks/results/rungs/cuda.json
+
 nodes: setup #: real nodes with 2 B parameters beside doctor's prediction, and with 56,051 chunks a round (23 GB, 60 GB of disk)
 	for part in nodes chunks; do $(BIN)/python -m tests.lab.cluster.$$part --out benchmarks/results/cluster/$$part.json || exit; done
 

@@ -1,0 +1,1 @@
+"""Checks and counts the CUDA path without a GPU: `make lab NAME=cuda`."""

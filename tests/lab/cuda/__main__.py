@@ -1,0 +1,107 @@
+"""Runs every rung and adapters on fake CUDA tensors, builds their kernels, and predicts speeds from the counts.
+
+It needs torch's CUDA build and no GPU: `make lab NAME=cuda`. A step that fails ends it; a missed bar is only recorded.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import traceback
+from collections.abc import Iterator
+from dataclasses import asdict
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from benchmarks.harness import fingerprint, to_json
+from peers.machine.needs import rung_of
+from tests.lab.cuda import cards, driverless
+from tests.lab.cuda.speeds import choices_of, predicted, settled
+from tests.lab.cuda.steps import Case, count
+
+ROOT = Path(__file__).resolve().parents[3]
+BASELINE = "86007d76"
+"""It compiles the model as one graph, with an unfused loss."""
+OF_PEAK_BARS = {"default": 0.68, "SmolLM2-135M": 0.50}
+SLOWER_BAR = 0.05
+
+
+def cases() -> Iterator[Case]:
+    for rung, optimizer, precision in product(("float32", "lean", "streamed"), ("muon", "adamw"), ("bf16", "fp16")):
+        yield Case(rung=rung, optimizer=optimizer, precision=precision)
+    for form, is_compiled in product(("bf16", "nf4"), (False, True)):
+        yield Case(frozen=form, optimizer="adamw", setting=(1, form == "nf4"), is_compiled=is_compiled)
+    yield Case(is_compiled=True)
+    yield Case(is_compiled=True, rung="lean")
+    yield Case(is_compiled=True, precision="fp16", setting=(1, True))
+
+
+def checked(case: Case) -> dict[str, Any]:
+    print(case, file=sys.stderr)
+    counts = count(case)
+    kernels = counts.first + counts.later + counts.optimizer
+    return asdict(case) | {
+        "kernels": len(kernels),
+        "operations": sum(each.operations for each in kernels),
+        "bytes": sum(each.moved_bytes for each in kernels),
+        "waits": counts.waits,
+    }
+
+
+def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
+    """Without the streamed rung, which does the work of a checkpointed, uncompiled lean rung and copies besides."""
+    for rung in ("float32", "lean"):
+        print(run, card.name, rung, file=sys.stderr)
+        if case := settled(run, card, rung):
+            yield predicted(case, card) | {"is_chosen": rung == rung_of(cards.RUNS[run], choices_of(card))}
+
+
+def baseline(folder: Path) -> list[dict[str, Any]]:
+    """Runs this lab on the trainer of another commit."""
+    packed = subprocess.check_output(["git", "archive", BASELINE, "peers", "swarm", "bootstrap"], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=packed, cwd=folder, check=True)
+    for name in ("tests", "benchmarks"):
+        (folder / name).symlink_to(ROOT / name)
+    return json.loads(subprocess.check_output([sys.executable, "-m", "tests.lab.cuda", "--quick"], cwd=folder))
+
+
+def measure(folder: Path) -> dict[str, Any]:
+    result: dict[str, Any] = {"command": "make lab NAME=cuda", "machine": fingerprint(), "basis": "predicted"}
+    result["steps"] = [checked(each) for each in cases()]
+    result["kernels_built"] = driverless.build(folder)
+    result["cards"] = [each._asdict() for each in cards.CARDS]
+    result["speeds"] = [row for run, card in product(cards.RUNS, cards.CARDS) for row in speeds(run, card)]
+    result["micro_batches"] = [
+        predicted(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4, 8)
+    ]
+    result["baseline"] = {"commit": BASELINE, "speeds": baseline(folder)}
+    return result | {"bars": {"of_peak": OF_PEAK_BARS, "slower": SLOWER_BAR}}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    parser.add_argument("--quick", action="store_true", help="only predicts the float32 rung on an RTX 4090")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as scratch:
+        os.environ["TORCHINDUCTOR_CACHE_DIR"] = os.environ["TRITON_CACHE_DIR"] = f"{scratch}/cache"
+        driverless.install()
+        if options.quick:
+            text = json.dumps([next(speeds(run, cards.RTX_4090)) for run in cards.RUNS], indent=2)
+        else:
+            text = to_json(measure(Path(scratch)))
+    print(text, flush=True)
+    if options.out:
+        options.out.write_text(text + "\n")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except Exception:  # noqa: BLE001
+        traceback.print_exc()
+        os._exit(1)
+    os._exit(0)

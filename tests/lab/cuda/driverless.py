@@ -1,0 +1,148 @@
+"""Lets torch's CUDA build run and compile steps on fake tensors, without a GPU or a driver.
+
+Dispatch, autocast, device checks and Inductor's schedule are CUDA's own. Streams and the driver's answers are stand-ins.
+Triton's kernels are counted instead of launched, and `build` compiles them. All this depends on torch's internals.
+"""
+
+import ctypes
+import re
+import runpy
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock, patch
+
+import torch
+import triton
+from torch._dynamo.device_interface import CudaInterface
+from torch._inductor import async_compile, config, output_code
+from torch._inductor.runtime import triton_heuristics
+from triton.backends.compiler import GPUTarget
+from triton.compiler import ASTSource
+
+from peers.machine import device
+from peers.models import attention
+from tests.lab.cuda.meter import Kernel, Meter, touched_bytes
+
+TARGETS = {
+    "sm_86": GPUTarget("cuda", 86, 32),
+    "sm_120": GPUTarget("cuda", 120, 32),
+    "gfx1100": GPUTarget("hip", "gfx1100", 32),
+}
+_RTX_3060 = SimpleNamespace(
+    name="NVIDIA GeForce RTX 3060",
+    major=8,
+    minor=6,
+    multi_processor_count=28,
+    regs_per_multiprocessor=65536,
+    max_threads_per_multi_processor=1536,
+    max_threads_per_block=1024,
+    warp_size=32,
+    total_memory=12 * 2**30,
+    gcnArchName="",
+    L2_cache_size=3 * 2**20,
+    shared_memory_per_block_optin=101376,
+)
+"""The card that Inductor writes its kernels for."""
+_NO_CONTEXT = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_int8)(lambda hooks, index: False)
+_VTABLE = (ctypes.c_void_p * 96)()
+
+METER = Meter()
+SOURCES: dict[str, str] = {}
+"""The source of each kernel that Inductor has written, with its name."""
+
+
+def install() -> None:
+    """It cannot be undone, and the process must end with `os._exit`, before torch's destructors run."""
+    _allow_backward()
+    _replace_driver()
+    _replace_launches()
+
+
+def _answer(owner: Any, **answers: Any) -> None:
+    for name, answer in answers.items():
+        setattr(owner, name, lambda *_, answer=answer, **__: answer)
+
+
+def _allow_backward() -> None:
+    """Autograd asks torch's CUDA hooks, in C++, whether the card has a context. The answer becomes no."""
+    hooks = ctypes.CDLL(str(Path(torch.__file__).with_name("lib") / "libtorch_cpu.so"))._ZN2at6detail12getCUDAHooksEv
+    hooks.restype = ctypes.c_void_p
+    vtable = ctypes.c_void_p.from_address(hooks())
+    ctypes.memmove(_VTABLE, vtable.value - 16, ctypes.sizeof(_VTABLE))  # two words precede the functions
+    _VTABLE[2 + 4] = ctypes.cast(_NO_CONTEXT, ctypes.c_void_p)  # AcceleratorHooksInterface.h: hasPrimaryContext
+    vtable.value = ctypes.addressof(_VTABLE) + 16
+    torch.autograd.set_multithreading_enabled(False)  # the engine has no thread for a missing card
+
+
+def _replace_driver() -> None:
+    for owner in (torch.cuda, CudaInterface, CudaInterface.Worker):
+        _answer(owner, get_device_properties=_RTX_3060, current_device=0, set_device=None, is_bf16_supported=True)
+    _answer(CudaInterface, is_available=True, get_compute_capability=86)
+    _answer(torch.cuda, _lazy_init=None, get_rng_state=None, set_rng_state=None, get_device_capability=(8, 6))
+    _answer(torch.cuda, set_per_process_memory_fraction=None, is_current_stream_capturing=False)
+    _answer(torch.cuda, current_stream=Mock(), stream=nullcontext(), _DeviceGuard=nullcontext())
+    _answer(torch.cuda.amp.common, amp_definitely_not_available=False)
+    _answer(torch.accelerator, synchronize=None)
+    _answer(torch._C, _cuda_getCurrentRawStream=0)
+    _answer(attention, has_varlen=True)  # its trial needs values
+    torch.cuda.Stream = Mock
+    torch.Tensor.pin_memory = lambda self: self
+    device._held_and_total = lambda card: (0, card.memory_bytes)
+    triton.runtime.driver.set_active(SimpleNamespace(get_current_target=lambda: TARGETS["sm_86"]))
+    torch.utils._triton.has_triton.cache_clear()
+
+
+def _replace_launches() -> None:
+    def allocator(kind: str) -> Any:
+        return lambda size, stride, dtype: torch.empty_strided(size, stride, dtype=dtype, device=kind)
+
+    def view(tensor: torch.Tensor, size: Any, stride: Any, offset: int = 0) -> torch.Tensor:
+        return tensor.as_strided(size, stride, tensor.storage_offset() + offset)
+
+    # These would time kernels, compute values, or read addresses.
+    config.shape_padding = config.joint_graph_constant_folding = config.alignment_asserts = False
+    config.fx_graph_cache = torch._functorch.config.enable_autograd_cache = False
+    config.compile_threads = 1
+    guards = torch._C._dynamo.guards
+    guards._empty_strided_cuda, guards._reinterpret_tensor = allocator("cuda"), view
+    guards._empty_strided_cpu = guards._empty_strided_cpu_pinned = allocator("cpu")
+    guards.copy_if_misaligned = output_code.align_inputs_from_check_idxs = lambda first, *_, **__: first
+    async_compile.AsyncCompile.triton = _counted
+    async_compile.AsyncCompile.cpp_pybinding = Mock(side_effect=AssertionError("a GPU's step needs a C++ kernel"))
+
+
+def _counted(_: Any, name: str, source: str, device_str: str = "cuda") -> Any:
+    SOURCES[source] = name
+    parameters = re.search(rf"def {name}\((.*?)\)", source)[1].split(", ")
+
+    def run(*operands: Any, **_: Any) -> None:
+        tensors = [pair for pair in zip(parameters, operands, strict=False) if isinstance(pair[1], torch.Tensor)]
+        moved_bytes = sum(touched_bytes(tensor) * (1 + role.startswith("in_out")) for role, tensor in tensors)
+        METER.kernels.append(Kernel(name, "elementwise", 0, moved_bytes))
+
+    return SimpleNamespace(run=run)
+
+
+def build(folder: Path) -> dict[str, int]:
+    """Compiles all kernels so far to machine code, with one block size each. Returns their number by target."""
+
+    def undecorated(**named: Any) -> Any:
+        return lambda kernel: (kernel, named["triton_meta"])
+
+    built = dict.fromkeys(TARGETS, 0)
+    for number, (source, name) in enumerate(SOURCES.items()):
+        (path := folder / f"kernel{number}.py").write_text(source)
+        decorators = dict.fromkeys(("pointwise", "reduction", "persistent_reduction"), undecorated)
+        with (
+            patch.multiple(triton_heuristics, **decorators),
+            patch.object(triton_heuristics.triton_helpers, "set_driver_to_gpu"),
+        ):
+            kernel, meta = runpy.run_path(str(path))[name]
+        blocks = {each: {"XBLOCK": 2, "NUM_STAGES": 1}.get(each, 256) for each in kernel.arg_names if each.isupper()}
+        for title, target in TARGETS.items():
+            made = triton.compile(ASTSource(kernel, meta["signature"], meta["constants"] | blocks), target=target)
+            assert made.asm["cubin" if target.backend == "cuda" else "hsaco"]
+            built[title] += 1
+    return built

@@ -1,0 +1,81 @@
+"""Predicts a card's speed from the counts of two shallow models: each further layer adds the same."""
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+from peers.machine import needs
+from peers.machine.accelerator import Rung
+from peers.machine.step_memory import shape_of
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from tests.lab.cuda.cards import CACHE_SPEEDUP, RUNS, Card, operations_per_token
+from tests.lab.cuda.steps import Case, Counts, count, step_of
+
+_LAYERS = 2
+"""Of the shallower model."""
+_count = cache(count)
+
+
+def _at_full_depth(case: Case, figures: Callable[[Counts], dict[str, float]]) -> dict[str, float]:
+    low, high = (figures(_count(replace(case, layers=each))) for each in (_LAYERS, _LAYERS + 1))
+    further = shape_of(RUNS[case.run].model).layers - _LAYERS
+    return {name: low[name] + further * (high[name] - low[name]) for name in low}
+
+
+def peak_bytes(case: Case) -> float:
+    return _at_full_depth(case, lambda counts: {"peak": counts.peak_bytes})["peak"]
+
+
+def choices_of(card: Card) -> Choices:
+    """A volunteer's PC whose card is empty."""
+    host_bytes = int(0.8 * card.host_gib * 2**30)
+    return Choices(on_accelerator=True, device_bytes=card.memory_bytes, memory_bytes=host_bytes, is_shared=True)
+
+
+def settled(run: str, card: Card, rung: Rung) -> Case | None:
+    """Follows the trainer's search for a micro-batch; None if nothing fits."""
+    headroom_bytes = needs.headroom_bytes(RUNS[run], replace(choices_of(card), rung=rung))
+    room_bytes = card.memory_bytes - DRIVER_BYTES - headroom_bytes
+    with step_of(Case(run=run, rung=rung)) as step:
+        most = step.accumulator.micro_batch
+    for is_checkpointed in (False, True):
+        for halvings in range(most.bit_length()):
+            plain = Case(run=run, rung=rung, setting=(most >> halvings, is_checkpointed))
+            if peak_bytes(plain) <= room_bytes:
+                compiled = replace(plain, is_compiled=True, memory_bytes=card.memory_bytes)
+                return compiled if peak_bytes(compiled) <= room_bytes else plain
+    return None
+
+
+def predicted(case: Case, card: Card) -> dict[str, Any]:
+    run = RUNS[case.run]
+    tokens, passes = run.training.batch_size * run.training.sequence_length, run.training.batch_size // case.setting[0]
+
+    def totals(counts: Counts) -> dict[str, float]:
+        total: Any = Counter()
+        for kernels, times in ((counts.first, 1), (counts.later, passes - 1), (counts.optimizer, 1)):
+            for kernel in kernels:
+                total["optimizer" if kernels is counts.optimizer else kernel.kind] += times * card.seconds(kernel, 1)
+                total["cached_s"] += times * card.seconds(kernel, CACHE_SPEEDUP)
+                total.update(kernels=times, operations=times * kernel.operations, bytes=times * kernel.moved_bytes)
+        return total
+
+    total = _at_full_depth(case, totals)
+    seconds = {name: round(total[name], 4) for name in ("products", "attention", "elementwise", "optimizer")}
+    at_peak_s = tokens * operations_per_token(run) / card.operations_per_s
+    return {
+        "run": case.run,
+        "card": card.name,
+        "rung": case.rung,
+        "micro_batch": case.setting[0],
+        "is_checkpointed": case.setting[1],
+        "is_compiled": case.is_compiled,
+        "peak_bytes": peak_bytes(case),
+        **{name: total[name] for name in ("kernels", "operations", "bytes")},
+        "seconds": seconds,
+        "tokens_per_s": round(tokens / sum(seconds.values())),
+        "of_peak": round(at_peak_s / sum(seconds.values()), 4),
+        "of_peak_with_cache": round(at_peak_s / total["cached_s"], 4),
+    }

@@ -1,0 +1,121 @@
+"""Runs the trainer's own step on fake CUDA tensors, and counts it."""
+
+import gc
+import json
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+from torch._subclasses.fake_tensor import FakeTensorMode
+
+from peers.machine.accelerator import Device, Form, Precision, Rung
+from peers.machine.trainer_memory import Holding
+from peers.models.lora import frozen
+from peers.models.lora.adapter import add_adapter
+from peers.training.accumulation import Setting
+from peers.training.frozen_weights import FrozenWeights
+from peers.training.held_out import HeldOutText
+from peers.training.step import InnerStep, StepOptions, model_for
+from tests.lab.adapter_memory.cases import TRACKED
+from tests.lab.cuda.cards import RTX_4090, RUNS
+from tests.lab.cuda.driverless import METER
+from tests.lab.cuda.meter import Kernel
+from tests.lab.sizes.tracker import fake_weights
+
+_FAKE = FakeTensorMode(allow_non_fake_inputs=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    run: str = "default"
+    layers: int = 2
+    rung: Rung = "float32"
+    frozen: Form | None = None
+    """With a form, an adapter is trained."""
+    optimizer: str = ""
+    """By default the run's."""
+    precision: Precision = "bf16"
+    setting: Setting = (1, False)
+    is_compiled: bool = False
+    memory_bytes: int = RTX_4090.memory_bytes
+
+
+@dataclass(frozen=True)
+class Counts:
+    """Of a step with two micro-batches. The second one adds to gradients, like all later ones."""
+
+    first: list[Kernel]
+    later: list[Kernel]
+    optimizer: list[Kernel]
+    waits: dict[str, int]
+    peak_bytes: int
+    """Of the passes, with weights and optimizer state."""
+
+
+@contextmanager
+def step_of(case: Case) -> Generator[InnerStep]:
+    run, card = RUNS[case.run], Device("cuda", "a fake card", case.memory_bytes, (case.precision,))
+    recipe = replace(run.training.recipe, optimizer=case.optimizer or run.training.recipe.optimizer)
+    config = json.loads(run.model.config_json) | {"num_hidden_layers": case.layers}
+    model, weights = model_for(json.dumps(config), is_sharded=True), None
+    if case.frozen:
+        frozen.freeze(model)
+        add_adapter(model, TRACKED[0].charter.model.adapter)
+        weights = FrozenWeights(model, Holding(case.frozen, case.precision, computes_twice=True), card)
+    with _FAKE, METER, patch.object(frozen, "MOVED_AT_ONCE", 2**40), patch.object(frozen, "forget_pages"):
+        if case.rung == "float32":
+            with torch.device("cuda"):
+                fake_weights(model)
+        options = StepOptions(rung=case.rung, boundary=0, frozen=weights)
+        yield InnerStep(model, replace(run.training, recipe=recipe), card, options)
+
+
+def count(case: Case) -> Counts:
+    """Also scores held-out text, which is not counted."""
+    gc.collect()
+    others_bytes, marks = METER.live_bytes, list[tuple[int, int]]()
+
+    def marking(work: Any) -> Any:
+        def marked(*arguments: Any) -> Any:
+            marks.append((len(METER.kernels), METER.peak_bytes))
+            return work(*arguments)
+
+        return marked
+
+    with step_of(case) as step:
+        accumulator, tokens_BL = (
+            step.accumulator,
+            np.ones((2 * case.setting[0], step.training.sequence_length + 1), int),
+        )
+        accumulator.setting = case.setting
+        step.make_states()
+        if case.is_compiled:
+            _compile(step)
+        accumulator.autocast, step.updater.step = marking(accumulator.autocast), marking(step.updater.step)
+        METER.reset()
+        with torch.compiler.set_stance("fail_on_recompile"):
+            step(torch.from_numpy(tokens_BL))
+            (second, _), (end, peak_bytes), kernels = marks[1], marks[-1], METER.kernels
+            parts = kernels[:second], kernels[second:end], kernels[end:]
+            counts = Counts(*parts, dict(METER.waits), peak_bytes - others_bytes)
+            assert HeldOutText(tokens_BL[:1], step).loss_of(step.model) is not None
+        assert (accumulator.compiled is not None) == case.is_compiled
+    return counts
+
+
+def _compile(step: InnerStep) -> None:
+    """Leaves out the search and the timing, which mean nothing here. Cases share compiled code, to save minutes."""
+    step.compiling._shape = step.accumulator.micro_batch, step.training.sequence_length + 1
+    with (
+        patch.object(step.accumulator, "backward"),
+        patch.object(step.compiling, "_timed", return_value=None),
+        patch("torch.compiler.reset"),
+        torch._dynamo.config.patch(recompile_limit=256),
+    ):
+        outcome = step.compile()
+    assert outcome == "steps are compiled", outcome
