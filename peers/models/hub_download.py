@@ -10,10 +10,13 @@ import shutil
 import warnings
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
+from urllib.parse import quote
 
-from huggingface_hub import HfApi, constants, errors, hf_hub_download
+from huggingface_hub import ModelInfo, constants, errors, hf_hub_download
 from huggingface_hub.hf_api import RepoSibling
+from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_backoff  # pyright: ignore[reportPrivateImportUsage]
 from huggingface_hub.utils import logging as hub_logging
 
 from peers.models import hub
@@ -24,6 +27,7 @@ from swarm.storage.disk import replace_file
 
 ANSWER_S = 10.0
 """Time for the hub to list a model's files."""
+_RETRIES = 2
 _TOKENIZER_NAME = "tokenizer.json"
 _BESIDE_WEIGHTS = re.compile(
     r"((generation|tokenizer|processor|preprocessor|video_preprocessor)_)?config\.json"
@@ -44,11 +48,12 @@ def download(named: HubId, *, weights: bool) -> Path:
         UsageError: the hub has no such model or revision.
         ModelError: the model is gated or has no safetensors, the hub is out of reach, or the download failed.
     """
+    kept = hub.snapshot_in(named.cache, named.revision)
+    is_whole = kept is not None and (hub.has_weights(kept) if weights else (kept / _TOKENIZER_NAME).is_file())
     try:
-        commit, files = _listing(named)
+        commit, files = _listing(named, retries=0 if is_whole else _RETRIES)
     except TapestryError:
-        kept = hub.snapshot_in(named.cache, named.revision)
-        if kept and (hub.has_weights(kept) if weights else (kept / _TOKENIZER_NAME).is_file()):
+        if kept and is_whole:
             return kept
         raise
     if weights:
@@ -78,11 +83,15 @@ def download(named: HubId, *, weights: bool) -> Path:
     return folder
 
 
-def _listing(named: HubId) -> tuple[str, dict[str, RepoSibling]]:
-    """The commit of the revision, and its files by name."""
+def _listing(named: HubId, retries: int) -> tuple[str, dict[str, RepoSibling]]:
+    """The commit of the revision, and its files by name. `HfApi.model_info` would not wait out a rate limit."""
+    url = f"{constants.ENDPOINT}/api/models/{named.repo}/revision/{quote(named.revision, safe='')}?blobs=true"
+    ask = partial(http_backoff, max_retries=retries, retry_on_exceptions=(), retry_on_status_codes=429)
     try:
+        answer = ask("GET", url, headers=build_hf_headers(), timeout=ANSWER_S)  # it says how long it waits
         with quietly():
-            info = HfApi().model_info(named.repo, revision=named.revision, timeout=ANSWER_S, files_metadata=True)
+            hf_raise_for_status(answer)
+            info = ModelInfo(**answer.json())
     except (HTTP_ERROR, OSError) as error:
         raise _refusal(named, error) or _out_of_reach(named) from None
     except (ValueError, KeyError, TypeError):  # another server has answered, such as a hotel's login page

@@ -80,6 +80,16 @@ def test_an_index_brings_no_other_files(hub: Hub, name: str) -> None:
         resolve(REPO)
 
 
+def test_a_rate_limit_is_waited_out_unless_the_cache_will_do(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.utils._http.time", clock := Mock())
+    hub.limited = 5
+    with pytest.raises(ModelError, match="answers 429"):
+        resolve(REPO)
+    found = resolve(REPO)
+    hub.limited = hub.requests + 1
+    assert resolve(REPO) == found and clock.sleep.call_count == 4
+
+
 def test_without_a_network_the_cache_will_do(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     found = resolve(REPO)
     monkeypatch.setattr(hub_download, "ANSWER_S", 0.05)
