@@ -146,6 +146,11 @@ def hide_integrated(root: Path) -> None:
         os.environ["ROCR_VISIBLE_DEVICES"] = ",".join(kept)
 
 
+def allocator_settings(root: Path) -> dict[str, str]:
+    """Against fragmentation. Only for NVIDIA's Linux driver: that of WSL2 may fail with it (pytorch#192330)."""
+    return {"PYTORCH_ALLOC_CONF": "expandable_segments:True"} if (root / "dev/nvidiactl").exists() else {}
+
+
 def _amd_chips(root: Path) -> list[tuple[int, int]]:
     """Each GPU's SIMD units and version (100301 for gfx1031), in ROCm's order."""
     nodes = sorted(root.glob("sys/class/kfd/kfd/topology/nodes/*/properties"), key=lambda path: int(path.parent.name))

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from peers.machine.accelerator import Choice
+from peers.machine.drivers import allocator_settings
 from peers.machine.trainer_memory import shared_sequences
 from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE
@@ -53,6 +54,7 @@ def main(work: Callable[[TrainerConfig], None]) -> None:
 def train(config: TrainerConfig) -> None:
     """Trains until the node stops, then writes the Shared Base."""
     gc.disable()  # until the model is built: imports make no garbage, and collections would take a second
+    os.environ.update(allocator_settings(Path("/")) | os.environ)
     import torch
 
     from peers.data.gather import beginnings

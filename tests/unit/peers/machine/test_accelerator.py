@@ -9,7 +9,7 @@ import pytest
 from peers.machine import discovery
 from peers.machine.accelerator import Choice, Device
 from peers.machine.discovery import find
-from peers.machine.drivers import AcceleratorError, builds, present
+from peers.machine.drivers import AcceleratorError, allocator_settings, builds, present
 from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
 
@@ -117,3 +117,11 @@ def test_the_attempt_is_made_with_this_machines_torch(tmp_path: Path) -> None:
         find("cuda", [tmp_path])
     came = discovery.start("cuda", (tmp_path,)).came
     assert (came.isolation, came.code) == (levels.NONE, 1), "the last attempt has no sandbox"
+
+
+@pytest.mark.parametrize("file", ["nvidiactl", "dxg", "kfd"])
+def test_only_nvidias_linux_driver_gets_expandable_segments(file: str, tmp_path: Path) -> None:
+    (tmp_path / "dev").mkdir()
+    (tmp_path / "dev" / file).touch()
+    wanted = {"PYTORCH_ALLOC_CONF": "expandable_segments:True"} if file == "nvidiactl" else {}
+    assert allocator_settings(tmp_path) == wanted
