@@ -18,7 +18,7 @@ from benchmarks.harness import Say
 from peers.data.shards.layout import ShardWriter, token_type
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import DTYPES, wait_for
-from peers.models.loss import Loss
+from peers.models.loss import Loss, plain_loss
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
 from peers.training.inner_loop import train_plainly
@@ -124,7 +124,7 @@ class _Bare:
 
     def __init__(self, step: InnerStep, sampler: PackedSampler) -> None:
         self._step, self._batches = step, sampler.batches()
-        self._loss: Loss = torch.compile(step.loss_of_text, dynamic=False)
+        self._loss: Loss = torch.compile(plain_loss(step.model, router=False), dynamic=False)
         self._optimizer = inner_optimizer(step.model, step.training)
         self._scaler = torch.amp.GradScaler(step.device.kind, enabled=step.device.precision == "fp16")
 

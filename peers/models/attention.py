@@ -10,16 +10,16 @@ Shapes: B sequences of L tokens, T = B x L; H heads of queries and K of keys and
 """
 
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional
-from torch.nn.attention.varlen import varlen_attn
+from torch.nn.attention.varlen import AuxRequest, varlen_attn
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.masking_utils import AttentionMaskInterface, sdpa_mask
 from transformers.modeling_utils import AttentionInterface
@@ -48,7 +48,7 @@ _TOLERANCE = 0.03
 class _Documents(NamedTuple):
     """Stands in for a mask; see `attend`."""
 
-    begins_BL: Tensor | None
+    begins_BL: Tensor
     window: int
 
 
@@ -65,8 +65,10 @@ def _mask(**asked: Any) -> _Documents | Tensor | None:
     if not is_plain or "allow_is_bidirectional_skip" in asked:
         return sdpa_mask(**asked)
     window = asked.get("local_size") or 0
-    is_packed = not asked["allow_is_causal_skip"]
-    begins_BL = _begins(asked["mask_function"], asked["batch_size"], length, asked["device"]) if is_packed else None
+    if asked["allow_is_causal_skip"]:  # no borders; compiled layers need the same kind of argument all the same
+        begins_BL = (torch.arange(length, device="cpu") == 0).repeat(asked["batch_size"], 1)
+    else:
+        begins_BL = _begins(asked["mask_function"], asked["batch_size"], length, asked["device"])
     return _Documents(begins_BL, window if window < length else 0)
 
 
@@ -108,47 +110,58 @@ def attend(
         begins_BL: on the CPU, true for the first token of every sequence and document. None: a sequence is a document.
         window: how many tokens a query sees, with its own; 0 for all.
     """
-    if torch.compiler.is_compiling():
-        return _opaque_attend(query_BLHE, key_BLKE, value_BLKE, begins_BL, window, scale)
-    return _attend(query_BLHE, key_BLKE, value_BLKE, begins_BL, window, scale)
+    compute: Any = _opaque_attend if torch.compiler.is_compiling() else _attend
+    return compute(query_BLHE, key_BLKE, value_BLKE, begins_BL, window, scale)[0]
 
 
 def _attend(
     query_BLHE: Tensor, key_BLKE: Tensor, value_BLKE: Tensor, begins_BL: Tensor | None, window: int, scale: float
-) -> Tensor:
+) -> tuple[Tensor, Tensor]:
+    """The output, and the log-sum-exp [H, T] of the scores, which has values only with varlen."""
     rows, length, heads, size = query_BLHE.shape
-    tokens = rows * length
-    if begins_BL is None or is_fake(begins_BL):
-        borders = list(range(0, tokens + 1, length))
-    else:
-        borders = [*begins_BL.flatten().nonzero().flatten().tolist(), tokens]
+    borders, total_HT = _borders(begins_BL, rows, length), _empty_total(query_BLHE)
+    flat = (each.flatten(0, 1) for each in (query_BLHE, key_BLKE, value_BLKE))
     if has_varlen(query_BLHE.device, query_BLHE.dtype, heads, key_BLKE.shape[2], size):
-        kernel = _varlen
+        output_THE, total_HT = _varlen(flat, borders, window, scale)
     elif len(borders) == rows + 1 and not window:
-        return _sdpa(query_BLHE, key_BLKE, value_BLKE, None, scale).contiguous()
+        return _sdpa(query_BLHE, key_BLKE, value_BLKE, None, scale).contiguous(), total_HT
     else:
-        kernel = _by_spans
-    query_THE, key_TKE, value_TKE = (each.flatten(0, 1) for each in (query_BLHE, key_BLKE, value_BLKE))
-    return kernel(query_THE, key_TKE, value_TKE, borders, window, scale).unflatten(0, (rows, length)).contiguous()
+        output_THE = _by_spans(flat, borders, window, scale)
+    return output_THE.unflatten(0, (rows, length)).contiguous(), total_HT
 
 
-def _varlen(
-    query_THE: Tensor, key_TKE: Tensor, value_TKE: Tensor, borders: list[int], window: int, scale: float
-) -> Any:
-    on_device = torch.tensor(borders, dtype=torch.int32).to(query_THE.device, non_blocking=True)
+def _borders(begins_BL: Tensor | None, rows: int, length: int) -> list[int]:
+    if begins_BL is None or is_fake(begins_BL):
+        return list(range(0, rows * length + 1, length))
+    return [*begins_BL.flatten().nonzero().flatten().tolist(), rows * length]
+
+
+def _for_flash(tensors: Iterable[Tensor], borders: list[int]) -> list[Any]:
+    """The first arguments of both of FlashAttention's passes."""
+    dense = [each.contiguous() for each in tensors]
+    on_device = torch.tensor(borders, dtype=torch.int32).to(dense[0].device, non_blocking=True)
     longest = max(end - begin for begin, end in pairwise(borders))
-    tensors = query_THE.contiguous(), key_TKE.contiguous(), value_TKE.contiguous()
-    places = on_device, on_device, longest, longest
-    return varlen_attn(*tensors, *places, scale=scale, window_size=(window - 1, 0), enable_gqa=True)  # -1: no limit
+    return [*dense, on_device, on_device, longest, longest]
 
 
-def _by_spans(
-    query_THE: Tensor, key_TKE: Tensor, value_TKE: Tensor, borders: list[int], window: int, scale: float
-) -> Tensor:
+def _varlen(inputs: Iterable[Tensor], borders: list[int], window: int, scale: float) -> Any:
+    """Takes queries [T, H, E], keys and values. A window of -1 is torch's word for no limit."""
+    first, total = _for_flash(inputs, borders), AuxRequest(lse=True)
+    return varlen_attn(*first, return_aux=total, scale=scale, window_size=(window - 1, 0), enable_gqa=True)
+
+
+def _varlen_gradients(tensors: Iterable[Tensor], borders: list[int], window: int, scale: float) -> Any:
+    """The kernel behind autograd's pass. Takes the output's gradient, and the inputs and outputs of `_varlen`."""
+    first, kernel = _for_flash(tensors, borders), cast("Any", torch.ops.aten._flash_attention_backward)
+    no_dropout = first[0].new_zeros(2, dtype=torch.uint64), first[0].new_empty(0, dtype=torch.float32)
+    return kernel(*first, 0.0, not window, *no_dropout, scale=scale, window_size_left=window - 1, window_size_right=0)
+
+
+def _by_spans(inputs: Iterable[Tensor], borders: list[int], window: int, scale: float) -> Tensor:
     spans = list(_spans(borders))
     lengths = [span[-1] - span[0] for span in spans]
     # One split, since the gradient of every single slice would be as large as the whole.
-    pieces = zip(spans, *(each[None].split(lengths, 1) for each in (query_THE, key_TKE, value_TKE)), strict=True)
+    pieces = zip(spans, *(each[None].split(lengths, 1) for each in inputs), strict=True)
     outputs: list[Tensor] = []
     for span, query, key, value in pieces:
         if len(span) == 2 and not 0 < window < query.shape[1]:
@@ -217,51 +230,51 @@ def _error_of_varlen(device: torch.device, dtype: torch.dtype, heads: int, key_h
         torch.randn(_TRIED_BORDERS[-1], count, size, generator=random).to(device, dtype)
         for count in (heads, key_heads, key_heads, heads)
     )
-
-    def outcome(kernel: Any, window: int, dtype: torch.dtype) -> list[Tensor]:
-        leaves = [each.to(dtype).detach().requires_grad_() for each in inputs]
-        output = kernel(*leaves, _TRIED_BORDERS, window, 0.7 * size**-0.5)  # not the default scale
-        return [output.detach(), *torch.autograd.grad(output, leaves, of_output.to(dtype))]
-
-    errors = [
-        (fast - plain).norm() / plain.norm()
-        for window in (0, _TRIED_WINDOW)
-        for fast, plain in zip(outcome(_varlen, window, dtype), outcome(_by_spans, window, torch.float32), strict=True)
-    ]
+    errors: list[Tensor] = []
+    for window in (0, _TRIED_WINDOW):
+        how = _TRIED_BORDERS, window, 0.7 * size**-0.5  # not the default scale
+        leaves = [each.float().requires_grad_() for each in inputs]
+        plain, fast = _by_spans(leaves, *how), _varlen(inputs, *how)
+        wanted = plain.detach(), *torch.autograd.grad(plain, leaves, of_output.float())
+        found = fast[0], *_varlen_gradients([of_output, *inputs, *fast], *how)
+        errors += [(ours - right).norm() / right.norm() for ours, right in zip(found, wanted, strict=True)]
     return float(torch.stack(errors).max())
 
 
-def _gradients(
-    query_BLHE: Tensor,
-    key_BLKE: Tensor,
-    value_BLKE: Tensor,
-    begins_BL: Tensor | None,
-    of_output_BLHE: Tensor,
-    window: int,
-    scale: float,
-) -> list[Tensor]:
-    """Computes the attention again: torch's kernels share no public form for what their backward passes need."""
-    with autograd_in_operator():
-        leaves = [each.detach().requires_grad_() for each in (query_BLHE, key_BLKE, value_BLKE)]
-        output_BLHE = _attend(leaves[0], leaves[1], leaves[2], begins_BL, window, scale)
+def _gradients(tensors: list[Tensor], begins_BL: Tensor | None, window: int, scale: float) -> list[Tensor]:
+    """Takes the output's gradient, and the tensors that `_attend` took and gave."""
+    of_output_BLHE, *inputs, _, total_HT = tensors
+    rows, length, heads, size = inputs[0].shape
+    if has_varlen(inputs[0].device, inputs[0].dtype, heads, inputs[1].shape[2], size):
+        flat = [*(each.flatten(0, 1) for each in tensors[:-1]), total_HT]
+        made = _varlen_gradients(flat, _borders(begins_BL, rows, length), window, scale)
+        return [each.unflatten(0, (rows, length)).contiguous() for each in made]
+    with autograd_in_operator():  # the other kernels share no form for what their backward passes need
+        leaves = [each.detach().requires_grad_() for each in inputs]
+        output_BLHE, _ = _attend(leaves[0], leaves[1], leaves[2], begins_BL, window, scale)
         return [each.contiguous() for each in torch.autograd.grad(output_BLHE, leaves, of_output_BLHE)]
 
 
-def _empty_output(query_BLHE: Tensor, *_: Any) -> Tensor:
-    return query_BLHE.new_empty(query_BLHE.shape)
+def _empty_total(query_BLHE: Tensor) -> Tensor:
+    return query_BLHE.new_empty(query_BLHE.shape[2], len(query_BLHE) * query_BLHE.shape[1], dtype=torch.float32)
 
 
-def _empty_gradients(*arguments: Any) -> list[Tensor]:
-    return [each.new_empty(each.shape) for each in arguments[:3]]
+def _empty_output(query_BLHE: Tensor, *_: Any) -> tuple[Tensor, Tensor]:
+    return query_BLHE.new_empty(query_BLHE.shape), _empty_total(query_BLHE)
 
 
-def _keep(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
-    *tensors, ctx.window, ctx.scale = inputs
-    ctx.save_for_backward(*tensors)
+def _empty_gradients(tensors: list[Tensor], *_: Any) -> list[Tensor]:
+    return [each.new_empty(each.shape) for each in tensors[1:4]]
 
 
-def _backward(ctx: Any, of_output_BLHE: Tensor) -> tuple[Tensor | None, ...]:
-    return *_opaque_gradients(*ctx.saved_tensors, of_output_BLHE, ctx.window, ctx.scale), None, None, None
+def _keep(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> None:
+    *tensors, begins_BL, ctx.window, ctx.scale = inputs
+    ctx.save_for_backward(*tensors, *output, begins_BL)
+
+
+def _backward(ctx: Any, of_output_BLHE: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
+    *tensors, begins_BL = ctx.saved_tensors
+    return *_opaque_gradients([of_output_BLHE, *tensors], begins_BL, ctx.window, ctx.scale), None, None, None
 
 
 # The compiler gets opaque operators with fixed shapes: documents differ from step to step.

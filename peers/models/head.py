@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from peers.models.lora.frozen_layers import FrozenLinear
-from peers.models.torch_modes import outside_of_modes, wide_product_dtype
+from peers.models.torch_modes import outside_of_modes, standing_in, wide_product_dtype
 
 _TINY, _HUGE = 2.0**-20, 2.0**60
 """A soft cap leaves the first product as it is, and turns the second into the cap."""
@@ -50,65 +50,38 @@ class Bf16Head(nn.Linear):
 def has_plain_head(model: Any) -> bool:
     """Whether the logits are the products of one linear layer, at most scaled and soft-capped.
 
-    No weight is read, so the model may be sharded, fake or on the meta device.
+    No weight is read, so the model may be sharded, fake or on the meta device. The head keeps its `Logits`.
     """
-    return _logits_of(model) is not None
+    head: Any = getattr(model, "get_output_embeddings", lambda: None)()
+    if type(head) not in (nn.Linear, FrozenLinear, Bf16Head):
+        return False
+    try:
+        head.logits = outside_of_modes(lambda: _measure(model, head))
+    except (AttributeError, TypeError, ValueError, IndexError, RuntimeError):
+        return False
+    return head.logits is not None
 
 
 Finish = Callable[[Any, Tensor, nn.Linear, Logits], Tensor]
 """Makes a loss from the model's output, the head's input [B, L, D], the head, and what follows the head."""
 
 
-class Bypass:
-    """Skips a model's head during `call`. At other times the model works as before."""
+def without_head(model: Any, arguments: dict[str, Any], finish: Finish) -> Tensor:
+    """Calls a model with `has_plain_head`, skips the head, and returns the result of `finish`."""
+    head, inputs = model.get_output_embeddings(), list[Tensor]()
+    if getattr(head, "logits", None) is None and not has_plain_head(model):
+        raise ValueError(f"{type(model).__name__} has no plain head")
 
-    def __init__(self, model: Any, logits: Logits) -> None:
-        # The hooks stay on the model, since `torch.compile` cannot trace adding and removing them.
-        self._head = model.get_output_embeddings()
-        self._logits = logits
-        self._finish: Finish | None = None
-        self._hidden_BLD: Tensor | None = None
-        self._head.bypass, self._head.forward = self, self._instead_of_head
-        model.register_forward_hook(self._after_forward, prepend=True)  # before FSDP's, which may free the weights
-
-    @staticmethod
-    def of(model: Any) -> "Bypass":
-        """The model's bypass; the first call makes it. Raises ValueError without `has_plain_head`."""
-        if (made := getattr(model.get_output_embeddings(), "bypass", None)) is not None:
-            return made
-        if (logits := _logits_of(model)) is None:
-            raise ValueError(f"{type(model).__name__} has no plain head")
-        return Bypass(model, logits)
-
-    def call(self, model: Any, arguments: dict[str, Any], finish: Finish) -> Tensor:
-        """Calls the model, and returns the result of `finish`."""
-        self._finish = finish
-        try:
-            return model(**arguments)
-        finally:
-            self._finish = self._hidden_BLD = None
-
-    def _instead_of_head(self, hidden_BLD: Tensor) -> Tensor:
-        if self._finish is None:
-            return type(self._head).forward(self._head, hidden_BLD)
-        self._hidden_BLD = hidden_BLD
+    def instead(hidden_BLD: Tensor) -> Tensor:
+        inputs.append(hidden_BLD)
         return hidden_BLD.new_empty(*hidden_BLD.shape[:-1], 0)
 
-    def _after_forward(self, _model: Any, _inputs: Any, output: Any) -> Any:
-        if self._finish is None or self._hidden_BLD is None:
-            return output
-        return self._finish(output, self._hidden_BLD, self._head, self._logits)
+    def after(_model: Any, _inputs: Any, output: Any) -> Tensor:
+        return finish(output, inputs.pop(), head, head.logits)
 
-
-def _logits_of(model: Any) -> Logits | None:
-    """None if the model does anything else to its head's products."""
-    head = getattr(model, "get_output_embeddings", lambda: None)()
-    if head is None or type(head) not in (nn.Linear, FrozenLinear, Bf16Head):
-        return None
-    try:
-        return outside_of_modes(lambda: _measure(model, head))
-    except (AttributeError, TypeError, ValueError, IndexError, RuntimeError):
-        return None
+    # The hook runs before FSDP's, which may free the weights.
+    with standing_in({head: instead}), model.register_forward_hook(after, prepend=True):
+        return model(**arguments)
 
 
 def _measure(model: Any, head: nn.Linear) -> Logits | None:
@@ -121,17 +94,8 @@ def _measure(model: Any, head: nn.Linear) -> Logits | None:
     layers = {model.base_model, model.get_decoder()} - {model}
     if not layers:
         return None
-    before = {module: vars(module).get("forward") for module in (*layers, head)}
-    try:
-        for module in layers:
-            module.forward = _returning(hidden)
-        vars(head)["forward"] = _returning(products_BLV.clone())
+    with standing_in(dict.fromkeys(layers, _returning(hidden)) | {head: _returning(products_BLV.clone())}):
         logits_BLV = model.forward(input_ids=torch.zeros(1, 3, dtype=torch.int64)).logits  # without FSDP's hooks
-    finally:
-        for module, forward in before.items():
-            vars(module).pop("forward", None)
-            if forward is not None:
-                module.forward = forward
     scale, most = float(logits_BLV[0, 0, 0]) / _TINY, float(logits_BLV[0, 1, 0])
     fitted = Logits(scale, cap=most if most < scale * _HUGE / 2 else 0.0)
     is_right = logits_BLV.shape == products_BLV.shape and torch.allclose(fitted.of(products_BLV), logits_BLV.float())

@@ -1,12 +1,12 @@
 """Helps code that runs under torch's modes: autocast, fake tensors, activation checkpointing."""
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 Result = TypeVar("Result")
 
@@ -35,6 +35,21 @@ def autograd_in_operator() -> Generator[None]:
     core = cast("Any", torch)._C
     with core._SetExcludeDispatchKeyGuard(core.DispatchKey.AutogradFunctionality, False), torch.enable_grad():
         yield
+
+
+@contextmanager
+def standing_in(forwards: Mapping[nn.Module, Callable[..., Any]]) -> Generator[None]:
+    """Replaces the `forward` of some modules. Their hooks still run."""
+    before = {module: vars(module).get("forward") for module in forwards}
+    try:
+        for module, forward in forwards.items():
+            vars(module)["forward"] = forward
+        yield
+    finally:
+        for module, forward in before.items():
+            del vars(module)["forward"]
+            if forward is not None:
+                vars(module)["forward"] = forward
 
 
 def float32_output(_module: object, _inputs: object, output: object) -> object:

@@ -2,7 +2,7 @@
 
 A micro-batch that does not fit is halved, and the batch begins again. No sequence is lost, and the gradient is that of
 the whole batch (up to the order of additions). If not even one sequence fits, activations are computed twice instead of
-kept. When other programs give memory back, the search begins again from the whole batch.
+kept. When other programs give memory back, the search begins again from the largest one.
 
 Forward and backward pass run in the device's precision. fp16 needs scaled gradients: `scaler` scales them.
 
@@ -117,7 +117,7 @@ class Accumulator:
             if failed.is_out_of_memory and self._fitted == self.setting:
                 self._fitted = None  # the cache may only have been fragmented, and is empty now
                 continue
-            if failed.is_out_of_memory and self._shrink(len(tokens_BL), failed.cause):
+            if failed.is_out_of_memory and self.shrink(len(tokens_BL), failed.cause):
                 continue
             if self.compiled is None:
                 what = f"one sequence of {tokens_BL.shape[1] - 1} tokens"
@@ -145,7 +145,7 @@ class Accumulator:
         return failed
 
     def search_anew(self, reason: str) -> None:
-        """Begins again from the whole batch, since there is more memory. The next batch reports the reason."""
+        """Begins again from the largest micro-batch, since there is more memory. The next batch reports the reason."""
         self.setting, self._untold = self._largest, reason
 
     def tell(self, reason: str) -> None:
@@ -175,7 +175,7 @@ class Accumulator:
                 self.scaler.scale(loss * (share / summed).float()).backward()
             self._total += loss.detach() * share.float()
 
-    def _shrink(self, rows: int, cause: str) -> bool:
+    def shrink(self, rows: int, cause: str) -> bool:
         """Makes the next attempt need less memory; False if nothing more can be saved."""
         tried = min(self.micro_batch, rows)
         if tried > 1:

@@ -3,36 +3,45 @@
 Accelerators gain much, so compiling is tried before the first round. A processor gains little and compiles for a minute
 or more: there compiling is tried only after the trainer has worked for a while. Compiled code is kept in the trainer's
 scratch folder for the next start.
+
+Layers are compiled one by one, and equal ones share their code. One graph of the whole model would take longer with
+every layer, and would return all gradients at once, beside the sums of earlier micro-batches.
 """
 
-from functools import cache
+import re
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from statistics import median
 from typing import Any
 
 import torch
+from torch import nn
 
 from peers.machine.accelerator import Device
 from peers.machine.device import wait_for
 from peers.models.loss import Loss
+from peers.models.torch_modes import standing_in
 from peers.training.accumulation import Accumulator, Setting
 from peers.training.attempts import Failed, clean_up
+from peers.training.summing import summing_forward
 from swarm.clock import process_s, thread_cpu_s
 
 WORTH_AFTER_S = 1800.0
 """Seconds of work before a processor compiles, and before any device compiles for another micro-batch."""
 _LEAST_TIMED, _MOST_TIMED, _TIMED_S = 3, 15, 1.0
 """Gradients timed each way. Short ones vary more, and get more turns within so many seconds."""
+_REMEDY = "; for faster steps, install g++ and Python's headers (python3-dev)"
 
 
 class Compiling:
     """Attempts to compile one loss. All ranks make the same calls, and come to the same outcome."""
 
     def __init__(
-        self, accumulator: Accumulator, loss: Loss, model: Any, device: Device, shape: tuple[int, int]
+        self, accumulator: Accumulator, make: Callable[[], Loss], model: Any, device: Device, shape: tuple[int, int]
     ) -> None:
-        """`shape` is that of this rank's tokens in a step."""
+        """`make` gives a compiled loss for the present setting. `shape` is that of this rank's tokens in a step."""
         self._accumulator = accumulator
-        self._loss = loss
+        self._make = make
         self._model = model
         self._device = device
         self._shape = shape
@@ -52,24 +61,32 @@ class Compiling:
         """
         accumulator = self._accumulator
         tokens_BL = torch.randint(self._model.get_input_embeddings().weight.shape[0], self._shape)
-        accumulator.compiled = None
-        accumulator.backward(tokens_BL)  # finds out how many sequences fit
+        accumulator.compiled, first = None, accumulator.setting
+        # Two micro-batches stand for all, since the second one finds gradients in place.
+        accumulator.backward(tokens_BL[: 2 * accumulator.micro_batch])  # finds out how many sequences fit
         if self._device.kind == "cpu":
             torch._inductor.config.compile_threads = torch.get_num_threads()  # pyright: ignore
-        accumulator.compiled = compiled = _compiled(self._loss)
-        timed = accumulator.attempt(tokens_BL) or self._timed(tokens_BL, compiled)
+        plain, accumulator.setting = accumulator.setting, first  # compiled passes need less memory
+        while True:
+            torch.compiler.reset()  # after eight variants of a function, torch would silently stop compiling it
+            accumulator.compiled = compiled = self._make()
+            rows = 2 * accumulator.micro_batch
+            timed = accumulator.attempt(tokens_BL[:rows]) or self._timed(tokens_BL[:rows], compiled)
+            if not (isinstance(timed, Failed) and timed.is_out_of_memory and accumulator.shrink(rows, timed.cause)):
+                break
         clean_up(self._model)  # the cache has the blocks of both ways
         self._tried, self._tried_s = accumulator.setting, process_s()
         if isinstance(timed, Failed):
             why = "that needs more memory" if timed.is_out_of_memory else "torch cannot do that here"
-            outcome = f"steps are not compiled, for {why} ({timed.cause})"
+            remedy = _REMEDY if re.search(r"C(\+\+)? compiler|Python\.h", timed.cause) else ""
+            outcome = f"steps are not compiled, for {why} ({timed.cause}){remedy}"
         elif timed is None:
             return "steps are compiled"
         elif accumulator.ranks.broadcast(timed < 1):
             return f"steps are compiled, and take {timed:.0%} of the time"
         else:
             outcome = "steps are not compiled: that would not make them faster"
-        accumulator.compiled = None
+        accumulator.compiled, accumulator.setting, self._tried = None, plain, plain
         return outcome
 
     def _timed(self, tokens_BL: torch.Tensor, compiled: Loss) -> float | Failed | None:
@@ -103,11 +120,21 @@ class Compiling:
         return now_s() - began_s
 
 
-def _compiled(loss: Loss) -> Loss:
-    """Calls `torch.compile` only in the first pass, whose failure all ranks hear of. It refuses some Pythons."""
-    made = cache(lambda: torch.compile(loss, dynamic=False))
+def by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
+    """The loss with compiled layers, final norm and work on logits. Outside of its calls the model stays plain."""
+    compiler = cache(partial(torch.compile, dynamic=False))
+    children = list(model.get_decoder().children())
+    modules = [layer for each in children if isinstance(each, nn.ModuleList) for layer in each]
+    modules += [each for each in children if "Norm" in type(each).__name__]
 
     def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
-        return made()(model, tokens_BL)
+        # `torch.compile` refuses some Pythons, so it is first called in a pass, whose failure all ranks hear of.
+        forwards = {each: compiler(each.forward) for each in modules}
+        with standing_in(forwards | {each: summing_forward(each) for each in summing}):
+            model.compiler = compiler
+            try:
+                return loss(model, tokens_BL)
+            finally:
+                del model.compiler
 
     return compiled

@@ -13,6 +13,7 @@ stay the same objects, and so do the optimizer's `state` and `param_groups`.
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
+import math
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -25,16 +26,18 @@ from peers.machine.accelerator import Device, Precision, Rung
 from peers.machine.device import NoMemoryError, keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
 from peers.machine.trainer_options import TrainerOptions
+from peers.models.head import Bf16Head
 from peers.models.loss import Loss, loss_for
 from peers.models.model import build_to_train
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
 from peers.training.accumulation import Accumulator, computes_activations_twice
 from peers.training.attempts import attempt, clean_up, require, require_room
-from peers.training.compiling import Compiling
+from peers.training.compiling import Compiling, by_layer
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import Updater, inner_optimizer, trained
 from peers.training.lean.optimizer import step_down
+from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
 from peers.training.rungs import Rungs
 from peers.training.sharding import shard
@@ -46,6 +49,10 @@ from swarm.diloco.ranks import ALONE, Ranks
 
 _PROBES_BYTES = 2**17
 """For the trial steps by which `inner_optimizer` chooses its kernels: all ranks must choose alike."""
+_MOST_TOKENS = 4096
+"""Of an accelerator's micro-batch. More would take memory, and gain next to nothing (`make lab NAME=cuda`)."""
+_NARROW = 1024
+"""A model with fewer hidden values gets twice the tokens, or its kernels would be shorter than their launches."""
 T = TypeVar("T")
 
 
@@ -263,7 +270,8 @@ class InnerStep:
         """Without a router's term."""
         self.accumulator = self._streamed(loss) if self.rung == "streamed" else self._resident(loss)
         self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, self.options.ranks)
-        self.compiling = Compiling(self.accumulator, loss, model, device, (self.rows, training.sequence_length + 1))
+        shape = self.rows, training.sequence_length + 1
+        self.compiling = Compiling(self.accumulator, self._compiled_loss, model, device, shape)
         self._set_up_for = self.rung
 
     def _resident(self, loss: Loss) -> Accumulator:
@@ -274,18 +282,31 @@ class InnerStep:
         if options.is_sharded or is_short or is_widened:
             computes_activations_twice(self.model)
         on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
-        most = min(self.rows, on_cpu) if is_on_cpu else self.rows
+        tokens = _MOST_TOKENS * (2 if self.model.get_input_embeddings().weight.shape[1] < _NARROW else 1)
+        passes = 1 if options.is_sharded else math.ceil(self.rows * self.training.sequence_length / tokens)
+        most = min(self.rows, on_cpu) if is_on_cpu else math.ceil(self.rows / passes)
         return Accumulator(self.model, loss, self.device, most, self._on_change, self._precision, options.ranks)
 
     def _streamed(self, loss: Loss) -> Accumulator:
         shape, host_bytes = (self.rows, self.training.sequence_length), self.options.host_bytes
         return StreamedAccumulator(self.model, loss, self.device, shape, self._on_change, self._precision, host_bytes)
 
-    def _loss(self, *, router: bool) -> Loss:
-        options, tokens = self.options, self.rows * self.training.sequence_length
+    def _compiled_loss(self) -> Loss:
+        micro_batch, computes_twice = self.accumulator.setting
+        is_roomy = not computes_twice and self._precision != "fp32" and self.options.frozen is None
+        # Whole logits save a product. Fused and in 16 bits, they take a third of the memory of plain ones.
+        loss = self._loss(router=self.training.router_loss, rows=micro_batch / 3 if is_roomy and micro_batch > 1 else 0)
+        has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
+        adds_plainly = self.rung == "float32" or self.rows <= PLAIN_TERMS * micro_batch
+        modules = *self.model.get_decoder().modules(), self.model.get_output_embeddings()
+        linear = [each for each in modules if type(each) in (torch.nn.Linear, Bf16Head)]
+        return by_layer(loss, self.model, linear if is_roomy and has_cublas and adds_plainly else ())
+
+    def _loss(self, *, router: bool, rows: float = 0) -> Loss:
+        options, tokens = self.options, round((rows or self.rows) * self.training.sequence_length)
         # A model is cut because memory is short, so none of it is spent on whole logits.
-        # Beside frozen or lean weights it is short too.
-        is_short = options.is_sharded or options.frozen is not None or self.rung != "float32"
+        # Beside frozen or lean weights it is short too, unless several `rows` fit.
+        is_short = options.is_sharded or options.frozen is not None or (self.rung != "float32" and not rows)
         loss = loss_for(self.model, tokens, 0 if is_short else self.device.memory_bytes, router=router)
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)

@@ -222,8 +222,8 @@ class StreamedAccumulator(Accumulator):
         self._total += loss.detach() * share.float()
         return self.scaler.scale(loss * share.float())
 
-    def _shrink(self, rows: int, cause: str) -> bool:
-        if super()._shrink(rows, cause):
+    def shrink(self, rows: int, cause: str) -> bool:
+        if super().shrink(rows, cause):
             return True
         failed = self._plan(rows)
         while self._room_bytes and self._plan(rows) == failed:

@@ -8,7 +8,7 @@ scales and losses stay the business of `transformers`, and no code here knows an
 Shapes: b sequences of L tokens, D hidden values.
 """
 
-from collections.abc import Callable, Generator, Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Generator, Iterable, MutableMapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
@@ -21,6 +21,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from transformers.utils.output_capturing import _active_collector  # pyright: ignore[reportPrivateUsage]
 
 from peers.machine.device import cause_of, is_out_of_memory
+from peers.models.torch_modes import standing_in
 from swarm.errors import ModelError
 
 _HIDDEN, _ROUTED = "hidden_states", "router_logits"
@@ -138,21 +139,6 @@ def hidden_in(output: Any) -> Tensor:
 def as_output(hidden_BLD: Tensor, others: int | None) -> Any:
     """A layer's output: the hidden states alone, or a tuple with so many other places."""
     return hidden_BLD if others is None else (hidden_BLD, *[None] * others)
-
-
-@contextmanager
-def standing_in(forwards: Mapping[nn.Module, Callable[..., Any]]) -> Generator[None]:
-    """Replaces the `forward` of some modules. Their hooks still run."""
-    before = {module: vars(module).get("forward") for module in forwards}
-    try:
-        for module, forward in forwards.items():
-            vars(module)["forward"] = forward
-        yield
-    finally:
-        for module, forward in before.items():
-            del vars(module)["forward"]
-            if forward is not None:
-                vars(module)["forward"] = forward
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from peers.models.torch_modes import standing_in
 from peers.training.copies import Ahead, Copies, Upload
 from peers.training.lean.stepping import GradientSums
 from peers.training.streamed.parts import (
@@ -33,7 +34,6 @@ from peers.training.streamed.parts import (
     hand_in,
     hidden_in,
     router_logits,
-    standing_in,
 )
 
 

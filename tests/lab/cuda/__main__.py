@@ -30,13 +30,13 @@ SLOWER_BAR = 0.05
 
 
 def cases() -> Iterator[Case]:
-    for rung, optimizer, precision in product(("float32", "lean", "streamed"), ("muon", "adamw"), ("bf16", "fp16")):
-        yield Case(rung=rung, optimizer=optimizer, precision=precision)
     for form, is_compiled in product(("bf16", "nf4"), (False, True)):
         yield Case(frozen=form, optimizer="adamw", setting=(1, form == "nf4"), is_compiled=is_compiled)
-    yield Case(is_compiled=True)
+    yield Case(is_compiled=True, setting=(2, False))
     yield Case(is_compiled=True, rung="lean")
     yield Case(is_compiled=True, precision="fp16", setting=(1, True))
+    for rung, optimizer, precision in product(("streamed", "lean", "float32"), ("muon", "adamw"), ("bf16", "fp16")):
+        yield Case(layers=2, rung=rung, optimizer=optimizer, precision=precision)
 
 
 def checked(case: Case) -> dict[str, Any]:
@@ -54,9 +54,10 @@ def checked(case: Case) -> dict[str, Any]:
 def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
     """Without the streamed rung, which does the work of a checkpointed, uncompiled lean rung and copies besides."""
     for rung in ("float32", "lean"):
-        print(run, card.name, rung, file=sys.stderr)
         if case := settled(run, card, rung):
-            yield predicted(case, card) | {"is_chosen": rung == rung_of(cards.RUNS[run], choices_of(card))}
+            row = predicted(case, card) | {"is_chosen": rung == rung_of(cards.RUNS[run], choices_of(card))}
+            print(row, file=sys.stderr)
+            yield row
 
 
 def baseline(folder: Path) -> list[dict[str, Any]]:
@@ -75,7 +76,7 @@ def measure(folder: Path) -> dict[str, Any]:
     result["cards"] = [each._asdict() for each in cards.CARDS]
     result["speeds"] = [row for run, card in product(cards.RUNS, cards.CARDS) for row in speeds(run, card)]
     result["micro_batches"] = [
-        predicted(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4, 8)
+        predicted(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4)
     ]
     result["baseline"] = {"commit": BASELINE, "speeds": baseline(folder)}
     return result | {"bars": {"of_peak": OF_PEAK_BARS, "slower": SLOWER_BAR}}

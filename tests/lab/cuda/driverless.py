@@ -1,6 +1,6 @@
 """Lets torch's CUDA build run and compile steps on fake tensors, without a GPU or a driver.
 
-Dispatch, autocast, device checks and Inductor's schedule are CUDA's own. Streams and the driver's answers are stand-ins.
+Dispatch, autocast, device checks and Inductor's schedule are real. Streams and the driver's answers are stand-ins.
 Triton's kernels are counted instead of launched, and `build` compiles them. All this depends on torch's internals.
 """
 

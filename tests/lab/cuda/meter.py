@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
 _NO_KERNEL = ("empty", "empty_like", "empty_strided", "new_empty", "detach", "_unsafe_view", "lift_fresh", "set_")
-_COMPOSITE = ("linear", "matmul", "to", "contiguous", "flatten", "unflatten", "reshape")
+_COMPOSITE = ("linear", "matmul", "to", "contiguous", "flatten", "unflatten", "reshape", "numpy_T")
 """Inside a custom operator these arrive whole, instead of as the kernels that they launch."""
 
 

@@ -10,11 +10,14 @@ from peers.machine import needs
 from peers.machine.accelerator import Rung
 from peers.machine.step_memory import shape_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.training import compiling
 from tests.lab.cuda.cards import CACHE_SPEEDUP, RUNS, Card, operations_per_token
 from tests.lab.cuda.steps import Case, Counts, count, step_of
 
 _LAYERS = 2
 """Of the shallower model."""
+_SEARCHES_COMPILED = hasattr(compiling, "by_layer")
+"""The baseline compiles only the micro-batch that fits without compiling."""
 _count = cache(count)
 
 
@@ -42,10 +45,10 @@ def settled(run: str, card: Card, rung: Rung) -> Case | None:
         most = step.accumulator.micro_batch
     for is_checkpointed in (False, True):
         for halvings in range(most.bit_length()):
-            plain = Case(run=run, rung=rung, setting=(most >> halvings, is_checkpointed))
-            if peak_bytes(plain) <= room_bytes:
-                compiled = replace(plain, is_compiled=True, memory_bytes=card.memory_bytes)
-                return compiled if peak_bytes(compiled) <= room_bytes else plain
+            case = Case(run=run, rung=rung, setting=(most >> halvings, is_checkpointed))
+            compiled = replace(case, is_compiled=True, memory_bytes=card.memory_bytes)
+            if peak_bytes(compiled if _SEARCHES_COMPILED else case) <= room_bytes:
+                return compiled if peak_bytes(compiled) <= room_bytes else case
     return None
 
 

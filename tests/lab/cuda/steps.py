@@ -11,6 +11,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 from msgspec.structs import replace
+from torch._dynamo.eval_frame import _debug_get_cache_entry_list
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 from peers.machine.accelerator import Device, Form, Precision, Rung
@@ -33,7 +34,7 @@ _FAKE = FakeTensorMode(allow_non_fake_inputs=True)
 @dataclass(frozen=True, kw_only=True)
 class Case:
     run: str = "default"
-    layers: int = 2
+    layers: int = 3
     rung: Rung = "float32"
     frozen: Form | None = None
     """With a form, an adapter is trained."""
@@ -111,6 +112,8 @@ def count(case: Case) -> Counts:
 def _compile(step: InnerStep) -> None:
     """Leaves out the search and the timing, which mean nothing here. Cases share compiled code, to save minutes."""
     step.compiling._shape = step.accumulator.micro_batch, step.training.sequence_length + 1
+    layer = type(step.model.get_decoder().layers[0]).forward.__code__
+    variants = len(_debug_get_cache_entry_list(layer))
     with (
         patch.object(step.accumulator, "backward"),
         patch.object(step.compiling, "_timed", return_value=None),
@@ -118,4 +121,6 @@ def _compile(step: InnerStep) -> None:
         torch._dynamo.config.patch(recompile_limit=256),
     ):
         outcome = step.compile()
+    # Under an adapter the first layer differs, since its input needs no gradient.
+    assert len(_debug_get_cache_entry_list(layer)) <= variants + 2, "equal layers do not share their code"
     assert outcome == "steps are compiled", outcome

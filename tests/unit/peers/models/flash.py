@@ -43,6 +43,8 @@ def imitated_flash(fault: str = "") -> Generator[list[str]]:
 
     def backward(of_output: Tensor, query: Tensor, key: Tensor, value: Tensor, *more: Any, **named: Any) -> Any:
         passes.append("backward")
+        assert (more[0].shape, more[1].shape) == (query.shape, (query.shape[1], len(query)))
+        assert more[7] == (named["window_size_left"] < 0), "is_causal"
         seen, of_output = weights(query, key, more[2], more[4], named), heads(of_output, query)
         of_seen = of_output @ heads(value, query).mT
         of_scores = seen * (of_seen - (seen * of_seen).sum(2, keepdim=True)) * named["scale"]

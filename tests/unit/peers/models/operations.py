@@ -1,12 +1,16 @@
 """Watches the operations that torch runs, and compares gradients."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
+
+from peers.training.compiling import by_layer
 
 _PRODUCTS = ("mm", "addmm", "baddbmm", "_grouped_mm")
 
@@ -44,6 +48,13 @@ def outcome(
     (value * scale).backward()
     gradients = {name: each.grad / scale for name, each in model.named_parameters() if each.grad is not None}
     return {"loss": value.detach()} | gradients
+
+
+def compiled_by(backend: Any, loss: Any, model: nn.Module, summing: Sequence[nn.Module] = ()) -> Any:
+    """The trainer's compiled loss, in which a graph break is an error."""
+    torch.compiler.reset()
+    with patch("torch.compile", partial(torch.compile, backend=backend, fullgraph=True)):
+        return by_layer(loss, model, summing)
 
 
 def worst_error(ours: dict[str, Any], wanted: dict[str, Any]) -> float:

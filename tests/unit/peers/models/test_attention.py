@@ -16,7 +16,7 @@ from peers.models.packing import within_documents
 from tests.long import LONG, lab_after
 from tests.unit.peers.models.architectures import CONFIGS, EOS
 from tests.unit.peers.models.flash import imitated_flash
-from tests.unit.peers.models.operations import Operations, outcome, worst_error
+from tests.unit.peers.models.operations import Operations, compiled_by, outcome, worst_error
 
 GROUPED = CONFIGS["qwen3"] | {"num_key_value_heads": 1}
 WINDOW = {"sliding_window": 11}
@@ -148,6 +148,17 @@ def test_varlen_attention_is_used_where_it_passes_the_trial(kind: str, dtype: to
     assert worst_error(ours, wanted) < 0.03
 
 
+def test_compiled_varlen_attention_makes_one_forward_pass_and_the_same_gradients() -> None:
+    leaves = [torch.randn(2, 12, heads, 8).bfloat16().requires_grad_() for heads in (4, 2, 2)]
+    arguments = *leaves, (torch.arange(12) % 7 == 0).repeat(2, 1), 5, 0.3
+    compiled = torch.compile(attention.attend, backend="aot_eager", fullgraph=True)
+    with imitated_flash() as passes:
+        wanted = torch.autograd.grad(attention.attend(*arguments).square().sum(), leaves)
+        passes.clear()
+        ours = torch.autograd.grad(compiled(*arguments).square().sum(), leaves)
+    assert passes == ["forward", "backward"] and all(map(torch.equal, ours, wanted))
+
+
 @pytest.mark.parametrize("fault", ["documents", "window", "scale", "gradient"])
 def test_a_wrong_kernel_fails_the_trial(fault: str) -> None:
     model = model_of("llama")
@@ -161,11 +172,11 @@ def test_a_wrong_kernel_fails_the_trial(fault: str) -> None:
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # Inductor imports it
 @pytest.mark.usefixtures("_short_spans")
 @pytest.mark.parametrize("backend", lab_after(1, ["aot_eager", "inductor"]))
-def test_compiled_steps_are_one_graph_without_a_mask_for_all_documents(backend: str) -> None:
+def test_compiled_layers_need_no_mask_and_serve_all_documents(backend: str) -> None:
     model = model_of("qwen2")
     model.activation_checkpointing_enable()
     loss = within_documents(model, loss_for(model, 120, memory_bytes=1), EOS)
-    compiled = torch.compile(loss, backend=backend, fullgraph=True, dynamic=False)
+    compiled = compiled_by(backend, loss, model)
     outcome(compiled, model, packed(ends=()), torch.bfloat16)
     with torch.compiler.set_stance("fail_on_recompile"):
         wanted = outcome(loss, model, packed(), torch.bfloat16)

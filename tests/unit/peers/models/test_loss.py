@@ -14,8 +14,8 @@ from peers.models.head import has_plain_head
 from peers.models.loss import causal_loss, causal_loss_in_pieces, loss_for
 from peers.models.model import build
 from peers.models.weights import weightless
-from tests.long import LONG
-from tests.unit.peers.models.operations import Operations, outcome, worst_error
+from tests.long import LAB, LONG
+from tests.unit.peers.models.operations import Operations, compiled_by, outcome, worst_error
 
 WORDS = 600
 SMALL = {"vocab_size": WORDS, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 1}
@@ -139,10 +139,12 @@ def test_a_sharded_model_gets_the_same_loss_and_gradients(mesh: Any, kind: str, 
 
 
 @LONG
-def test_compiled_it_is_one_graph_that_keeps_no_logits() -> None:
-    model = model_of("capped")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # Inductor imports it
+@pytest.mark.parametrize(("kind", "backend"), [("capped", "aot_eager"), pytest.param("biased", "inductor", marks=LAB)])
+def test_compiled_it_gives_the_same_gradients_and_keeps_no_logits(kind: str, backend: str) -> None:
+    model = model_of(kind)
     loss = loss_for(model, tokens=1000, memory_bytes=2**24)
-    compiled = torch.compile(loss, backend="aot_eager", fullgraph=True, dynamic=False)
+    compiled = compiled_by(backend, loss, model)
     kept: list[torch.Size] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each.shape) or each, lambda each: each):
         ours = outcome(compiled, model, TOKENS_BL)

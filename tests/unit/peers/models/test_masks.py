@@ -16,7 +16,7 @@ from peers.models.model import build
 from peers.models.packing import after_bos, within_documents
 from peers.training.accumulation import Accumulator
 from tests.long import LONG
-from tests.unit.peers.models.operations import outcome
+from tests.unit.peers.models.operations import compiled_by, outcome
 
 BOS, END, LENGTH = 1, 2, 15
 SMALL = {"model_type": "llama", "vocab_size": 256, "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1}
@@ -97,7 +97,7 @@ def test_a_loss_compiled_on_plain_text_takes_conversations_without_compiling_aga
     model = model_of()
     loss = after_bos(causal_loss_in_pieces, BOS)
     wanted = outcome(loss, model, sequences(ROWS))
-    compiled = torch.compile(loss, backend="aot_eager", fullgraph=True, dynamic=False)
+    compiled = compiled_by("aot_eager", loss, model)
     outcome(compiled, model, torch.full((len(ROWS), LENGTH + 1), 5))
     with torch.compiler.set_stance("fail_on_recompile"):
         torch.testing.assert_close(outcome(compiled, model, sequences(ROWS)), wanted)

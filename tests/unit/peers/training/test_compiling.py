@@ -3,20 +3,26 @@
 import json
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
 from torch._dynamo.exc import BackendCompilerFailed
 from torch._inductor.exc import CppCompileError, InductorError
+from torch.library import _scoped_library
 
 from peers.machine.accelerator import Device
 from peers.machine.sandboxed import run_inside
-from peers.models.loss import causal_loss
+from peers.models.loss import causal_loss, routed_loss
 from peers.models.model import build
 from peers.training.accumulation import Accumulator
+from peers.training.compiling import by_layer
+from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep
 from swarm.charter.manifest import Training
+from tests.long import LAB, LONG
+from tests.unit.peers.models.operations import compiled_by, outcome, worst_error
 
 CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
 TRAINING = Training(batch_size=2, sequence_length=8)
@@ -34,7 +40,7 @@ CONFIG = json.dumps(
 
 def attempted(monkeypatch: pytest.MonkeyPatch, compiled: Callable[..., Any]) -> tuple[str, bool]:
     """The message about compiling, and whether the compiled loss was kept."""
-    monkeypatch.setattr("torch.compile", lambda loss, **_: compiled)
+    monkeypatch.setattr("peers.training.step.by_layer", lambda *_: compiled)
     step = InnerStep(build(CONFIG), TRAINING, CPU)
     before = [parameter.detach().clone() for parameter in step.model.parameters()]
     said = step.compile()
@@ -84,7 +90,8 @@ def test_a_machine_that_cannot_compile_trains_all_the_same(
         raise error
 
     said, is_kept = attempted(monkeypatch, broken)
-    assert said.endswith(words) and not is_kept
+    assert words in said and not is_kept
+    assert ("install g++" in said) == ("memory" not in words)
 
 
 def test_a_later_compilation_that_fails_leaves_plain_steps() -> None:
@@ -108,12 +115,93 @@ def test_code_is_compiled_beside_the_optimizers_states_and_for_one_micro_batch(m
     medians = iter([2.0, 1.0])
     monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
     monkeypatch.setattr("peers.training.compiling.WORTH_AFTER_S", 0.0)
-    monkeypatch.setattr("torch.compile", lambda loss, **_: compiled)
+    monkeypatch.setattr("peers.training.step.by_layer", lambda *_: compiled)
     step.compile()
     assert not step.compiling.is_due
     step.accumulator.micro_batch = 1
     step(torch.randint(256, (2, 9)))
     assert seen == {(2, len(list(step.model.parameters())))} and step.compiling.is_due
+
+
+@pytest.mark.parametrize(("plain_fits", "compiled_fits"), [(2, 4), (4, 2), (4, 0)])
+def test_compiled_passes_find_their_own_micro_batch_and_only_two_are_timed(
+    monkeypatch: pytest.MonkeyPatch, plain_fits: int, compiled_fits: int
+) -> None:
+    compiled_passes: set[float] = set()
+
+    def accumulate(accumulator: Accumulator, tokens_BL: torch.Tensor, _: object) -> None:
+        if accumulator.compiled is not None:
+            compiled_passes.add(len(tokens_BL) / accumulator.micro_batch)
+        if accumulator.micro_batch > (plain_fits if accumulator.compiled is None else compiled_fits):
+            raise torch.OutOfMemoryError
+
+    medians = iter([2.0, 1.0])
+    monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
+    monkeypatch.setattr("peers.training.attempts.release_memory", lambda: None)
+    monkeypatch.setattr(Accumulator, "_accumulate", accumulate)
+    step = InnerStep(build(CONFIG), Training(batch_size=64, sequence_length=512), CPU)
+    assert step.compile().startswith("steps are compiled") == bool(compiled_fits)
+    assert step.accumulator.setting == (compiled_fits or plain_fits, False) and compiled_passes == {2}
+
+
+def model_with(**changes: Any) -> Any:
+    return build(json.dumps(json.loads(CONFIG) | changes)).train()
+
+
+@LONG
+def test_layers_share_one_graph_and_hand_in_their_gradients_one_by_one() -> None:
+    model, tokens_BL, graphs, had_gradient = model_with(num_hidden_layers=3), torch.randint(256, (2, 9)), [], []
+
+    def backend(graph: Any, inputs: Any) -> Any:
+        graphs.append(graph)
+        return torch._dynamo.lookup_backend("aot_eager")(graph, inputs)
+
+    wanted, (first, _, last) = outcome(causal_loss, model, tokens_BL), model.model.layers
+    first.register_full_backward_pre_hook(lambda *_: had_gradient.append(last.mlp.up_proj.weight.grad is not None))
+    torch.testing.assert_close(outcome(compiled_by(backend, causal_loss, model), model, tokens_BL), wanted)
+    causal_loss(model, tokens_BL[:1])
+    assert had_gradient == [True] and len(graphs) == 3, "a layer, the final norm and the loss; other calls are plain"
+
+
+@LONG
+@pytest.mark.filterwarnings("ignore:Dynamo detected a call to a `functools.lru_cache`")  # in transformers
+def test_compiled_layers_keep_the_routers_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("torch.compile", partial(torch.compile, backend="eager"))
+    routed = {"num_local_experts": 4, "output_router_logits": True, "router_aux_loss_coef": 1.0}
+    model = model_with(model_type="mixtral", num_hidden_layers=2, num_key_value_heads=2, **routed)
+    wanted = outcome(routed_loss, model, tokens_BL := torch.randint(256, (2, 9)), torch.bfloat16)
+    torch.testing.assert_close(outcome(by_layer(routed_loss, model), model, tokens_BL, torch.bfloat16), wanted)
+
+
+@LONG
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # Inductor imports it
+@pytest.mark.filterwarnings("ignore:.*should not be instantiated")  # Dynamo does that
+@pytest.mark.parametrize(
+    ("backend", "is_lean"),
+    [("aot_eager", False), pytest.param("aot_eager", True, marks=LAB), pytest.param("inductor", False, marks=LAB)],
+)
+def test_products_that_add_into_gradients_give_the_batchs_gradient_as_weights_change(
+    backend: str, is_lean: bool
+) -> None:
+    def as_cublas(total: Any, left: Any, right: Any, dtype: torch.dtype, *, out: Any, **_: Any) -> Any:
+        assert left.dtype == right.dtype == torch.bfloat16
+        return torch.addmm(total, left.to(dtype), right.to(dtype), out=out)
+
+    model = model_with(num_hidden_layers=2, mlp_bias=True, tie_word_embeddings=True)
+    if is_lean:
+        make_lean(model, "cpu")
+    linear = [each for each in model.modules() if isinstance(each, torch.nn.Linear)]
+    accumulator = Accumulator(model, causal_loss, CPU, 2, lambda *_: None, "bf16")
+    accumulator.compiled = compiled_by(backend, causal_loss, model, linear)
+    for stance in ("default", "fail_on_recompile"):
+        wanted = outcome(causal_loss, model, tokens_BL := torch.randint(256, (5, 9)))  # the fifth is a plain pass
+        with _scoped_library("aten", "IMPL") as library, torch.compiler.set_stance(stance):
+            library.impl("addmm.dtype_out", as_cublas, "CPU")
+            assert accumulator.attempt(tokens_BL) is None
+        del wanted["loss"]
+        assert worst_error({name: each.grad for name, each in model.named_parameters()}, wanted) < 0.02
+        for each in linear:
+            torch.nn.init.normal_(each.weight, std=0.02)
 
 
 @pytest.mark.lab  # tests/unit/sandbox/test_libraries.py compiles in CI

@@ -96,7 +96,7 @@ def test_two_ranks_step_as_one_process(
         0.2, 30 * most
     )
     assert DTYPES[precision] in kernels.PRODUCTS and is_same_on_both(step)
-    assert hasattr(step.model.lm_head, "bypass") or not is_sharded
+    assert hasattr(step.model.lm_head, "logits") or not is_sharded
 
 
 @pytest.mark.parametrize("options", [WHOLE, PARTS], ids=["whole", "parts"])
