@@ -94,19 +94,13 @@ def _measure(model: Any, head: nn.Linear) -> Logits | None:
     layers = {model.base_model, model.get_decoder()} - {model}
     if not layers:
         return None
-    with standing_in(dict.fromkeys(layers, _returning(hidden)) | {head: _returning(products_BLV.clone())}):
+    forwards: Any = dict.fromkeys(layers, lambda *_, **__: hidden)  # pyright: ignore[reportUnknownLambdaType]
+    with standing_in(forwards | {head: lambda _: products_BLV.clone()}):  # pyright: ignore[reportUnknownLambdaType]
         logits_BLV = model.forward(input_ids=torch.zeros(1, 3, dtype=torch.int64)).logits  # without FSDP's hooks
     scale, most = float(logits_BLV[0, 0, 0]) / _TINY, float(logits_BLV[0, 1, 0])
     fitted = Logits(scale, cap=most if most < scale * _HUGE / 2 else 0.0)
     is_right = logits_BLV.shape == products_BLV.shape and torch.allclose(fitted.of(products_BLV), logits_BLV.float())
     return fitted if is_right else None
-
-
-def _returning(output: object) -> Callable[..., Any]:
-    def forward(*_: Any, **__: Any) -> object:
-        return output
-
-    return forward
 
 
 class _HiddenStates:

@@ -27,7 +27,6 @@ from swarm.storage.disk import replace_file
 
 ANSWER_S = 10.0
 """Time for the hub to list a model's files."""
-_RETRIES = 2
 _TOKENIZER_NAME = "tokenizer.json"
 _BESIDE_WEIGHTS = re.compile(
     r"((generation|tokenizer|processor|preprocessor|video_preprocessor)_)?config\.json"
@@ -51,7 +50,7 @@ def download(named: HubId, *, weights: bool) -> Path:
     kept = hub.snapshot_in(named.cache, named.revision)
     is_whole = kept is not None and (hub.has_weights(kept) if weights else (kept / _TOKENIZER_NAME).is_file())
     try:
-        commit, files = _listing(named, retries=0 if is_whole else _RETRIES)
+        commit, files = _listing(named, retries=0 if is_whole else 2)
     except TapestryError:
         if kept and is_whole:
             return kept

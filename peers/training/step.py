@@ -31,7 +31,7 @@ from peers.models.loss import Loss, loss_for
 from peers.models.model import build_to_train
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
-from peers.training.accumulation import Accumulator, computes_activations_twice
+from peers.training.accumulation import MOST_TOKENS, Accumulator, computes_activations_twice
 from peers.training.attempts import attempt, clean_up, require, require_room
 from peers.training.compiling import Compiling, by_layer
 from peers.training.frozen_weights import FrozenWeights
@@ -49,10 +49,6 @@ from swarm.diloco.ranks import ALONE, Ranks
 
 _PROBES_BYTES = 2**17
 """For the trial steps by which `inner_optimizer` chooses its kernels: all ranks must choose alike."""
-_MOST_TOKENS = 4096
-"""Of an accelerator's micro-batch. More would take memory, and gain next to nothing (`make lab NAME=cuda`)."""
-_NARROW = 1024
-"""A model with fewer hidden values gets twice the tokens, or its kernels would be shorter than their launches."""
 T = TypeVar("T")
 
 
@@ -282,7 +278,8 @@ class InnerStep:
         if options.is_sharded or is_short or is_widened:
             computes_activations_twice(self.model)
         on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
-        tokens = _MOST_TOKENS * (2 if self.model.get_input_embeddings().weight.shape[1] < _NARROW else 1)
+        # A narrow model gets twice the tokens, or its kernels would be shorter than their launches.
+        tokens = MOST_TOKENS * (2 if self.model.get_input_embeddings().weight.shape[1] < 1024 else 1)
         passes = 1 if options.is_sharded else math.ceil(self.rows * self.training.sequence_length / tokens)
         most = min(self.rows, on_cpu) if is_on_cpu else math.ceil(self.rows / passes)
         return Accumulator(self.model, loss, self.device, most, self._on_change, self._precision, options.ranks)

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from peers.machine.accelerator import Device, Precision
 from peers.machine.device import set_compute_device
-from peers.training.accumulation import Accumulator, Loss
+from peers.training.accumulation import MOST_TOKENS, Accumulator, Loss
 from peers.training.attempts import require
 from peers.training.copies import Copies, Upload
 from peers.training.streamed.parts import Parts, parts_of, try_chain
@@ -26,8 +26,6 @@ from swarm.diloco.ranks import ALONE
 
 IN_USE = 3
 """Hidden states that every sequence of a passage has on the device: a layer's input, the next one's, and a gradient."""
-_MOST_TOKENS = 4096
-"""Of a micro-batch. They keep a GPU busy, and more would take the room of other micro-batches."""
 _FOR_INPUTS = 2 / 3
 """A share of the device's memory beside weights and gradients. The rest is for one micro-batch's activations."""
 
@@ -143,7 +141,7 @@ class StreamedAccumulator(Accumulator):
         """
         self._rows, self._length = shape
         super().__init__(
-            model, loss, device, min(self._rows, max(1, _MOST_TOKENS // self._length)), on_change, precision
+            model, loss, device, min(self._rows, max(1, MOST_TOKENS // self._length)), on_change, precision
         )
         self._computes_twice = True
         self._largest = self.setting

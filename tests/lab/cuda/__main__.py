@@ -4,6 +4,7 @@ It needs torch's CUDA build and no GPU: `make lab NAME=cuda`. A step that fails 
 """
 
 import argparse
+import gc
 import json
 import os
 import subprocess
@@ -11,6 +12,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from itertools import product
 from pathlib import Path
@@ -30,13 +32,14 @@ SLOWER_BAR = 0.05
 
 
 def cases() -> Iterator[Case]:
-    for form, is_compiled in product(("bf16", "nf4"), (False, True)):
-        yield Case(frozen=form, optimizer="adamw", setting=(1, form == "nf4"), is_compiled=is_compiled)
+    for form in ("bf16", "nf4"):
+        yield Case(layers=1, frozen=form, optimizer="adamw")
+    yield Case(is_compiled=True, frozen="nf4", optimizer="adamw", setting=(1, True))
     yield Case(is_compiled=True, setting=(2, False))
     yield Case(is_compiled=True, rung="lean")
     yield Case(is_compiled=True, precision="fp16", setting=(1, True))
     for rung, optimizer, precision in product(("streamed", "lean", "float32"), ("muon", "adamw"), ("bf16", "fp16")):
-        yield Case(layers=2, rung=rung, optimizer=optimizer, precision=precision)
+        yield Case(layers=2 if rung == "streamed" else 1, rung=rung, optimizer=optimizer, precision=precision)
 
 
 def checked(case: Case) -> dict[str, Any]:
@@ -71,6 +74,7 @@ def baseline(folder: Path) -> list[dict[str, Any]]:
 
 def measure(folder: Path) -> dict[str, Any]:
     result: dict[str, Any] = {"command": "make lab NAME=cuda", "machine": fingerprint(), "basis": "predicted"}
+    before = ThreadPoolExecutor().submit(baseline, folder)
     result["steps"] = [checked(each) for each in cases()]
     result["kernels_built"] = driverless.build(folder)
     result["cards"] = [each._asdict() for each in cards.CARDS]
@@ -78,7 +82,7 @@ def measure(folder: Path) -> dict[str, Any]:
     result["micro_batches"] = [
         predicted(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4)
     ]
-    result["baseline"] = {"commit": BASELINE, "speeds": baseline(folder)}
+    result["baseline"] = {"commit": BASELINE, "speeds": before.result()}
     return result | {"bars": {"of_peak": OF_PEAK_BARS, "slower": SLOWER_BAR}}
 
 
@@ -90,6 +94,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         os.environ["TORCHINDUCTOR_CACHE_DIR"] = os.environ["TRITON_CACHE_DIR"] = f"{scratch}/cache"
         driverless.install()
+        gc.freeze()  # every case begins with a collection
+        gc.set_threshold(100_000)
         if options.quick:
             text = json.dumps([next(speeds(run, cards.RTX_4090)) for run in cards.RUNS], indent=2)
         else:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
 from typing import Any
+from unittest.mock import patch
 
 from peers.machine import needs
 from peers.machine.accelerator import Rung
@@ -37,16 +38,32 @@ def choices_of(card: Card) -> Choices:
     return Choices(on_accelerator=True, device_bytes=card.memory_bytes, memory_bytes=host_bytes, is_shared=True)
 
 
+def _on_card(case: Case, card: Card) -> Case:
+    """A card's memory only decides between whole logits and pieces, so cards that decide alike share their counts."""
+    own = replace(case, memory_bytes=card.memory_bytes)
+    return case if own == case or _chosen_loss(own) is _chosen_loss(case) else own
+
+
+@cache
+def _chosen_loss(case: Case) -> Any:
+    with step_of(replace(case, layers=1)) as step, patch("peers.training.step.within_documents") as wrap:
+        step.accumulator.setting = case.setting
+        step._compiled_loss()
+        loss = wrap.call_args.args[1]
+        wrap.reset_mock()
+    return loss
+
+
 def settled(run: str, card: Card, rung: Rung) -> Case | None:
     """Follows the trainer's search for a micro-batch; None if nothing fits."""
     headroom_bytes = needs.headroom_bytes(RUNS[run], replace(choices_of(card), rung=rung))
     room_bytes = card.memory_bytes - DRIVER_BYTES - headroom_bytes
-    with step_of(Case(run=run, rung=rung)) as step:
+    with step_of(Case(run=run, rung=rung, layers=1)) as step:
         most = step.accumulator.micro_batch
     for is_checkpointed in (False, True):
         for halvings in range(most.bit_length()):
             case = Case(run=run, rung=rung, setting=(most >> halvings, is_checkpointed))
-            compiled = replace(case, is_compiled=True, memory_bytes=card.memory_bytes)
+            compiled = _on_card(replace(case, is_compiled=True), card)
             if peak_bytes(compiled if _SEARCHES_COMPILED else case) <= room_bytes:
                 return compiled if peak_bytes(compiled) <= room_bytes else case
     return None
