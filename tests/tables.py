@@ -594,6 +594,37 @@ def factors() -> Rows:
     yield f"Nats an answer token; {before:.3f} before. Simulated with {sizes}. Source: {_origin(name)}."
 
 
+def cuda_speeds() -> Rows:
+    document = _read(name := "rungs/cuda.json")
+    speeds, bars, shares = document["speeds"], document["bars"], ("of_peak", "of_peak_with_cache")
+
+    def among(rows: Any, like: Any) -> list[Any]:
+        return [one for one in rows if (one["run"], one["card"]) == (like["run"], like["card"])]
+
+    def of_peak(one: Any) -> str:
+        return " to ".join(f"{100 * one[share]:.1f}" for share in shares) + " %"
+
+    yield "run", "card", "chosen rung", "micro-batch", "GB", "tokens/s", "of the peak", "behind the fastest rung"
+    for one in (chosen := [one for one in speeds if one["is_chosen"]]):
+        behind = max(1 - one[share] / other[share] for other in among(speeds, one) for share in shares)
+        passes = f"{one['micro_batch']}{', checkpointed' * one['is_checkpointed']}"
+        figures = f"{one['peak_bytes'] / 1e9:.1f}", f"{round(one['tokens_per_s'], -2):,}", of_peak(one)
+        verdict = f"{100 * behind:.1f} %: {_verdict(behind <= bars['slower'])}"
+        yield one["run"], one["card"], one["rung"], passes, *figures, verdict
+    for before in (baseline := _read("rungs/cuda-baseline.json"))["speeds"]:
+        (one,), bar = among(chosen, before), bars["of_peak"][before["run"]]
+        parts = (f"{part} {100 * each / sum(one['seconds'].values()):.0f} %" for part, each in one["seconds"].items())
+        yield (
+            f"- The {one['run']} run's bar of {100 * bar:.0f} % on an {one['card']} is "
+            f"{_verdict(one['of_peak'] >= bar)}. The baseline reaches {of_peak(before)}. "
+            f"The step's time: {', '.join(parts)}."
+        )
+    sizes = (f"{of_peak(one)} with {one['micro_batch']}" for one in document["micro_batches"])
+    yield f"- The default run on that card, by sequences in a micro-batch: {'; '.join(sizes)}."
+    yield f"- The baseline is `{baseline['commit']}`, which compiles one graph with an unfused loss."
+    yield f"- Source: {_origin(name)}."
+
+
 def rung_speeds() -> Rows:
     yield "model", "rung", "operations a step", "GB over PCIe", "predicted seconds", "predicted tokens/s"
     for row in (MODELS[name] for name in ("Llama-3.2-1B", "Llama-3.2-3B", "Llama-2-7B")):

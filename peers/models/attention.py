@@ -233,8 +233,8 @@ def _error_of_varlen(device: torch.device, dtype: torch.dtype, heads: int, key_h
     errors: list[Tensor] = []
     for window in (0, _TRIED_WINDOW):
         how = _TRIED_BORDERS, window, 0.7 * size**-0.5  # not the default scale
-        leaves = [each.float().requires_grad_() for each in inputs]
-        plain, fast = _by_spans(leaves, *how), _varlen(inputs, *how)
+        fast = _varlen(inputs, *how)  # first, so that a refusal costs no memory
+        plain = _by_spans(leaves := [each.float().requires_grad_() for each in inputs], *how)
         wanted = plain.detach(), *torch.autograd.grad(plain, leaves, of_output.float())
         found = fast[0], *_varlen_gradients([of_output, *inputs, *fast], *how)
         errors += [(ours - right).norm() / right.norm() for ours, right in zip(found, wanted, strict=True)]

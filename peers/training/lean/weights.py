@@ -1,6 +1,7 @@
 """Turns a model's matrices into bfloat16 weights with a correction byte (swarm.vector.corrected)."""
 
 from collections.abc import Iterator
+from types import MethodType
 from typing import Any
 
 import torch
@@ -32,9 +33,8 @@ def widen_in_passes(model: Any) -> None:
             module.register_forward_hook(float32_output)
     for block, owners in _blocks(model, set(getattr(model, "_no_split_modules", None) or ()), is_in_layer=False):
         if matrices := [(owner, name) for owner in owners for name in _matrices_of(owner)]:
-            copies = _Copies(matrices)
-            block.register_forward_pre_hook(copies.make)
-            block.register_forward_hook(copies.drop, always_call=True)
+            # With hooks instead, `torch.compile` would compile every layer anew.
+            vars(block).update(lean_matrices=matrices, forward=MethodType(_widened, block))
 
 
 def _blocks(module: nn.Module, layers: set[str], *, is_in_layer: bool) -> Iterator[tuple[nn.Module, list[nn.Module]]]:
@@ -53,26 +53,17 @@ def _matrices_of(module: nn.Module) -> list[str]:
     return [name for name, each in module.named_parameters(recurse=False) if each.dtype == torch.bfloat16]
 
 
-class _Copies:
-    """Hooks of one block. A module's own attribute hides its parameter of the same name."""
-
-    def __init__(self, matrices: list[tuple[nn.Module, str]]) -> None:
-        self._matrices = matrices
-        self._are_made = False
-
-    def make(self, *_: object) -> None:
-        for owner, name in self._matrices:
-            matrix: Tensor = getattr(owner, name)
-            if torch.is_autocast_enabled(matrix.device.type):
-                return
-            self._are_made = True
-            vars(owner)[name] = matrix.float()
-
-    def drop(self, *_: object) -> None:
-        if self._are_made:
-            self._are_made = False
-            for owner, name in self._matrices:
-                vars(owner).pop(name, None)
+def _widened(block: Any, *arguments: Any, **named: Any) -> Any:
+    """A block's `forward`. A module's own attribute hides its parameter of the same name."""
+    if torch.is_autocast_enabled(getattr(*block.lean_matrices[0]).device.type):
+        return type(block).forward(block, *arguments, **named)
+    try:
+        for owner, name in block.lean_matrices:
+            vars(owner)[name] = getattr(owner, name).float()
+        return type(block).forward(block, *arguments, **named)
+    finally:
+        for owner, name in block.lean_matrices:
+            vars(owner).pop(name, None)
 
 
 def is_corrected(parameter: Tensor) -> bool:

@@ -12,7 +12,6 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from itertools import product
 from pathlib import Path
@@ -32,12 +31,11 @@ SLOWER_BAR = 0.05
 
 
 def cases() -> Iterator[Case]:
+    yield Case(is_compiled=True, rung="lean")
     for form in ("bf16", "nf4"):
         yield Case(layers=1, frozen=form, optimizer="adamw")
     yield Case(is_compiled=True, frozen="nf4", optimizer="adamw", setting=(1, True))
     yield Case(is_compiled=True, setting=(2, False))
-    yield Case(is_compiled=True, rung="lean")
-    yield Case(is_compiled=True, precision="fp16", setting=(1, True))
     for rung, optimizer, precision in product(("streamed", "lean", "float32"), ("muon", "adamw"), ("bf16", "fp16")):
         yield Case(layers=2 if rung == "streamed" else 1, rung=rung, optimizer=optimizer, precision=precision)
 
@@ -74,7 +72,6 @@ def baseline(folder: Path) -> list[dict[str, Any]]:
 
 def measure(folder: Path) -> dict[str, Any]:
     result: dict[str, Any] = {"command": "make lab NAME=cuda", "machine": fingerprint(), "basis": "predicted"}
-    before = ThreadPoolExecutor().submit(baseline, folder)
     result["steps"] = [checked(each) for each in cases()]
     result["kernels_built"] = driverless.build(folder)
     result["cards"] = [each._asdict() for each in cards.CARDS]
@@ -82,7 +79,6 @@ def measure(folder: Path) -> dict[str, Any]:
     result["micro_batches"] = [
         predicted(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4)
     ]
-    result["baseline"] = {"commit": BASELINE, "speeds": before.result()}
     return result | {"bars": {"of_peak": OF_PEAK_BARS, "slower": SLOWER_BAR}}
 
 
@@ -90,6 +86,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="a file for the result")
     parser.add_argument("--quick", action="store_true", help="only predicts the float32 rung on an RTX 4090")
+    parser.add_argument("--baseline", action="store_true", help=f"the same with the trainer of {BASELINE}")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         os.environ["TORCHINDUCTOR_CACHE_DIR"] = os.environ["TRITON_CACHE_DIR"] = f"{scratch}/cache"
@@ -98,6 +95,8 @@ def main() -> None:
         gc.set_threshold(100_000)
         if options.quick:
             text = json.dumps([next(speeds(run, cards.RTX_4090)) for run in cards.RUNS], indent=2)
+        elif options.baseline:
+            text = json.dumps({"commit": BASELINE, "speeds": baseline(Path(scratch))}, indent=2)
         else:
             text = to_json(measure(Path(scratch)))
     print(text, flush=True)

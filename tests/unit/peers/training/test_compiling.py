@@ -178,7 +178,7 @@ def test_compiled_layers_keep_the_routers_loss(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.filterwarnings("ignore:.*should not be instantiated")  # Dynamo does that
 @pytest.mark.parametrize(
     ("backend", "is_lean"),
-    [("aot_eager", False), pytest.param("aot_eager", True, marks=LAB), pytest.param("inductor", False, marks=LAB)],
+    [("aot_eager", False), ("aot_eager", True), pytest.param("inductor", False, marks=LAB)],
 )
 def test_products_that_add_into_gradients_give_the_batchs_gradient_as_weights_change(
     backend: str, is_lean: bool
@@ -197,7 +197,8 @@ def test_products_that_add_into_gradients_give_the_batchs_gradient_as_weights_ch
         wanted = outcome(causal_loss, model, tokens_BL := torch.randint(256, (5, 9)))  # the fifth is a plain pass
         with _scoped_library("aten", "IMPL") as library, torch.compiler.set_stance(stance):
             library.impl("addmm.dtype_out", as_cublas, "CPU")
-            assert accumulator.attempt(tokens_BL) is None
+            with torch._dynamo.config.patch(recompile_limit=1):  # both layers share their code
+                assert accumulator.attempt(tokens_BL) is None
         del wanted["loss"]
         assert worst_error({name: each.grad for name, each in model.named_parameters()}, wanted) < 0.02
         for each in linear:
@@ -212,3 +213,15 @@ def test_torch_compiles_inside_the_walls() -> None:
     )
     came = run_inside([sys.executable, "-c", script], 300)
     assert came.output.strip() == "2.081", came.errors
+
+
+@pytest.mark.parametrize(
+    ("width", "rows", "length", "micro_batch"),
+    [(1024, 32, 2048, 2), (16, 32, 2048, 4), (16, 6, 2048, 3), (16, 2, 9000, 1)],
+)
+def test_a_card_begins_with_even_micro_batches_that_keep_it_busy(
+    width: int, rows: int, length: int, micro_batch: int
+) -> None:
+    step = InnerStep(model_with(hidden_size=width, head_dim=8), Training(batch_size=rows, sequence_length=length), CPU)
+    step.device = Device("cuda", "a large card", 2**40, ("bf16",))
+    assert step._resident(causal_loss).micro_batch == micro_batch
