@@ -17,8 +17,8 @@ def summing_forward(layer: Any) -> Callable[[Tensor], Tensor]:
     """A `forward` for the present batch, which begins without gradients. Its input must need a gradient."""
     if layer.weight.grad is None:
         layer.weight.grad = torch.zeros_like(layer.weight)
-        layer.weight.grad.cast_weight = layer.weight.detach().bfloat16()  # kept there, it cannot outlive the batch
-    weight_OI, bias_O, sum_OI = layer.weight.grad.cast_weight, layer.bias, layer.weight.grad
+        vars(layer.weight.grad)["weight"] = layer.weight.detach().bfloat16()  # kept there, it cannot outlive the batch
+    weight_OI, bias_O, sum_OI = vars(layer.weight.grad)["weight"], layer.bias, layer.weight.grad
 
     def forward(inputs: Tensor) -> Tensor:  # a `partial` would be compiled again for every new tensor
         outputs: Any = _Product.apply(inputs.bfloat16(), weight_OI, sum_OI)
