@@ -30,6 +30,7 @@ WORTH_AFTER_S = 1800.0
 """Seconds of work before a processor compiles, and before any device compiles for another micro-batch."""
 _LEAST_TIMED, _MOST_TIMED, _TIMED_S = 3, 15, 1.0
 """Gradients timed each way. Short ones vary more, and get more turns within so many seconds."""
+TINY_PARAMETERS = 2_000_000
 _REMEDY = "; for faster steps, install g++ and Python's headers (python3-dev)"
 
 
@@ -118,6 +119,16 @@ class Compiling:
             return failed
         wait_for(self._device)
         return now_s() - began_s
+
+
+def as_one_graph(loss: Loss) -> Loss:
+    """For a tiny model on a CPU, whose pass would take 6 % longer with a call for each layer."""
+    compiler = cache(partial(torch.compile, dynamic=False))
+
+    def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
+        return compiler(loss)(model, tokens_BL)
+
+    return compiled
 
 
 def by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:

@@ -264,7 +264,9 @@ class Updater:
         parameters = [each for group in self._inner.param_groups for each in group["params"] if each.grad is not None]
         whole_norm = whole(nn.utils.get_total_norm([each.grad for each in parameters]))
         self._is_finite = is_finite = (loss.isfinite() & whole_norm.isfinite()).detach()
-        if most := self._training.recipe.max_grad_norm:
+        most = self._training.recipe.max_grad_norm
+        # Only a CPU can see without a wait that clipping would multiply every gradient by 1.
+        if most and not (whole_norm.is_cpu and most / (whole_norm + 1e-6) >= 1):
             nn.utils.clip_grads_with_norm_(parameters, most, whole_norm)
         if self._moves_weights and getattr(self._inner, "_step_supports_amp_scaling", False):
             self._inner.found_inf = (~is_finite).float()

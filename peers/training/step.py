@@ -33,7 +33,7 @@ from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
 from peers.training.accumulation import MOST_TOKENS, Accumulator, computes_activations_twice
 from peers.training.attempts import attempt, clean_up, require, require_room
-from peers.training.compiling import Compiling, by_layer
+from peers.training.compiling import TINY_PARAMETERS, Compiling, as_one_graph, by_layer
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import Updater, inner_optimizer, trained
 from peers.training.lean.optimizer import step_down
@@ -293,6 +293,9 @@ class InnerStep:
         is_roomy = not computes_twice and self._precision != "fp32" and self.options.frozen is None
         # Whole logits save a product. Fused and in 16 bits, they take a third of the memory of plain ones.
         loss = self._loss(router=self.training.router_loss, rows=micro_batch / 3 if is_roomy and micro_batch > 1 else 0)
+        is_plain = self.device.kind == "cpu" and self.rung == "float32" and self.options.frozen is None
+        if is_plain and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
+            return as_one_graph(loss)
         has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
         adds_plainly = self.rung == "float32" or self.rows <= PLAIN_TERMS * micro_batch
         modules = *self.model.get_decoder().modules(), self.model.get_output_embeddings()

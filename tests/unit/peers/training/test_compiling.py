@@ -19,7 +19,7 @@ from peers.models.model import build
 from peers.training.accumulation import Accumulator
 from peers.training.compiling import by_layer
 from peers.training.lean.weights import make_lean
-from peers.training.step import InnerStep
+from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
 from tests.long import LAB, LONG
 from tests.unit.peers.models.operations import compiled_by, outcome, worst_error
@@ -40,7 +40,7 @@ CONFIG = json.dumps(
 
 def attempted(monkeypatch: pytest.MonkeyPatch, compiled: Callable[..., Any]) -> tuple[str, bool]:
     """The message about compiling, and whether the compiled loss was kept."""
-    monkeypatch.setattr("peers.training.step.by_layer", lambda *_: compiled)
+    monkeypatch.setattr(InnerStep, "_compiled_loss", lambda *_: compiled)
     step = InnerStep(build(CONFIG), TRAINING, CPU)
     before = [parameter.detach().clone() for parameter in step.model.parameters()]
     said = step.compile()
@@ -115,7 +115,7 @@ def test_code_is_compiled_beside_the_optimizers_states_and_for_one_micro_batch(m
     medians = iter([2.0, 1.0])
     monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
     monkeypatch.setattr("peers.training.compiling.WORTH_AFTER_S", 0.0)
-    monkeypatch.setattr("peers.training.step.by_layer", lambda *_: compiled)
+    monkeypatch.setattr(step.compiling, "_make", lambda *_: compiled)
     step.compile()
     assert not step.compiling.is_due
     step.accumulator.micro_batch = 1
@@ -161,6 +161,20 @@ def test_layers_share_one_graph_and_hand_in_their_gradients_one_by_one() -> None
     torch.testing.assert_close(outcome(compiled_by(backend, causal_loss, model), model, tokens_BL), wanted)
     causal_loss(model, tokens_BL[:1])
     assert had_gradient == [True] and len(graphs) == 3, "a layer, the final norm and the loss; other calls are plain"
+
+
+@LONG
+def test_a_tiny_model_on_a_cpu_compiles_once_for_all_documents(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("torch.compile", partial(torch.compile, backend="aot_eager"))
+    monkeypatch.delattr("peers.training.step.by_layer")
+    torch.compiler.reset()
+    step = InnerStep(model := model_with(), TRAINING, CPU, StepOptions(boundary=0))
+    compiled = step._compiled_loss()
+    for border, stance in ((3, "default"), (5, "fail_on_recompile"), (8, "fail_on_recompile")):
+        tokens_BL = torch.randint(1, 256, (2, 9)).index_fill(1, torch.tensor(border), 0)
+        with torch.compiler.set_stance(stance):
+            ours = outcome(compiled, model, tokens_BL)
+        torch.testing.assert_close(ours, outcome(step.loss_of_text, model, tokens_BL))
 
 
 @LONG
