@@ -1,4 +1,4 @@
-"""What one slow link costs the other PCs of a 1 B run, in virtual time: `python -m tests.lab.straggler`.
+"""Simulates the cost of one slow link to the other PCs of a 1 B run: `python -m tests.lab.straggler`.
 
 A server and eight PCs train. After an hour the link of one PC falls to a low rate, and stays there. Each row has the
 next two hours, and fails if rounds pause for long, or if the other PCs count less than without the fault.
