@@ -48,6 +48,8 @@ class Compiling:
         self._shape = shape
         self._tried: Setting | None = None
         self._tried_s = process_s()
+        self.unused: set[torch.Tensor] = set()
+        """Parameters that get no gradient in a plain pass. With one of zeros, weight decay would shrink them."""
 
     @property
     def is_due(self) -> bool:
@@ -65,6 +67,7 @@ class Compiling:
         accumulator.compiled, first = None, accumulator.setting
         # Two micro-batches stand for all, since the second one finds gradients in place.
         accumulator.backward(tokens_BL[: 2 * accumulator.micro_batch])  # finds out how many sequences fit
+        self.unused = {each for each in self._model.parameters() if each.grad is None}
         if self._device.kind == "cpu":
             torch._inductor.config.compile_threads = torch.get_num_threads()  # pyright: ignore
         plain, accumulator.setting = accumulator.setting, first  # compiled passes need less memory
@@ -123,7 +126,7 @@ class Compiling:
 
 def as_one_graph(loss: Loss) -> Loss:
     """For a tiny model on a CPU, whose pass would take 6 % longer with a call for each layer."""
-    compiler = cache(partial(torch.compile, dynamic=False))
+    compiler: Any = cache(partial(torch.compile, dynamic=False))
 
     def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
         return compiler(loss)(model, tokens_BL)

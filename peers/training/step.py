@@ -300,6 +300,7 @@ class InnerStep:
         adds_plainly = self.rung == "float32" or self.rows <= PLAIN_TERMS * micro_batch
         modules = *self.model.get_decoder().modules(), self.model.get_output_embeddings()
         linear = [each for each in modules if type(each) in (torch.nn.Linear, Bf16Head)]
+        linear = [each for each in linear if each.weight not in self.compiling.unused]
         return by_layer(loss, self.model, linear if is_roomy and has_cublas and adds_plainly else ())
 
     def _loss(self, *, router: bool, rows: float = 0) -> Loss:

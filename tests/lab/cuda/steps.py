@@ -114,8 +114,13 @@ def _compile(step: InnerStep) -> None:
     step.compiling._shape = step.accumulator.micro_batch, step.training.sequence_length + 1
     layer = type(step.model.get_decoder().layers[0]).forward.__code__
     variants = len(_debug_get_cache_entry_list(layer))
+
+    def plain_pass(_: Any) -> None:
+        for each in step.model.parameters():
+            each.grad = torch.empty_like(each) if each.requires_grad else None
+
     with (
-        patch.object(step.accumulator, "backward"),
+        patch.object(step.accumulator, "backward", plain_pass),
         patch.object(step.compiling, "_timed", return_value=None),
         patch("torch.compiler.reset"),
         torch._dynamo.config.patch(recompile_limit=256),

@@ -2,9 +2,10 @@
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -144,6 +145,11 @@ def test_compiled_passes_find_their_own_micro_batch_and_only_two_are_timed(
     assert step.accumulator.setting == (compiled_fits or plain_fits, False) and compiled_passes == {2}
 
 
+def as_cublas(total: Any, left: Any, right: Any, dtype: torch.dtype, *, out: Any, **_: Any) -> Any:
+    assert left.dtype == right.dtype == torch.bfloat16
+    return torch.addmm(total, left.to(dtype), right.to(dtype), out=out)
+
+
 def model_with(**changes: Any) -> Any:
     return build(json.dumps(json.loads(CONFIG) | changes)).train()
 
@@ -197,10 +203,6 @@ def test_compiled_layers_keep_the_routers_loss(monkeypatch: pytest.MonkeyPatch) 
 def test_products_that_add_into_gradients_give_the_batchs_gradient_as_weights_change(
     backend: str, is_lean: bool
 ) -> None:
-    def as_cublas(total: Any, left: Any, right: Any, dtype: torch.dtype, *, out: Any, **_: Any) -> Any:
-        assert left.dtype == right.dtype == torch.bfloat16
-        return torch.addmm(total, left.to(dtype), right.to(dtype), out=out)
-
     model = model_with(num_hidden_layers=2, mlp_bias=True, tie_word_embeddings=True)
     if is_lean:
         make_lean(model, "cpu")
@@ -217,6 +219,43 @@ def test_products_that_add_into_gradients_give_the_batchs_gradient_as_weights_ch
         assert worst_error({name: each.grad for name, each in model.named_parameters()}, wanted) < 0.02
         for each in linear:
             torch.nn.init.normal_(each.weight, std=0.02)
+
+
+@pytest.fixture
+def summing_step(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Any], InnerStep]]:
+    """Makes steps with an NVIDIA card's compiled passes, but without the compiler."""
+
+    def make(model: Any) -> InnerStep:
+        step = InnerStep(model, Training(batch_size=4, sequence_length=8), CPU, StepOptions(precision="bf16"))
+        step.device, step.accumulator.setting = Device("cuda", "a card", 2**30, ("bf16",)), (2, False)
+        assert step.compile() == "steps are compiled"
+        return step
+
+    monkeypatch.setattr("torch.compile", lambda function, **_: function)
+    monkeypatch.setattr("peers.training.compiling.Compiling._timed", lambda *_: None)
+    monkeypatch.setattr("peers.training.attempts.release_memory", lambda: None)
+    with _scoped_library("aten", "IMPL") as library:
+        library.impl("addmm.dtype_out", as_cublas, "CPU")
+        yield make
+
+
+def test_a_layer_that_the_loss_does_not_reach_keeps_its_weights(summing_step: Any) -> None:
+    model = model_with()
+    model.model.layers[0].indexer = indexer = torch.nn.Linear(4, 4)  # as in DeepSeek V3.2
+    before = indexer.weight.detach().clone()
+    summing_step(model)(torch.randint(256, (4, 9)))
+    assert indexer.weight.grad is None and torch.equal(indexer.weight, before)
+
+
+def test_sums_begin_anew_after_a_step_an_audit_and_a_failed_pass(summing_step: Any) -> None:
+    step = summing_step(model := model_with(tie_word_embeddings=True))
+    step(tokens_BL := torch.randint(256, (4, 9)))
+    step.accumulator.backward(tokens_BL[:1])
+    model.load_state_dict({name: -each for name, each in model.state_dict().items()})
+    with model.model.norm.weight.register_hook(Mock(side_effect=[None, torch.OutOfMemoryError, None, None])):
+        found = {"loss": step.accumulator.backward(tokens_BL)}
+    found |= {name: each.grad for name, each in model.named_parameters()}
+    assert step.accumulator.compiled and worst_error(found, outcome(causal_loss, model, tokens_BL)) < 0.02
 
 
 @pytest.mark.lab  # tests/unit/sandbox/test_libraries.py compiles in CI
