@@ -265,8 +265,9 @@ class Updater:
         whole_norm = whole(nn.utils.get_total_norm([each.grad for each in parameters]))
         self._is_finite = is_finite = (loss.isfinite() & whole_norm.isfinite()).detach()
         most = self._training.recipe.max_grad_norm
-        # Only a CPU can see without a wait that clipping would multiply every gradient by 1.
-        if most and not (whole_norm.is_cpu and most / (whole_norm + 1e-6) >= 1):
+        # Clipping mostly multiplies every gradient by 1. To know that, a GPU would wait, and a fake tensor has no value.
+        is_known = whole_norm.is_cpu and type(whole_norm) is Tensor
+        if most and not (is_known and most / (whole_norm + 1e-6) >= 1):
             nn.utils.clip_grads_with_norm_(parameters, most, whole_norm)
         if self._moves_weights and getattr(self._inner, "_step_supports_amp_scaling", False):
             self._inner.found_inf = (~is_finite).float()
