@@ -245,8 +245,9 @@ founding: setup #: the peak memory of found and export with 1.2 B parameters; 15
 merging: setup #: an adapter's merge: its peak memory at the widths of an 8 B model, and the loss from rounding
 	$(BIN)/python -m tests.lab.merging --out benchmarks/results/adapters/merging.json
 
-rungs: setup #: each rung's fall in held-out loss beside float32's, on small models; ten CPU minutes
+rungs: setup #: each rung's fall in held-out loss beside float32's, on small models; twenty CPU minutes
 	$(BIN)/python -m tests.lab.rungs --out benchmarks/results/rungs/quality.json
+	$(BIN)/python -m tests.lab.rungs --rungs "bf16 residual" --cases open deep deep-open --out benchmarks/results/rungs/residual.json
 
 muon: setup #: guards and limits on real updates of Muon, from scratch and in several languages
 	$(BIN)/python -m tests.lab.languages.muon --out benchmarks/results/faults/guards-muon.json

@@ -10,12 +10,15 @@ every layer, and would return all gradients at once, beside the sums of earlier 
 
 import re
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import cache, partial
 from statistics import median
 from typing import Any
 
 import torch
 from torch import nn
+from torch._inductor.custom_graph_pass import CustomGraphPass
+from torch.utils.checkpoint import CheckpointPolicy
 
 from peers.machine.accelerator import Device
 from peers.machine.device import wait_for
@@ -23,7 +26,7 @@ from peers.models.loss import Loss
 from peers.models.torch_modes import standing_in
 from peers.training.accumulation import Accumulator, Setting
 from peers.training.attempts import Failed, clean_up
-from peers.training.summing import summing_forward
+from peers.training.summing import bf16_embeddings, summing_forward
 from swarm.clock import process_s, thread_cpu_s
 
 WORTH_AFTER_S = 1800.0
@@ -136,7 +139,8 @@ def as_one_graph(loss: Loss) -> Loss:
 
 def by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
     """The loss with compiled layers, final norm and work on logits. Outside of its calls the model stays plain."""
-    compiler = cache(partial(torch.compile, dynamic=False))
+    options: Any = {"joint_custom_post_pass": _SaveResidual()} if summing else None
+    compiler = cache(partial(torch.compile, dynamic=False, options=options))
     children = list(model.get_decoder().children())
     modules = [layer for each in children if isinstance(each, nn.ModuleList) for layer in each]
     modules += [each for each in children if "Norm" in type(each).__name__]
@@ -144,7 +148,10 @@ def by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
     def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
         # `torch.compile` refuses some Pythons, so it is first called in a pass, whose failure all ranks hear of.
         forwards = {each: compiler(each.forward) for each in modules}
-        with standing_in(forwards | {each: summing_forward(each) for each in summing}):
+        with (
+            standing_in(forwards | {each: summing_forward(each) for each in summing}),
+            model.get_input_embeddings().register_forward_hook(bf16_embeddings) if summing else nullcontext(),
+        ):
             model.compiler = compiler
             try:
                 return loss(model, tokens_BL)
@@ -152,3 +159,18 @@ def by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
                 del model.compiler
 
     return compiled
+
+
+class _SaveResidual(CustomGraphPass):
+    """Keeps the residual stream after attention for the backward pass, which would otherwise add it up again.
+
+    Both norms' gradients would then read the layer's input, and Inductor would fuse them in a way that reads more.
+    """
+
+    def __call__(self, graph: Any) -> None:
+        for node in graph.find_nodes(op="call_function", target=torch.ops.aten.add.Tensor):
+            if node.meta.get("partitioner_tag") == "is_forward" and node.all_input_nodes[0].op == "placeholder":
+                node.meta["recompute"] = CheckpointPolicy.MUST_SAVE
+
+    def uuid(self) -> str:
+        return "save-residual-1"  # a part of the key of Inductor's cache

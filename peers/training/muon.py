@@ -34,11 +34,12 @@ _foreach: Any = torch
 
 
 def normalised(x_SRC: Tensor, dtype: torch.dtype) -> Tensor:
-    """Matrices with singular values of at most 1. Overwrites its argument.
+    """Matrices with singular values of at most 1. May overwrite its argument.
 
     The type changes last, since small gradients would vanish in fp16. From here on no value can overflow it.
     """
-    return x_SRC.div_(torch.linalg.vector_norm(x_SRC, dim=(1, 2), keepdim=True).clamp_(min=_LEAST_NORM)).to(dtype)
+    norms_S11: Any = torch.linalg.vector_norm(x_SRC, dim=(1, 2), keepdim=True).clamp_(min=_LEAST_NORM)
+    return torch.div(x_SRC, norms_S11, out=x_SRC if x_SRC.dtype == dtype else torch.empty_like(x_SRC, dtype=dtype))
 
 
 def orthogonalised(x_SRC: Tensor) -> Tensor:
@@ -198,9 +199,7 @@ class Muon(MuonSteps[_Matrix]):
 
     def _subtract(self, stack: Sequence[_Matrix], steps_SRC: Tensor, rate: float, group: dict[str, Any]) -> None:
         weights = [each.weights for each in stack]
-        steps = [
-            own_part(widthwise(step, of), of) for step, of in zip(steps_SRC.to(weights[0].dtype), weights, strict=True)
-        ]
+        steps = [own_part(widthwise(step, of), of) for step, of in zip(steps_SRC, weights, strict=True)]
         _foreach._foreach_add_([local(each) for each in weights], steps, alpha=-rate)
 
 

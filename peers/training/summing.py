@@ -27,6 +27,23 @@ def summing_forward(layer: Any) -> Callable[[Tensor], Tensor]:
     return forward
 
 
+def bf16_embeddings(layer: Any, inputs: tuple[Tensor, ...], rows: Tensor) -> Tensor:
+    """A forward hook. The residual stream takes the type of the embeddings, and so moves half the bytes."""
+    sum_OI, ids = layer.weight.grad, inputs[0].flatten()
+
+    def add(of_rows: Tensor) -> None:
+        of_rows = of_rows.flatten(0, -2)
+        sum_OI.index_add_(
+            0, ids, of_rows if layer.padding_idx is None else of_rows * (ids != layer.padding_idx)[:, None]
+        )
+
+    # Subclasses scale their rows, and a sum in bfloat16 would lose the terms of a frequent token.
+    if type(layer) is nn.Embedding and sum_OI is not None and sum_OI.dtype == torch.float32:
+        rows = rows.detach().requires_grad_()
+        rows.register_hook(add)  # pyright: ignore[reportUnknownMemberType]
+    return rows.bfloat16()
+
+
 class _Product(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, inputs: Tensor, weight_OI: Tensor, sum_OI: Tensor) -> Tensor:

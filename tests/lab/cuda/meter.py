@@ -117,6 +117,8 @@ def _operands(name: str, args: Any, read: list[Tensor], written: list[Tensor]) -
         return 2 * written
     if name == "logsumexp":  # ATen makes it of amax, sub, exp_ and sum
         return 6 * read + written
+    if name == "index_add_":  # reads the terms, and reads and writes as many rows
+        return 3 * read[-1:]
     if name == "scatter_add_":
         return read[1:]
     if name in ("copy_", "zero_", "fill_") or name.endswith("_like") or name.startswith("new_"):

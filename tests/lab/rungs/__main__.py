@@ -19,7 +19,7 @@ from benchmarks.harness import fingerprint
 from benchmarks.scaling.continued_task import fetch_fortunes
 from tests.lab.rungs.cases import OPEN_MODEL, Case, cases
 from tests.lab.rungs.products import quick_bfloat16
-from tests.lab.rungs.trainers import CONTROL, Way, bases_of, held_out_loss, idle_updates
+from tests.lab.rungs.trainers import CONTROL, RESIDUAL, Way, bases_of, held_out_loss, idle_updates
 from tests.summary import write_summary
 
 BAR = 0.95
@@ -74,8 +74,8 @@ def _faults(found: dict[str, Any]) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path)
-    parser.add_argument("--cases", nargs="+", choices=NAMES, default=NAMES)
-    parser.add_argument("--rungs", nargs="*", choices=_RUNGS, default=_RUNGS)
+    parser.add_argument("--cases", nargs="+", choices=(*NAMES, "deep", "deep-open"), default=NAMES)
+    parser.add_argument("--rungs", nargs="*", choices=(*_RUNGS, RESIDUAL), default=_RUNGS)
     options, machine = parser.parse_args(), fingerprint()
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as scratch:

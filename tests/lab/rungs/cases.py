@@ -22,6 +22,7 @@ from swarm.charter.manifest import Nesterov, Recipe, Training
 from swarm.vector.grid import Vector
 
 OPEN_MODEL = "EleutherAI/pythia-14m"
+_DEEP_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _LLAMA = {
     "model_type": "llama",
     "vocab_size": 256,
@@ -75,15 +76,14 @@ class Case:
 
 def cases(texts: Mapping[str, Sequence[str]]) -> dict[str, Callable[[], Case]]:
     """The cases by their short names. `texts` has English and German documents."""
-    config_json = json.dumps(_LLAMA)
-    start = _start(config_json, flat(build(config_json)), texts["english"], lambda text: [*text.encode(), 0])
     training = Training(inner_steps=60, batch_size=8, sequence_length=64, inner_lr=2e-3, recipe=_RECIPE)
 
-    def fresh(name: str, training: Training, micro_batch: int) -> Case:
+    def fresh(name: str, training: Training, micro_batch: int, **changes: int) -> Case:
+        config_json = json.dumps(_LLAMA | changes)
         return Case(
             name=name,
             model="llama",
-            start=start,
+            start=_start(config_json, flat(build(config_json)), texts["english"], lambda text: [*text.encode(), 0]),
             training=training,
             outer=SHORT,
             rounds=6,
@@ -93,26 +93,29 @@ def cases(texts: Mapping[str, Sequence[str]]) -> dict[str, Callable[[], Case]]:
 
     many = replace(training, inner_steps=10, batch_size=64, sequence_length=32)
     muon = replace(training, inner_steps=40, inner_lr=7e-3, recipe=replace(_RECIPE, optimizer="muon"))
+    deep = {"num_hidden_layers": 24, "hidden_size": 64, "intermediate_size": 192, "num_attention_heads": 2}
     return {
         "scratch": lambda: fresh("from scratch, AdamW", training, 8),
-        "open": lambda: _from_open_weights(texts["german"]),
+        "open": lambda: _from_open_weights("from open weights at 3e-5", OPEN_MODEL, texts["german"], 4),
         "micro": lambda: fresh("64 micro-batches a step", many, 1),
         "muon": lambda: fresh("from scratch, Muon", muon, 8),
+        "deep": lambda: fresh("24 layers from scratch, Muon", muon, 8, **deep),
+        "deep-open": lambda: _from_open_weights("30 layers from open weights", _DEEP_MODEL, texts["german"], 2),
     }
 
 
-def _from_open_weights(documents: Sequence[str]) -> Case:
-    folder = resolve(OPEN_MODEL).folder
+def _from_open_weights(name: str, model: str, documents: Sequence[str], rounds: int) -> Case:
+    folder = resolve(model).folder
     tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
     config_json, base_N = (folder / "config.json").read_text(encoding="utf-8"), flat(load_model(folder))
     recipe = replace(_RECIPE, warmup_steps=4)
     return Case(
-        name="from open weights at 3e-5",
-        model=OPEN_MODEL,
+        name=name,
+        model=model,
         start=_start(config_json, base_N, documents[:2000], lambda text: [*tokenizer.encode(text).ids, 0]),
         training=Training(inner_steps=10, batch_size=4, sequence_length=64, inner_lr=3e-5, recipe=recipe),
         outer=PRETRAINED,
-        rounds=4,
+        rounds=rounds,
         micro_batch=4,
         held_out_tokens=4096,
     )

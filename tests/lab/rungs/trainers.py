@@ -13,6 +13,7 @@ from peers.models.model import build
 from peers.models.weights import around
 from peers.training.learning_rate import share_at
 from peers.training.step import InnerStep, StepOptions, model_for
+from peers.training.summing import bf16_embeddings
 from swarm.chain.run import outer_rule
 from swarm.node.training.messages import Base
 from swarm.vector.grid import Vector
@@ -21,7 +22,9 @@ from tests.unit.diloco.fake_node import FakeNode, Script, rounds
 
 CONTROL = "plain bf16"
 """The float32 rung's code with bfloat16 matrices: no correction, and torch's own optimizer."""
-Way = Rung | Literal["plain bf16"]
+RESIDUAL = "bf16 residual"
+"""The float32 rung with the residual stream of an NVIDIA card's compiled passes. Uncompiled, it is rounded more often."""
+Way = Rung | Literal["plain bf16", "bf16 residual"]
 _DEVICE = Device("cpu", "a CPU that computes in bf16", 2**33, ("bf16", "fp32"))
 _SCORED_TOKENS = 512
 
@@ -98,8 +101,12 @@ def _inner_step(case: Case, way: Way) -> InnerStep:
         rung, model = "float32", build(case.start.config_json)
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16() if parameter.ndim > 1 else parameter.data
+    elif way == RESIDUAL:
+        rung, model = "float32", model_for(case.start.config_json)
     else:
         rung, model = way, model_for(case.start.config_json, rung=way)
     step = InnerStep(model, case.training, _DEVICE, StepOptions(rung=rung, precision="bf16"))
+    if way == RESIDUAL:
+        model.get_input_embeddings().register_forward_hook(bf16_embeddings)
     step.accumulator.setting = (case.micro_batch, step.accumulator.setting[1])
     return step
