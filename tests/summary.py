@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from benchmarks.harness import Machine, to_json
 
@@ -12,6 +13,14 @@ def write_summary(path: Path | None, machine: Machine, command: str, figures: Ma
     """Writes the figures with the commit and the command that give them; nothing without a path."""
     if path is not None:
         path.write_text(to_json({"machine": machine, "command": command, **figures}) + "\n", encoding="utf-8")
+
+
+def report_bars(path: Path | None, result: Mapping[str, Any]) -> int:
+    """Prints a lab's result, writes it if there is a path, and returns the exit code for its bars."""
+    print(text := to_json(result))
+    if path is not None:
+        path.write_text(text + "\n", encoding="utf-8")
+    return 0 if all(result["bars"].values()) else 1
 
 
 @dataclass(frozen=True)

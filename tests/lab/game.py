@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.harness import fingerprint, say, to_json
+from benchmarks.harness import fingerprint, say
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
@@ -27,6 +27,7 @@ from tests.processes.processes import Peer, command_line, descendants, wait_for
 from tests.simulated_device import Card, Machine
 from tests.simulated_device.machine import reserved_bytes
 from tests.simulated_device.smi import Smi
+from tests.summary import report_bars
 
 CARD = Card(memory_bytes=2**26, precisions=())
 WIDE = MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 2}
@@ -122,10 +123,7 @@ def main() -> int:
     result: dict[str, Any] = {"command": "python -m tests.lab.game", "machine": fingerprint()}
     with tempfile.TemporaryDirectory() as scratch:
         result |= measure(Path(scratch))
-    print(text := to_json(result))
-    if options.out:
-        options.out.write_text(text + "\n")
-    return 0 if all(result["bars"].values()) else 1
+    return report_bars(options.out, result)
 
 
 if __name__ == "__main__":

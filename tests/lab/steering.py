@@ -16,13 +16,14 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness import fingerprint, to_json
+from benchmarks.harness import fingerprint
 from swarm import events
 from tests.faulty_owner import RealFault
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.processes.conftest import LOOPBACK
 from tests.processes.processes import Peer, entrance_of, tapestry, wait_for
+from tests.summary import report_bars
 
 LIMIT_S = 1200.0
 KEY = "run-founder.key"
@@ -147,11 +148,7 @@ def main() -> int:
         typed("corpus", "pack", "german", "--out", "packed", "--vocabulary", 1024, "--licence", LICENCES["german"])
         found = typed("found", "run", "--name", "German", "--corpus", "packed", "--open", "--config", "model.json")
         result |= {"parameters": found["parameters"], **play(Story(stack))}
-    text = to_json(result)
-    print(text)
-    if options.out:
-        options.out.write_text(text + "\n")
-    return 0 if all(result["bars"].values()) else 1
+    return report_bars(options.out, result)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.harness import fingerprint, say, to_json
+from benchmarks.harness import fingerprint, say
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
@@ -18,6 +18,7 @@ from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.papers import MODEL, Papers
 from tests.processes.processes import Peer
 from tests.simulated_device import Card, Machine
+from tests.summary import report_bars
 
 DEEP = MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 48}
 TRAINING = Training(inner_steps=1, batch_size=2, sequence_length=16, inner_lr=1e-3)
@@ -74,10 +75,7 @@ def main() -> int:
     result: dict[str, Any] = {"command": "python -m tests.lab.streamed", "machine": fingerprint()}
     with tempfile.TemporaryDirectory() as scratch:
         result |= train_on_a_small_card(Path(scratch), options.rounds)
-    print(text := to_json(result))
-    if options.out:
-        options.out.write_text(text + "\n")
-    return 0 if all(result["bars"].values()) else 1
+    return report_bars(options.out, result)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 import psutil
 
-from benchmarks.harness import commit, fingerprint, say, to_json
+from benchmarks.harness import commit, fingerprint, say
 from benchmarks.scaling.continued_task import fetch_fortunes
 from swarm import events
 from swarm.chain import run as chain
@@ -32,6 +32,7 @@ from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL
 from tests.processes.processes import Peer, Running, descendants, digests_of, done, entrance_of, wait_for
 from tests.processes.test_cluster import EXAMPLE
+from tests.summary import report_bars
 
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES", "rome": "IT"}
 MESHES = {"berlin": (2, 1), "paris": (1, 2), "madrid": (2, 2)}
@@ -273,10 +274,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
         write_inputs()
         result |= parts[options.part]()
-    print(text := to_json(result))
-    if options.out:
-        options.out.write_text(text + "\n")
-    return 0 if all(result["bars"].values()) else 1
+    return report_bars(options.out, result)
 
 
 if __name__ == "__main__":

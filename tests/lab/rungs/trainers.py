@@ -23,7 +23,7 @@ from tests.unit.diloco.fake_node import FakeNode, Script, rounds
 CONTROL = "plain bf16"
 """The float32 rung's code with bfloat16 matrices: no correction, and torch's own optimizer."""
 RESIDUAL = "bf16 residual"
-"""The float32 rung with the residual stream of an NVIDIA card's compiled passes. Uncompiled, it is rounded more often."""
+"""The float32 rung with the residual stream of an NVIDIA card's compiled passes. Here it is rounded more often."""
 Way = Rung | Literal["plain bf16", "bf16 residual"]
 _DEVICE = Device("cpu", "a CPU that computes in bf16", 2**33, ("bf16", "fp32"))
 _SCORED_TOKENS = 512
