@@ -265,7 +265,7 @@ class Updater:
         whole_norm = whole(nn.utils.get_total_norm([each.grad for each in parameters]))
         self._is_finite = is_finite = (loss.isfinite() & whole_norm.isfinite()).detach()
         most = self._training.recipe.max_grad_norm
-        # Clipping mostly multiplies every gradient by 1. To know that, a GPU would wait, and a fake tensor has no value.
+        # Clipping often multiplies by 1. To know that, a GPU would have to wait, and a fake tensor has no value.
         is_known = whole_norm.is_cpu and type(whole_norm) is Tensor
         if most and not (is_known and most / (whole_norm + 1e-6) >= 1):
             nn.utils.clip_grads_with_norm_(parameters, most, whole_norm)

@@ -1,7 +1,8 @@
 """Linear layers whose backward product adds straight into the weight's gradient, as Megatron-LM's do.
 
 For each micro-batch, autocast and autograd move 24 bytes to cast a float32 weight and to add up its gradient. Here
-weights are cast once a batch, and only sums are rounded. Only cuBLAS is known to have such a product.
+weights are cast once a batch, and only sums are rounded. Only cuBLAS is known to have such a product. Embeddings
+add into their gradient in the same way.
 
 Shapes: a matrix has O rows of I weights.
 """

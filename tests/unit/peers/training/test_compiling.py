@@ -247,6 +247,25 @@ def test_a_layer_that_the_loss_does_not_reach_keeps_its_weights(summing_step: An
     assert indexer.weight.grad is None and torch.equal(indexer.weight, before)
 
 
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text", "gpt_neox"])
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_a_bf16_residual_stream_gives_the_embeddings_their_gradient(
+    summing_step: Any, kind: str, is_tied: bool
+) -> None:
+    model, types = (
+        model_with(model_type=kind, num_key_value_heads=2, pad_token_id=3, tie_word_embeddings=is_tied),
+        set(),
+    )
+    tokens_BL = torch.randint(8, (4, 9), generator=torch.Generator().manual_seed(0))  # with repeats and padding
+    step, weight = summing_step(model), model.get_input_embeddings().weight
+    outcome(causal_loss, model, tokens_BL)
+    wanted = weight.grad
+    with model.get_decoder().layers[-1].register_forward_pre_hook(lambda _, inputs: types.add(inputs[0].dtype)):
+        step.accumulator.backward(tokens_BL)
+    assert types == {torch.bfloat16} and (weight.grad - wanted).norm() < 0.03 * wanted.norm()
+    assert model.get_input_embeddings()(tokens_BL).dtype == torch.float32, "held-out text is scored as before"
+
+
 def test_sums_begin_anew_after_a_step_an_audit_and_a_failed_pass(summing_step: Any) -> None:
     step = summing_step(model := model_with(tie_word_embeddings=True))
     step(tokens_BL := torch.randint(256, (4, 9)))
