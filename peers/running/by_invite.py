@@ -42,7 +42,6 @@ from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
 
-_TOO_SLOW = "is probably too slow for this run"
 _FAST_BPS = 1e9
 """A short trial cannot measure links faster than this."""
 _LEAST_BPS = 8_000.0
@@ -53,15 +52,16 @@ _MOST_LISTED = 12
 """Most jurisdictions that an error message lists."""
 
 
-def summary(options: Options, charter: Charter, found: Found, planned: Planned) -> list[str]:
-    """The run, this machine's use, its text and a month's cost, each within 80 columns."""
+def summary(options: Options, charter: Charter, found: Found, planned: Planned) -> tuple[list[str], bool]:
+    """The run, this machine's use, its text and a month's cost, each within 80 columns; and whether it can help."""
     model, needs, (place, round_s) = charter.model, planned.needs(charter), _place(charter, found, planned)
     what = f" {'adapts' if model.is_adapter else 'trains'} a model of {in_words(model.all_parameters)} parameters"
     if download_bytes := _download_bytes(model, planned):
         what += f" from {'Hugging Face' if Hub(model.origin).named else 'other peers'}"
     elif found.peers:
         what += f", on {counted(found.peers, 'machine')}"
-    use = f"Your {'GPU' if planned.choices.on_accelerator else 'CPU'} {_verdict(charter, found, planned)}"
+    verdict, is_fast_enough = _verdict(charter, found, planned)
+    use = f"Your {'GPU' if planned.choices.on_accelerator else 'CPU'} {verdict}"
     text = "Your text stays here. Updates leave, and can reveal something about it."
     if options.takes_corpora:
         text = "It trains on text that the run brings, and on none of yours."
@@ -82,27 +82,24 @@ def summary(options: Options, charter: Charter, found: Found, planned: Planned) 
         cost = f"A month: electricity, {traffic} of traffic, {writes} of writes"
         disk_bytes += days * day.growth_bytes
     use += f". It takes {in_bytes(needs.memory_bytes)} of memory."
-    return [
-        f'"{clipped(charter.run.name, 76 - len(what))}"{what}.',
-        use,
-        text,
-        f"{cost}, {in_bytes(disk_bytes)} of disk.",
-    ]
+    run = f'"{clipped(charter.run.name, 76 - len(what))}"{what}.'
+    is_of_use = is_fast_enough or options.no_trainer or options.cluster is not None
+    return [run, use, text, f"{cost}, {in_bytes(disk_bytes)} of disk."], is_of_use
 
 
-def _verdict(charter: Charter, found: Found, planned: Planned) -> str:
-    """Judges by the speeds that `found` plans with, since nothing has been trained here yet."""
+def _verdict(charter: Charter, found: Found, planned: Planned) -> tuple[str, bool]:
+    """In words, and whether the machine is fast enough. It has not trained yet, so `found`'s speeds are assumed."""
     training, choices = charter.training, planned.choices
     tflops = choices.ranks * (GPU_TFLOPS if choices.on_accelerator else CPU_TFLOPS * choices.threads_of_rank)
     tokens = training.batch_size * training.sequence_length
     step_s = 6 * charter.model.all_parameters * tokens / (tflops * 1e12)
     if 0 < (most_missed(Run(charter)) - 1) * training.round_seconds < step_s:
-        return _TOO_SLOW
+        return "is probably too slow for this run", False
     if choices.on_accelerator:
-        return "can help"
+        return "can help", True
     is_behind = 0 < 2 * training.round_seconds < step_s * training.round_steps
     is_behind |= step_s * found.tokens_per_s > 10 * tokens
-    return f"{'adds little' if is_behind else 'can help'}, at {in_percent(tflops / GPU_TFLOPS)} of a GPU's speed"
+    return f"{'adds little' if is_behind else 'can help'}, at {in_percent(tflops / GPU_TFLOPS)} of a GPU's speed", True
 
 
 def estimate_lines(options: Options, charter: Charter, found: Found, device: Device, planned: Planned) -> Sequence[str]:
@@ -220,7 +217,8 @@ def enter(
     for line in estimate_lines(options, charter, found, device, plan):
         screen.detail(line)
     consent.tell(charter, plan, screen)
-    lines = [*summary(options, charter, found, plan), consent.public_line(options, found.peer_id, country)]
+    lines, is_of_use = summary(options, charter, found, plan)
+    lines.append(consent.public_line(options, found.peer_id, country))
     is_known = consent.agreement(options, screen).exists() and not (screen.is_detailed or options.name)
     for line in lines[:1] if is_known else lines:
         screen.say(line)
@@ -228,7 +226,7 @@ def enter(
         screen.reach = found.reachable.how
         if found.reachable.how == "direct":
             node = msgspec.structs.replace(node, seen_host=found.reachable.host)
-    consent.ask(options, charter, plan, screen, is_of_use=_TOO_SLOW not in lines[1])
+    consent.ask(options, charter, plan, screen, is_of_use=is_of_use)
     replace_file(options.folder / INVITE_NAME, [_invite(options).encode()])
     if country:
         (options.folder / _KEPT).write_text(f"{country}\n")

@@ -140,10 +140,11 @@ def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batc
     change, found = msgspec.structs.replace, Found(peer_id=PEER.peer_id, peers=50, tokens_per_s=1500.0)
     training = change(CHARTER.training, batch_size=batch, sequence_length=2048)
     charter = change(CHARTER, training=training, run=change(CHARTER.run, name="長" * 60))
-    always, night, capped = (
+    (always, is_of_use), (night, _), (capped, _), (_, helps_as_auxiliary) = (
         summary(options, charter, found, described(gpu_gb, 64))
-        for options in (Options(), Options(hours="22-7"), Options(monthly_gb=500))
+        for options in (Options(), Options(hours="22-7"), Options(monthly_gb=500), Options(no_trainer=True))
     )
+    assert is_of_use == (verdict != "too slow") and helps_as_auxiliary
     assert verdict in always[1] and max(map(cell_len, always)) < 80 and "500 GB of traffic" in capped[3]
     assert float(night[3].split()[3]) == pytest.approx(float(always[3].split()[3]) * 9 / 24, abs=0.1)
 
