@@ -1,6 +1,9 @@
-"""Makes strangers' text safe to show in a terminal or on a page."""
+"""Makes strangers' text safe to show in a terminal or on a page, and printed commands safe to paste."""
 
+import os
 import re
+import shlex
+from pathlib import PurePath
 
 SPELLING = re.compile(
     "[\u00a0\u2000-\u200a\u202f\u3000]"  # spaces of French, Mongolian and Japanese
@@ -22,3 +25,19 @@ def printable(text: str) -> str:
     if is_printable(text):
         return text
     return "".join(char if is_printable(char) else "?" for char in text)
+
+
+def one_line(text: str) -> str:
+    """Joins the lines of a message. Other spaces stay as they are, since they may belong to a path."""
+    return " ".join(filter(None, map(str.strip, text.replace("\t", " ").splitlines())))
+
+
+def shell_word(value: str | PurePath) -> str:
+    """A name or a path for a printed command: after pasting, the program gets that very name or path."""
+    word = str(value)
+    if isinstance(value, PurePath) and word.startswith(("-", "~", "=")):  # an option, a home, or a program to zsh
+        word = f"./{word}"
+    if is_printable(word):
+        return shlex.quote(word)
+    # `printable` would make another path of it. Bash and zsh read these escapes.
+    return "$'" + re.sub(rb"[^\w./-]", lambda byte: b"\\%03o" % ord(byte[0]), os.fsencode(word)).decode() + "'"

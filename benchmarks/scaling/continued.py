@@ -6,7 +6,6 @@ forgets no more than the swarm. `continued_task.py` has the model and the texts.
 
 import asyncio
 import math
-import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from statistics import mean
@@ -36,6 +35,7 @@ from peers.machine.device import Choice
 from peers.models.locate import resolve
 from swarm.charter.manifest import Charter
 from swarm.errors import UsageError
+from swarm.printable import shell_word
 
 PEERS, SEEDS, LANGUAGE = (1, 8), (1,), "id"
 """By default. The recipe was chosen on German fortunes with seed 0, so it is judged on others."""
@@ -83,7 +83,7 @@ def run(
         seed=(seeds, SEEDS),
     )
     return report.Document(
-        **setting.described(device, pool, seeds, [f"--adopt {shlex.quote(model)}", *chosen]),
+        **setting.described(device, pool, seeds, [f"--adopt {shell_word(model)}", *chosen]),
         machine=machine,
         model=located.origin or located.folder.name,
         vocabulary=vocabulary,

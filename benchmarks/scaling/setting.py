@@ -31,6 +31,7 @@ from peers.founding.recipe import rounded, step_seconds
 from peers.machine.device import Choice, Device, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
 from swarm.errors import DataError, UsageError
+from swarm.printable import shell_word
 
 DEFAULTS, RELEASE_0_9, RELEASE_0_8, CEILING = "defaults", "0.9", "0.8", "averaged in every step"
 PUBLIC, MISSING, UNEQUAL, NIGHTS = "public run's rounds", "a third missing", "speeds 1 to 10", "1 by day, 50 by night"
@@ -281,7 +282,10 @@ def options(size: str | None, on: Choice | None, **repeated: tuple[Sequence[obje
         + [f"--device {on}"] * bool(on)
     )
     return words + [
-        f"--{name} {one}" for name, (given, usual) in repeated.items() if tuple(given) != usual for one in given
+        f"--{name} {shell_word(str(one))}"
+        for name, (given, usual) in repeated.items()
+        if tuple(given) != usual
+        for one in given
     ]
 
 

@@ -6,7 +6,6 @@ The result is the options of an ordinary `join`. At later starts they follow fro
 import asyncio
 import hashlib
 import re
-import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -50,6 +49,7 @@ from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from swarm.printable import shell_word
 from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
@@ -144,11 +144,11 @@ class _Enrolment:
         """Writes the rules behind a summary. Returns the command that shows them."""
         path = self._options.folder / _SHOWN_NAME
         files.write(path, charter)
-        words, folder = ["tapestry", "charter", "show", str(path)], path.with_suffix("")
+        line, folder = f"tapestry charter show {shell_word(path)}", path.with_suffix("")
         for data in documents:
             folder.mkdir(exist_ok=True)
             write_document(folder / f"{digest_of(data)}.json", data, CharterError)
-        return shlex.join([*words, "--documents", str(folder)] if documents else words)
+        return f"{line} --documents {shell_word(folder)}" if documents else line
 
     def _check_usable(self, charter: Charter, bound: Restrictions) -> None:
         """After the last signature, the others could no longer go on without a member that cannot train."""

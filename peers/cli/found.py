@@ -1,7 +1,6 @@
 """`tapestry found`: begins a run in one command."""
 
 import math
-import shlex
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
@@ -27,6 +26,7 @@ from swarm.charter.signing import run_id, sign_charter
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
+from swarm.printable import shell_word
 
 _MEMBER = "founder"
 _members, _page = partial(option, "Several members"), partial(option, "Public page")
@@ -211,7 +211,7 @@ def found(
             if identity is None:
                 founder.save(key)
         hidden.rename(folder)
-    following = shlex.join(["tapestry", "bootstrap", "--stay", "--charter", str(folder / "charter.toml")])
+    following = f"tapestry bootstrap --stay --charter {shell_word(folder / CHARTER_NAME)}"
     recipe, recipe_lines = (own_model.report if is_own_model else summary.report)(
         members.with_planned_tokens(charter, options), options
     )

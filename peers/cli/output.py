@@ -22,7 +22,7 @@ from typer.exceptions import Abort, TyperException
 
 from peers.terminal.wrapping import wrapped
 from swarm.errors import TapestryError, UsageError
-from swarm.printable import printable
+from swarm.printable import one_line, printable
 
 _PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
 """A word that may be a part of an invite, also behind `--option=`."""
@@ -137,5 +137,5 @@ def say(text: str) -> None:
 
 
 def _fail(cause: str, code: int) -> NoReturn:
-    say(f"tapestry: {' '.join(cause.split())}")
+    say(f"tapestry: {one_line(cause)}")
     sys.exit(code)

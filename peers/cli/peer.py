@@ -1,7 +1,6 @@
 """`tapestry join` and `tapestry peer`: the same peer, with a volunteer's screen or with an operator's."""
 
 import inspect
-import shlex
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
@@ -10,6 +9,7 @@ from peers.cli.output import show
 from peers.running.options import Options
 from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import outlasting_output
+from swarm.printable import shell_word
 
 if TYPE_CHECKING:
     from peers.running.screen import Screen
@@ -57,7 +57,7 @@ def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -
 
     screen.is_gateway = options.cluster is not None
     if options.invite:
-        key = shlex.quote(str(options.member_key or "KEY"))
+        key = shell_word(options.member_key or "KEY")
         screen.how_to_sign = f"tapestry run sign {encode(decode_any(options.invite))} --identity {key}"
     with nullcontext() if options.metrics is None else Metrics(parse_endpoint(options.metrics)) as metrics:
         exported = run(options, screen, (totals.see, screen.see, *([metrics.see] if metrics else [])))

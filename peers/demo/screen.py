@@ -8,12 +8,12 @@ import msgspec
 from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Column, Table
-from rich.text import Text
 
 from peers.demo.findings import average, fate
 from peers.demo.peer import Peer
 from peers.demo.result import Result
 from peers.running.messages import sentences
+from peers.terminal.wrapping import print_line
 from swarm import events
 
 _PHASES: dict[type, str] = {
@@ -45,7 +45,7 @@ class Screen:
         self._live.stop()
 
     def say(self, text: str) -> None:
-        self._console.print(Text(text), soft_wrap=True)
+        print_line(self._console, text)
 
     def tell(self, peer: Peer, event: events.AnyEvent, *, speaks_for_all: bool) -> None:
         """Says a notable event in the words of `tapestry peer`. All peers report those of the run: one is enough."""

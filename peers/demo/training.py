@@ -24,6 +24,7 @@ from swarm import events
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import pause_s, process_s
 from swarm.errors import TapestryError
+from swarm.printable import shell_word
 
 _LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 _POLL_S = 0.1
@@ -108,7 +109,7 @@ class SharedRounds:
         if self.steering is None and front >= settings.steer_after_round:
             key = self._consortium.key(f"member-{self._consortium.members[0].name}")
             rate = round(_STEERED_SHARE * settings.terms.inner_lr, 6)
-            line = f"tapestry run set INVITE --identity {key.name} --inner-lr {rate}"
+            line = f"tapestry run set INVITE --identity {shell_word(key.name)} --inner-lr {rate}"
             self.steering = Steering(command=line, inner_lr=rate)
             say(f"round {front}: a founder types `{line}`")
             self._run_set = self._commands.start("run", "set", self._invite, "--identity", key, "--inner-lr", rate)

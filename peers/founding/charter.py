@@ -27,6 +27,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.compat.charters import without_older_peers
 from swarm.errors import CharterError, UsageError
+from swarm.printable import shell_word
 
 if TYPE_CHECKING:
     from peers.models.model import Say
@@ -271,7 +272,7 @@ def _model(options: RunOptions) -> manifest.Model:
             if other.tokenizer != packed.tokenizer:
                 raise UsageError(
                     f"{folder} has other tokens than {corpora[0]}: pack its text again, with "
-                    f"`tapestry corpus pack --tokenizer {corpora[0] / TOKENIZER_FOLDER}`"
+                    f"`tapestry corpus pack --tokenizer {shell_word(corpora[0] / TOKENIZER_FOLDER)}`"
                 )
         tokenizer_digest = packed.tokenizer
         if adopt is None:

@@ -24,7 +24,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.model import SHARES_BIAS, text_config
 from swarm.corpora.model_files import digest_over
 from swarm.errors import ModelError, UsageError
-from swarm.printable import printable
+from swarm.printable import printable, shell_word
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -135,7 +135,8 @@ def first_weights(
     # Before gigabytes are downloaded.
     if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
         raise UsageError(
-            f"the corpora have other tokens than {typed}: pack their text with `corpus pack --tokenizer {typed}`"
+            f"the corpora have other tokens than {typed}: pack their text with "
+            f"`tapestry corpus pack --tokenizer {shell_word(typed)}`"
         )
     given, tokenizer_digest = ({}, "") if chat_template is None else given_template(typed, chat_template)
     found = locate.resolve(typed)

@@ -25,6 +25,7 @@ from peers.data.shards.pieces import Parts, TextFile, Told
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
 from swarm.errors import DataError, UsageError
+from swarm.printable import shell_word
 from swarm.sovereignty.files.data_folder import ABOUT_DATA, HIDDEN, LeftOut, card_word, causes, unknown_format
 from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.files.patterns import Patterns
@@ -256,7 +257,9 @@ class HubText:
             # Looking only now saves plain text a second download of its first rows.
             if has_conversations_in(io.BufferedReader(HubFile(self.dataset, entry.path, entry.size, progress)), file):
                 raise ConversationsError(file.name, partial(self._rows, entry, file)) from None
-            raise DataError(f"{error.lack}: name the one with the text, as in --field {error.likely}") from None
+            raise DataError(
+                f"{error.lack}: name the one with the text, as in --field {shell_word(error.likely)}"
+            ) from None
         progress(remote.untold_bytes)
 
     def _rows(self, entry: RepoFile, file: DataFile, progress: Told, remarks: Remarks | None) -> Iterator[Row]:

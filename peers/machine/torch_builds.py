@@ -4,11 +4,12 @@ Reads torch's files and imports no torch, which takes seconds.
 """
 
 import re
-import shlex
 import sys
 from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
+
+from swarm.printable import shell_word
 
 TORCH = "2.13.0"
 """The version in constraints.txt. Other versions come in other builds."""
@@ -32,7 +33,7 @@ def installed() -> dict[str, str]:
 
 def command(build: str) -> str:
     """The shell command that puts this build in place of the installed one, in this Python's environment."""
-    python = shlex.quote(sys.executable)
+    python = shell_word(sys.executable)
     if find_spec("pip") is None:  # uv makes environments without pip
         install, uninstall = f"uv pip install --python {python}", f"uv pip uninstall --python {python}"
     else:

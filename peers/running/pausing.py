@@ -1,7 +1,6 @@
 """When a peer rests: outside its `--hours`, or after `tapestry pause`, which leaves a file in its state folder."""
 
 import re
-import shlex
 import unicodedata
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from swarm.errors import StateError, UsageError
+from swarm.printable import shell_word
 from swarm.storage.disk import replace_file
 
 _TIME = r"(\d{1,2})(?:[:.h]?(\d\d))?\s*(?:([ap])\.?m\.?|h)?"
@@ -68,7 +68,7 @@ def _time(hour: str, minute: str | None, half: str | None) -> time:
 
 def command(word: str, state: Path | None) -> str:
     """The command line that reaches a peer from any folder. `state` is None for a default state folder."""
-    return f"tapestry {word}" + ("" if state is None else f" --state {shlex.quote(str(state.absolute()))}")
+    return f"tapestry {word}" + ("" if state is None else f" --state {shell_word(state.absolute())}")
 
 
 def pause(state: Path) -> None:

@@ -107,7 +107,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         consent.remember_name(state, options.name)  # only now has the volunteer agreed
         if cap is not None:
             screen.say(f"traffic in the last 31 days: {in_bytes(cap.used_bytes())} of {in_bytes(cap.monthly_bytes)}")
-        if options.state and options.invited:  # the live lines would break so long a command
+        if options.state and (options.invited or screen.console.is_terminal):  # live lines break so long a command
             screen.say(screen.how_to_stop, "dim")
         is_compared = charter.exists()
         if text is not None:

@@ -22,7 +22,7 @@ from peers.running import messages
 from peers.running.messages import activity, as_seen_by, how_to_stop, sentences
 from peers.running.totals import Totals
 from peers.terminal.figures import in_bytes
-from peers.terminal.wrapping import wrapped
+from peers.terminal.wrapping import print_line
 from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.printable import printable
@@ -135,8 +135,7 @@ class Screen:
         self._live.stop()
 
     def say(self, text: str, style: str = "") -> None:
-        """Prints neither markup nor control characters, since the text may quote other peers."""
-        self.console.print(Text(wrapped(printable(text), self.console.file), style), soft_wrap=True)
+        print_line(self.console, text, style)
 
     def detail(self, text: str, style: str = "") -> None:
         if self.is_detailed:

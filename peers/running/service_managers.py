@@ -18,6 +18,7 @@ from platformdirs.unix import Unix
 
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError
+from swarm.printable import shell_word
 
 RESTART_S = 10
 START_AGAIN = os.EX_TEMPFAIL
@@ -164,4 +165,4 @@ def _failure(*command: str) -> str:
 
 def _call(*command: str) -> None:
     if failure := _failure(*command):
-        raise StateError(f"`{' '.join(command)}` has failed: {failure}")
+        raise StateError(f"`{' '.join(map(shell_word, command))}` has failed: {failure}")

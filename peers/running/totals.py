@@ -1,6 +1,5 @@
 """Sums up a peer's events: the state that it has reached, and its work over all its starts."""
 
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ import msgspec
 from peers.terminal.figures import counted
 from swarm import events
 from swarm.errors import StateError
+from swarm.printable import shell_word
 from swarm.storage.disk import replace_file
 from swarm.storage.store import snapshot_rounds
 
@@ -93,5 +93,5 @@ def what_is_left(state: Path, round_number: int, exported: Path | None) -> str:
     if exported is None and not snapshot_rounds(state):
         return f"ended before there was a Shared Base in {state}"
     round_number = round_number or max(snapshot_rounds(state), default=0)  # a peer that only rested has told no round
-    unexported = f"in {state}; `tapestry export {shlex.quote(str(state))} --out model` writes it for transformers"
+    unexported = f"in {state}; `tapestry export {shell_word(state)} --out model` writes it for transformers"
     return f"Shared Base of round {round_number}: {exported or unexported}"

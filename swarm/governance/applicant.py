@@ -27,6 +27,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.invite import Invitation
 from swarm.net.server import ASK_EVERY_S
+from swarm.printable import shell_word
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 
@@ -129,7 +130,7 @@ class Applicant:
         name = self.invitation.name
         remedy = "ask a member for a new one, from `tapestry run invite`"
         if self._genesis is None:
-            remedy = f"ask the founder for a new one, from `tapestry bootstrap --reinvite {name}`"
+            remedy = f"ask the founder for a new one, from `tapestry bootstrap --reinvite {shell_word(name)}`"
         if refusal == USED:
             remedy = f"if that was you, give the same --state or --member-key. If not, warn the others, and {remedy}"
         return CharterError(refusal.reason if refusal.code == "shared_key" else f"{refusal.reason}: {remedy}")

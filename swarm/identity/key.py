@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from swarm.errors import IdentityError, UsageError
 from swarm.identity.peer_id import PeerId, peer_id_of, pre_authentication, signed_bytes
+from swarm.printable import shell_word
 
 _PREFIX = bytes((0x08, 0x01, 0x12, 0x40))
 _SEED_BYTES = 32
@@ -68,7 +69,7 @@ class Identity:
         if key.public_key().public_bytes_raw() != pair[_SEED_BYTES:]:
             raise IdentityError(f"{path} is damaged: its public key does not belong to its private key")
         if status.st_mode & _OTHERS:  # last, so that nobody is told to hide a file that is no key
-            raise IdentityError(f"others can read the key file {path}: run `chmod 600 {path}`")
+            raise IdentityError(f"others can read the key file {path}: run `chmod 600 {shell_word(path)}`")
         return cls(key)
 
     @classmethod

@@ -23,6 +23,7 @@ import blake3
 
 from swarm.clock import WallClock
 from swarm.errors import StateError, disk_errors
+from swarm.printable import shell_word
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, to_the_millisecond
 from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
@@ -249,9 +250,8 @@ class _Log:
             entry = whole(line)
             if entry is not None:
                 if entry.n != self.edge.size:
-                    raise StateError(
-                        f"the ledger {self._path} was edited or is damaged: see `tapestry audit verify {self._path}`"
-                    )
+                    command = f"tapestry audit verify {shell_word(self._path)}"
+                    raise StateError(f"the ledger {self._path} was edited or is damaged: see `{command}`")
                 self.tree.add(self.edge.append(event_of(entry).leaf()))
                 self.last = entry
             if not taken % _LINES_AT_ONCE:

@@ -1,7 +1,6 @@
 """`tapestry bootstrap`: the well-known address of a run."""
 
 import asyncio
-import shlex
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
@@ -27,6 +26,7 @@ from swarm.identity.key import Identity
 from swarm.node.lifecycle import paths
 from swarm.node.lifecycle.signals import outlasting_output
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.printable import shell_word
 from swarm.storage.disk import replace_file
 
 if TYPE_CHECKING:
@@ -231,7 +231,7 @@ def bootstrap(
         second = f"a second server joins with: tapestry bootstrap --stay --join {invite}\n" if is_peer else ""
         text = (
             f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
-            f"the run's public page: tapestry page {shlex.quote(str(shown))} --serve 8471\n"
+            f"the run's public page: tapestry page {shell_word(shown)} --serve 8471\n"
             f"{second}others take part with this line:\n{way_in}"
         )
         if was_draft:  # the invitations were this command's result

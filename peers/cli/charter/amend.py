@@ -15,6 +15,7 @@ from swarm.charter.epochs import Rules, amendment_signers
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
+from swarm.printable import shell_word
 
 app = typer.Typer(help="Change the rules of a run that goes on: members admit members, move its end, change limits.")
 
@@ -46,8 +47,8 @@ def new(
     show(
         _document(unsigned, rules) | {"file": str(out)},
         f"epoch {unsigned.amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
-        f"next: {rules.threshold} of {len(rules.voters)} members run `tapestry charter amend sign {out} "
-        f"--charter {charter} --identity KEY`, and one of their peers gets it into its STATE/governance",
+        f"next: {rules.threshold} of {len(rules.voters)} members run `tapestry charter amend sign {shell_word(out)} "
+        f"--charter {shell_word(charter)} --identity KEY`, and one of their peers gets it into its STATE/governance",
         as_json=json,
     )
 

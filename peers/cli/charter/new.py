@@ -15,6 +15,7 @@ from peers.founding.pacing import pacing_in_words
 from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.errors import UsageError
+from swarm.printable import shell_word
 
 
 def new(
@@ -79,7 +80,7 @@ def new(
         f"run {run_id(charter)}\ncharter in {out}, state 0 in {state_file} "
         f"({size})\n{pacing}\n{notes}"
         f"next: {founders.threshold} of {len(founders.keys)} founders run "
-        f"`tapestry charter sign {out} --identity KEY`",
+        f"`tapestry charter sign {shell_word(out)} --identity KEY`",
         as_json=json,
     )
 

@@ -24,6 +24,7 @@ from swarm.compat.charters import rollback_fields
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.printable import shell_word
 
 if TYPE_CHECKING:
     from swarm.chain.position import ChainPosition
@@ -97,8 +98,9 @@ def new(
     show(
         {"file": str(out), **fields_of(document)},
         f"restart of term {document.term} after round {number} in {out}\n"
-        f"next: {needed} of {founders} founders run `tapestry charter restart sign {out} --charter {charter} "
-        "--identity KEY`, and every surviving peer is started again with `tapestry peer --restart`",
+        f"next: {needed} of {founders} founders run `tapestry charter restart sign {shell_word(out)} "
+        f"--charter {shell_word(charter)} --identity KEY`, and every surviving peer is started again with "
+        "`tapestry peer --restart`",
         as_json=json,
     )
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from peers.terminal.figures import in_date_and_time
+from peers.terminal.wrapping import print_line
 from swarm.charter import countries
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov, NoFloor, Quality, RateDecay, Recipe
@@ -62,7 +63,7 @@ def print_charter(signed: SignedCharter, cause: str | None, run: str | None = No
     console.print(table)
     console.print(Text(f"run id {run or run_id(signed.charter)}"))  # outside the table, so that it can be copied whole
     for sentence in warnings(signed.charter):
-        console.print(Text(f"Note: {sentence}.", style="yellow"))
+        print_line(console, f"Note: {sentence}.", "yellow")
 
 
 def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:

@@ -6,7 +6,6 @@ as an open proposal, and into a file for keys that are kept offline.
 
 import asyncio
 import hashlib
-import shlex
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -27,7 +26,7 @@ from swarm.clock import WallClock, unix_s
 from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.printable import printable
+from swarm.printable import printable, shell_word
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run
@@ -189,7 +188,7 @@ async def sign_here(
     others = unsigned_by(signed[0], (each.key for each in signed[0].signatures), rules)
     posted, command = name[:SHORT_ID] if holders else None, f"tapestry run sign {at.invite} --identity KEY"
     by_id = f"tapestry run sign {at.invite} --identity KEY --proposal {posted}"
-    line = f"{command} {shlex.quote(file.name)}" if file else by_id
+    line = f"{command} {shell_word(Path(file.name))}" if file else by_id
     outcome = Outcome({"file": file and str(file), "next": line, "proposal": posted, "not_signed": others})
     needs = f"it needs {counted(missing, 'more signature')}; not signed yet: {some(others)}"
     outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)

@@ -32,7 +32,7 @@ from swarm.corpora.contents import Count, contents_of, digest_of, encode, uncoun
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, UsageError
 from swarm.node.lifecycle.data_cap import DataCap
-from swarm.printable import printable
+from swarm.printable import printable, shell_word
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.disk import disk_errors, replace_file
 
@@ -175,7 +175,7 @@ def point_to_frozen(charter: Path, model: Model, typed: Path | None, state: Path
     if fill(folder, sources, lambda fault: say(f"frozen weights: {fault}")):
         return True
     effect = "peers depend on Hugging Face" if hub.pinned(model.origin) else "peers may wait for them"
-    wanted = model.origin if hub.pinned(model.origin) else f"with the folder of {model.origin}"
+    wanted = shell_word(model.origin) if hub.pinned(model.origin) else f"with the folder of {model.origin}"
     say(f"the frozen weights are not here, so {effect}: give --adopt {wanted}")
     return False
 

@@ -8,17 +8,17 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
-import typer
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
 from peers.cli.long_work import ended_by_signals
-from peers.cli.output import show
+from peers.cli.output import say, show
 from peers.machine.accelerator import Device, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.sandbox_level import Allowed, SandboxChoice, choose_level
 from peers.running.options import sandbox_level
+from peers.terminal.wrapping import print_line
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import Answered, Confined, Doing, FromWorker, Step
 from peers.tools.build.limits import retention
@@ -125,7 +125,7 @@ class Progress:
                 for remark in message.remarks:
                     self._say(remark)
             case Answered():
-                self._say(printable(message.text))
+                self._say(message.text)
             case Step():
                 tenths = 10 * message.step // message.steps
                 loss = "" if message.loss is None else f", loss {message.loss:.3f}"
@@ -140,7 +140,7 @@ class Progress:
                 pass
 
     def _say(self, text: str) -> None:
-        self._console.print(f"{self._title}: {text}", markup=False, highlight=False, soft_wrap=True)
+        print_line(self._console, f"{self._title}: {text}")
 
 
 def choose(
@@ -157,7 +157,7 @@ def choose(
     found = find(device, [build])
     chosen = choose_level(found, devices_to_use(found, devices), allowed, [build], needs_all=bool(devices))
     if chosen.fewer:
-        typer.echo(chosen.fewer, err=True)
+        say(chosen.fewer)
     return chosen, found
 
 
@@ -178,9 +178,9 @@ def run_stages(
             end = run_stage(build, each, partial(tell, progress_of(each.name)), position if in_order else None, *chosen)
         record = end.record
         if end.was_done:
-            console.print(f"{each.name}: done before", highlight=False)
+            print_line(console, f"{each.name}: done before")
             continue
-        console.print(stage_line(end.stage), highlight=False, soft_wrap=True)
+        print_line(console, stage_line(end.stage))
         columns = {"base": "Shared Base", "before": "before", "after": "after"}
         print_scores(console, end.stage.evaluation, columns)
         if end.stage.reasons:
@@ -192,7 +192,7 @@ def run_stages(
 
 def show_judged(judged: Judged, title: str, columns: dict[str, str], *, as_json: bool) -> None:
     console = Console(stderr=as_json)
-    console.print(f"{title}: held-out bits per byte, lower is better", highlight=False)
+    print_line(console, f"{title}: held-out bits per byte, lower is better")
     print_scores(console, judged.evaluation, columns)
     document = {
         **msgspec.to_builtins(judged.record),

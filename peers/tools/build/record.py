@@ -21,6 +21,7 @@ import msgspec
 from peers.provenance.mark import RECORD_NAME
 from swarm import growing
 from swarm.errors import StateError, UsageError
+from swarm.printable import shell_word
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
 
@@ -286,7 +287,7 @@ def read_record(build: Path) -> BuildRecord:
         raise UsageError(f"build folder {build} does not exist")
     data = read_file(build / RECORD_NAME)
     if data is None:
-        raise StateError(f"{build} holds no {RECORD_NAME}: begin with `tapestry build new {build}`")
+        raise StateError(f"{build} holds no {RECORD_NAME}: begin with `tapestry build new {shell_word(build)}`")
     try:
         version = msgspec.json.decode(data, type=_Versioned).version
         if version != RECORD_VERSION:

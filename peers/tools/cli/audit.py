@@ -14,6 +14,7 @@ from peers.cli.output import JsonFlag, show
 from peers.privacy import extraction as gate
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from swarm.errors import ModelError, StateError, UsageError
+from swarm.printable import shell_word
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.trained import write_artefacts
@@ -116,9 +117,8 @@ def _restart(run: "Run", round_number: int, state: Path) -> dict[str, Any]:
     if mark is None:
         raise StateError(f"the record of round {round_number} in {state} is damaged")
     voters = [word for peer in sorted(mark.electorate.peers) for word in ("--peer", peer)]
-    charter = state / "charter.toml"
-    line = f"tapestry charter restart new {RESTART_FILE} --charter {charter} --state {state} --round {round_number}"
-    command = " ".join((line, *voters))
+    words = RESTART_FILE, "--charter", state / "charter.toml", "--state", state, "--round", str(round_number), *voters
+    command = f"tapestry charter restart new {' '.join(map(shell_word, words))}"
     return {"round": round_number, "record": mark.digest.hex(), "state": str(state), "command": command}
 
 

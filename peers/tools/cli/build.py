@@ -16,6 +16,7 @@ from peers.terminal.option_names import said_with_options
 from swarm.charter import countries
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
+from swarm.printable import shell_word
 from swarm.sovereignty.policy import find_policy, read_policy
 
 if TYPE_CHECKING:
@@ -64,7 +65,8 @@ def new(
         homes = [dataset.residency for dataset in read_policy(found).datasets]
         jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", homes)
     record = begin(build, base, round_number, data, found, member, jurisdiction)
-    text = f"verified: the Shared Base of round {record.base.round}\nnext: `tapestry build run {build} --recipe FILE`"
+    text = f"verified: the Shared Base of round {record.base.round}\n"
+    text += f"next: `tapestry build run {shell_word(build)} --recipe FILE`"
     show(msgspec.to_builtins(record) | console.accounted(record), text, as_json=as_json)
 
 

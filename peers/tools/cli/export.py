@@ -4,7 +4,6 @@ import io
 import math
 import re
 import secrets
-import shlex
 import signal
 import sys
 from dataclasses import asdict
@@ -20,7 +19,7 @@ from peers.machine.scratch import hidden_beside, temporary_folder
 from peers.terminal.figures import in_bytes
 from swarm import events
 from swarm.errors import StateError, UsageError
-from swarm.printable import printable
+from swarm.printable import printable, shell_word
 
 SourceOrModel = Annotated[
     str,
@@ -121,7 +120,7 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     which = "the final model" if ended.is_final else "this peer's newest model"
     told = f"{which}, of round {ended.round}, is verified and written to {folder}"
     if (folder / ADAPTER_NAME).exists():
-        told += f". It is an adapter: `tapestry export {shlex.quote(str(state))} --out DIR` writes the merged model"
+        told += f". It is an adapter: `tapestry export {shell_word(state)} --out DIR` writes the merged model"
     return folder, told
 
 

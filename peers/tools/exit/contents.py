@@ -30,6 +30,7 @@ from peers.tools.exit.manifest import BUILDS_FOLDER, STATE_FOLDER
 from swarm.charter.model import Model
 from swarm.errors import LineageError
 from swarm.node.training.spending import MARK
+from swarm.printable import shell_word
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.receipts import RECEIPTS_NAME
@@ -149,7 +150,7 @@ def build_pieces(build: Path) -> list[Piece]:
     place = f"{BUILDS_FOLDER}/{build.resolve().name}"
     found = [piece for piece in folder_pieces(build, place) if not piece.name.startswith(f"{place}/{WORK_FOLDER}/")]
     if not (build / MODEL_FOLDER / STATEMENT_NAME).is_file():
-        raise LineageError(f"{build} has no statement yet: run `tapestry lineage sign {build}`")
+        raise LineageError(f"{build} has no statement yet: run `tapestry lineage sign {shell_word(build)}`")
     return found
 
 

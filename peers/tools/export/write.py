@@ -3,7 +3,6 @@
 import errno
 import os
 import re
-import shlex
 import shutil
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ from swarm.chain.run import Run
 from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.printable import shell_word
 from swarm.storage.disk import free_bytes, sync_folder
 from swarm.storage.shared_base import set_aside
 
@@ -124,6 +124,6 @@ def export_final(state: Path, say: Callable[[str], None]) -> Path:
                 set_aside(wanted.out)
                 wanted.write(verified, scratch, say)
     except TapestryError as error:
-        line = f"tapestry export {shlex.quote(str(state))} --out DIR"
+        line = f"tapestry export {shell_word(state)} --out DIR"
         raise StateError(f"the run has ended, and `{line}` must write its model: {error}") from None
     return wanted.out

@@ -18,6 +18,7 @@ from peers.terminal.figures import counted, in_bytes, in_date, in_date_and_time,
 from peers.tools.page.figures import Country, Figures, Loss, Peer, Rollback
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.names import SHORT_ID
+from swarm.printable import shell_word
 
 _LOG_FROM = 2.5
 """Losses further apart than this factor get a logarithmic axis, on which their long tail can still be read."""
@@ -277,7 +278,7 @@ Add <code>--name TEXT</code> to be named on this page. <code>tapestry status</co
 least {in_mbit_s(needs.link_bps)}. A smaller GPU or a CPU needs more memory, and is slower.</p>"""
     if figures.install_from:
         before += f"""<p>On Linux, macOS, or Windows with WSL2, install git and <a href="{UV_URL}">uv</a>. Then type:
-</p><pre><code>{_INSTALL}{escape(figures.install_from)}</code></pre>"""
+</p><pre><code>{_INSTALL}{escape(shell_word(figures.install_from))}</code></pre>"""
     else:
         after += " The founder can tell you where to get Tapestry."
     return f"""<section id="join"><h2>{title}</h2>{before}<pre><code>{escape(line)}</code></pre>

@@ -29,6 +29,7 @@ from swarm.net.calls import Caller
 from swarm.node.discovery.charters import ask_charter, verified
 from swarm.node.lifecycle.config import NO_PASSPORT, NodeConfig
 from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.printable import shell_word
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
 from swarm.sovereignty.gate import InForce
@@ -134,9 +135,8 @@ class Credentials:
         if not isinstance(verdict, Admitted):
             why = run.rules.revoked.reason_for(signed)
             if why == LEAVES:
-                raise PassportError(
-                    f"{signed.payload.member} has left the run: `tapestry export {self.config.state}` writes its model"
-                )
+                line = f"tapestry export {shell_word(Path(self.config.state))} --out DIR"
+                raise PassportError(f"{signed.payload.member} has left the run: `{line}` writes its model")
             refusal = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
             raise PassportError(f"{refusal}; the members have banned this peer: {why}" if why else refusal)
         return signed

@@ -24,6 +24,7 @@ from swarm.clock import process_s
 from swarm.errors import NetworkError, PolicyError, TapestryError
 from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.printable import one_line
 from swarm.sandbox import kernel, landlock, levels
 from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
@@ -251,7 +252,7 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
 
 def write_cause(error: TapestryError) -> None:
     """Prints why this process fails, marked so that its parent can tell the cause from what libraries print."""
-    print(CAUSE + " ".join(str(error).split()), file=sys.stderr, flush=True)
+    print(CAUSE + one_line(str(error)), file=sys.stderr, flush=True)
 
 
 def read_cause(stderr: bytes, code: int) -> str:
