@@ -9,8 +9,11 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
+from contextlib import suppress
 from pathlib import Path
 
+import httpx2
 import numpy as np
 from numpy.typing import NDArray
 
@@ -28,6 +31,34 @@ def complete(gguf: Path, prompt: str, count: int) -> str:
     """The greedy text after the prompt: `count` tokens, or those before a stop token. Applies no chat template."""
     printed = _run("llama-completion", gguf, prompt, *_EXACT, *_GREEDY, "--no-warmup", "--predict", str(count))
     return printed.removesuffix("\n\n").removesuffix(" [end of text]\n")
+
+
+def chat(gguf: Path, message: str, count: int) -> tuple[list[int], str]:
+    """The prompt's tokens in the file's chat template, and the answer of at most `count` tokens, from llama-server."""
+    program = shutil.which("llama-server") or _installed() / "llama-server"
+    with tempfile.TemporaryDirectory() as folder:
+        socket = f"{folder}/llama.sock"
+        words = [program, "--model", gguf, "--host", socket, *_EXACT]
+        with (
+            subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server,
+            httpx2.Client(
+                transport=httpx2.HTTPTransport(uds=socket), base_url="http://localhost", timeout=60
+            ) as client,
+        ):
+            try:
+                while server.poll() is None:
+                    with suppress(httpx2.ConnectError):
+                        if client.get("/health").is_success:
+                            break
+                    time.sleep(0.05)
+                asked = {"messages": [{"role": "user", "content": message}], "max_tokens": count}
+                prompt = client.post("/apply-template", json=asked).json()["prompt"]
+                ids = client.post("/tokenize", json={"content": prompt, "add_special": True}).json()["tokens"]
+                answer = client.post("/v1/chat/completions", json=asked).json()
+            finally:
+                server.kill()
+    assert answer["usage"]["prompt_tokens"] == len(ids)
+    return ids, answer["choices"][0]["message"]["content"]
 
 
 def logits(gguf: Path, prompt: str) -> NDArray[np.float32]:

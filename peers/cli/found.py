@@ -200,7 +200,7 @@ def found(
     # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
     with ended_by_signals(), hidden_beside(folder, "tapestry found") as hidden, Doing() as doing:
         node.save(hidden / BOOTSTRAP_KEY_NAME)
-        charter = write_charter(
+        charter, warnings = write_charter(
             hidden / CHARTER_NAME, options, members.for_members(preset) if invited else preset, doing.say
         )
         if invited:
@@ -224,6 +224,7 @@ def found(
         "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
         **recipe,
+        "warnings": [*recipe["warnings"], *warnings],
         "next": following,
     }
     sent = traffic(needs_of(among_peers(charter)), link_mbit * 1e6)
@@ -233,6 +234,7 @@ def found(
     lines = [
         f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
         *recipe_lines,
+        *(f"warning: {text}" for text in warnings),
         *people_lines,
         *_frozen_line(charter, adopt),
         "next, on the machine that others will reach:",

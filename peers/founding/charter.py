@@ -94,8 +94,8 @@ def state0_beside(charter_file: Path) -> Path:
     return charter_file.with_name(f"{charter_file.stem}.state0.safetensors")
 
 
-def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") -> manifest.Charter:
-    """Writes an unsigned charter and its state 0, or none of them. Returns the charter.
+def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") -> tuple[manifest.Charter, list[str]]:
+    """Writes an unsigned charter and its state 0, or none of them. Returns the charter, and warnings on its model.
 
     Raises:
         TapestryError: the options break a rule, the model cannot be made or trained, or the disk refuses.
@@ -131,7 +131,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
             raise
     texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
     note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
-    return charter
+    return charter, start.warnings
 
 
 def draft(options: RunOptions) -> manifest.Charter:

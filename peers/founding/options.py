@@ -39,7 +39,7 @@ _model, _people, _quorum, _inner, _rounds, _overlap, _privacy, _quality = (
 
 LoraOption = Annotated[int | None, _model("RANK", "Train only a LoRA adapter on --adopt, such as 16.")]
 LoraTargetsOption = Annotated[list[str] | None, _model("NAME,...", "The layers to adapt; all linear ones if left out.")]
-ChatTemplateOption = Annotated[Path | None, _model("FILE_OR_MODEL", "For --adopt: a Jinja file, or a model's.")]
+ChatTemplateOption = Annotated[Path | None, _model("FILE_OR_MODEL", "For --adopt: a Jinja file, a model's, or plain.")]
 
 
 @dataclass(frozen=True, kw_only=True)

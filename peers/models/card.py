@@ -133,6 +133,9 @@ def _use(model: Model) -> list[str]:
         where = "FROZEN is a folder with the frozen model, such as `frozen` in a peer's state folder."
         loading = ["from peft import PeftModel", "from transformers import AutoModelForCausalLM, AutoTokenizer", ""]
         loading += ['model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("FROZEN"), "FOLDER")']
+    loading[1] += ", GenerationConfig"
+    loading += ["# peft keeps the frozen model's settings, which may lack the token that ends an answer."]
+    loading += ['model.generation_config = GenerationConfig.from_pretrained("FOLDER")']
     code = ["```python", *loading, 'tokenizer = AutoTokenizer.from_pretrained("FOLDER")', "```"]
     return ["## Use", "", f"FOLDER is this folder. {where}", "", *code, ""]
 

@@ -4,15 +4,16 @@
 files with the names below reach a model folder, and none of them is code.
 """
 
+import json
 import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
+from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, json_object, tokenizer_of
 from peers.models.lora.frozen_sources import only_listed
-from swarm.charter.model import Model
+from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.errors import ModelError, NetworkError
@@ -128,6 +129,21 @@ def put_files(files: Path, folder: Path) -> None:
     for name in _names(files):
         (folder / name).parent.mkdir(exist_ok=True)
         shutil.copyfile(files / name, folder / name)
+
+
+def put_stop_tokens(folder: Path, config_json: str) -> None:
+    """Makes a folder's model stop where training with its tokenizer ends an answer. Raises OSError or ModelError."""
+    from peers.data.chat.stops import stop_tokens  # imports numpy
+
+    path, config = folder / GENERATION_NAME, json.loads(config_json)
+    config = text_config(config) | {key: value for key, value in config.items() if value is not None}
+    own = json_object(path)
+    # transformers takes these from the config only while the folder has no generation settings.
+    settings = own or {key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
+    named = settings.get("eos_token_id")
+    if (stops := stop_tokens(folder, named)) and not (own and stops in (named, [named])):
+        settings.pop("_from_model_config", None)  # transformers 4 would go back to the config's tokens
+        path.write_text(json.dumps(settings | {"eos_token_id": stops}, indent=2) + "\n")
 
 
 def put_licences(files: Path | None, folder: Path) -> None:

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from transformers import AutoConfig, AutoModelForCausalLM, GenerationConfig
 from transformers.utils import logging as transformers_logging
 
-from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
+from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files, put_stop_tokens
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
 from peers.models.model import Say, build, quiet, with_shared_bias
@@ -197,6 +197,7 @@ def save_model(
     write_config({"architectures": saved["architectures"]} | original if is_kept else saved, folder, dtype)
     if files is not None:
         put_files(files, folder)
+        put_stop_tokens(folder, model.config_json)
 
 
 def write_config(config: dict[str, Any], folder: Path, dtype: Dtype) -> None:

@@ -73,7 +73,7 @@ def unquoted(source: str) -> Iterator[tuple[int, str]]:
                 return "{" + re.sub(r"[{}` ]", "", ast.unparse(node)) + "}"
 
     assigned = (node for node in nodes if isinstance(node, ast.Assign) and isinstance(node.value, ast.Call | ast.IfExp))
-    quoted = {ast.unparse(node.targets[0]) for node in assigned if ast.unparse(node.value).startswith("shell_word(")}
+    quoted = {ast.unparse(node.targets[0]) for node in assigned if "shell_word(" in ast.unparse(node.value)}
     for node in nodes:
         match node:
             case ast.JoinedStr() | ast.BinOp(op=ast.Add()) | ast.Call(ast.Attribute(ast.Constant())):

@@ -62,9 +62,10 @@ def new(
         **{each: value for each, value in values.items() if each not in left_open},
     )
     with ended_by_signals(), Doing() as doing:
-        charter = write_charter(out, options, RELEASED, doing.say)
+        charter, warnings = write_charter(out, options, RELEASED, doing.say)
     pacing = pacing_in_words(charter, options)
     notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
+    notes += "".join(f"warning: {text}\n" for text in warnings)
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"
     if charter.model.is_adapter:
@@ -74,7 +75,7 @@ def new(
             f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)\n{notes}"
         )
     show(
-        {"file": str(out), "state_file": str(state_file), "run_id": run_id(charter)}
+        {"file": str(out), "state_file": str(state_file), "run_id": run_id(charter), "warnings": warnings}
         | {"parameters": charter.model.parameters, "state_digest": charter.model.state_digest}
         | {"waits": charter.training.waits, "fragments": charter.training.fragments, "pacing": pacing},
         f"run {run_id(charter)}\ncharter in {out}, state 0 in {state_file} "

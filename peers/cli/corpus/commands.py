@@ -25,6 +25,7 @@ _Folder = Annotated[Path, typer.Argument(metavar="DIR", help="A corpus, as `corp
 
 @app.command("pack")
 def pack_corpus(
+    context: typer.Context,
     folder: Annotated[
         Path,
         typer.Argument(
@@ -39,6 +40,9 @@ def pack_corpus(
             metavar="MODEL",
             help="Folder or Hugging Face id with a tokenizer; without it a new one is trained on the text.",
         ),
+    ] = None,
+    chat_template: Annotated[
+        Path | None, typer.Option(metavar="FILE_OR_MODEL", help="For --tokenizer: a Jinja file, a model's, or plain.")
     ] = None,
     vocabulary: Annotated[
         int | None, typer.Option(metavar="N", help="Tokens of a new tokenizer, 257 to 32,768; the most if left out.")
@@ -81,14 +85,16 @@ def pack_corpus(
     from peers.data.shards.manifest import MANIFEST_NAME
     from peers.data.shards.pack import Order, pack
     from peers.data.shards.vocabulary import require_size
-    from peers.models.locate import resolve
+    from peers.founding.turn_end import tokenizer_with
 
     if (out / MANIFEST_NAME).exists():
         raise UsageError(f"{out} exists already and is not overwritten: remove it to pack again, or give another --out")
     arguments.new_file(out)
     require_size(vocabulary, tokenizer)  # options fail before any question is asked
     most_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
-    given = None if tokenizer is None else resolve(tokenizer, weights=False).folder
+    if chat_template and not tokenizer:
+        raise UsageError("--chat-template is for a model's tokens: give --tokenizer too")
+    given = None if tokenizer is None else context.with_resource(tokenizer_with(tokenizer, chat_template))
     source = source_of(folder, policy, licence, field)
     _warn_unless_open(source)
     order = Order(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from peers.models.card import hub_repository
-from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files
+from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files, put_stop_tokens
 from peers.models.lora.adapter import add_adapter
 from peers.models.lora.frozen import adapted
 from peers.models.model import build, load_vector, vector_parameters
@@ -70,6 +70,7 @@ def save_adapter(model: Model, base_N: Readable, files: Path | None, folder: Pat
     (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
     if files is not None:
         put_files(files, folder)
+        put_stop_tokens(folder, model.config_json)
 
 
 def read_adapter(folder: Path, model: Model) -> np.ndarray | None:

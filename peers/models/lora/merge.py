@@ -18,7 +18,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 from transformers.conversion_mapping import get_model_conversion_mapping
 
-from peers.models.files import put_files
+from peers.models.files import put_files, put_stop_tokens
 from peers.models.hub import weight_names
 from peers.models.lora.adapter_folder import hollow, put_adapter
 from peers.models.shard_writer import shard_names, write_index
@@ -70,6 +70,7 @@ def save_merged(
     write_config({"architectures": [type(hollow(model)).__name__]} | json.loads(model.config_json), folder, dtype)
     if files is not None:
         put_files(files, folder)
+        put_stop_tokens(folder, model.config_json)
 
 
 def is_merge_of(folder: Path, model: Model, base_N: Readable, frozen: Path) -> bool:

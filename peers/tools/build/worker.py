@@ -23,7 +23,7 @@ import msgspec
 
 from peers.data.digests import is_whole, weights_digest
 from peers.data.gather import as_text_files
-from peers.models.files import put_licences
+from peers.models.files import put_licences, put_stop_tokens
 from peers.models.reading import Reading, encoder, reading_of
 from peers.models.scoring import MAX_SCORED_BYTES
 from peers.privacy.extraction import causal_score, measure
@@ -309,6 +309,7 @@ def _save(model: Any, tokenizer: Any, folder: Path) -> None:
     setattr(model.config, DOMAIN_KEY, SOVEREIGN)
     model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
+    put_stop_tokens(folder, model.config.to_json_string())
     mark_weights(folder)
 
 

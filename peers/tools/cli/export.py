@@ -106,6 +106,8 @@ def export(
     path = out / next((name for name in sizes if name.endswith(".gguf")), "")
     size = f"{wanted.dtype_of(run)}, {in_bytes(sum(sizes.values()))}"
     text = f"round {mark.round} of run {run.charter.run.name} is verified and written to {path} ({size})"
+    if form == "peft":
+        text += ". Load it as its README.md shows: peft does not read an adapter's stop tokens by itself"
     show(document, printable(text), as_json=as_json)
 
 

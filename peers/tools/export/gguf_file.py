@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
 
+from peers.data.chat.stops import stop_tokens
 from peers.models.files import CARD_NAME, front_matter
 from peers.models.hub import weight_names
 from peers.tools.export.gguf_model import ARCHITECTURES, add_hyperparameters, head_size, not_written, read_config
@@ -56,9 +57,10 @@ def write_gguf(folder: Path, out: Path, *, name: str) -> None:
     writer.add_file_type(_FILE_TYPES[tensors[EMBEDDING].kind.name])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     _add_card(writer, front_matter(card.read_bytes()) if (card := folder / CARD_NAME).exists() else {})
-    _add_sampling(writer, generation)
+    _add_sampling(writer, generation if generation.get("do_sample") else {"temperature": 0.0} | generation)
     add_hyperparameters(writer, config)
-    add_vocabulary(writer, folder, config.vocab_size, _listed(generation.get("eos_token_id", config.eos_token_id)))
+    named = _listed(generation.get("eos_token_id", config.eos_token_id))
+    add_vocabulary(writer, folder, config.vocab_size, [*stop_tokens(folder), *named])  # only the first three have room
     try:
         _write(writer, tensors.values())
     except BaseException:

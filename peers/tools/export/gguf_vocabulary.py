@@ -17,9 +17,12 @@ from gguf import GGUFWriter, TokenType
 from transformers import TokenizersBackend
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
+from peers.data.chat import ChatTemplate
+from peers.data.chat.source import read_source
 from peers.data.tokenizer import TOKENIZER_NAME
 from peers.data.tokens import read_tokenizer
 from peers.tools.export.gguf_model import not_written
+from swarm.errors import ModelError
 
 SPACE = "▁"
 _BYTE_TOKENS = frozenset(f"<0x{value:02X}>" for value in range(256))
@@ -57,7 +60,8 @@ def add_vocabulary(writer: GGUFWriter, folder: Path, size: int, stops: Sequence[
         _add_bytes(writer, size, stops)
         return
     # Peers train by this file. `AutoTokenizer` may replace its rules with those of a class.
-    described = json.loads(read_tokenizer(folder).tokenizer.to_str())
+    words = read_tokenizer(folder)
+    described = json.loads(words.tokenizer.to_str())
     splitting, merges = splitting_of(described), described["model"]["merges"]
     tokenizer: Any = TokenizersBackend.from_pretrained(folder, local_files_only=True)
     tokens = _tokens(described, size)
@@ -71,10 +75,26 @@ def add_vocabulary(writer: GGUFWriter, folder: Path, size: int, stops: Sequence[
             writer.add_add_space_prefix(begins_with_space)
     writer.add_token_list(list(tokens))
     writer.add_token_types(list(tokens.values()))
-    _add_special_tokens(writer, tokenizer, size, stops)
-    if templates := tokenizer.chat_template:
+    _add_special_tokens(writer, tokenizer, _chat_prompt(folder), size, stops)
+    source = read_source(folder)
+    if templates := tokenizer.chat_template or source.template:
         by_name: dict[str, str] = {"default": templates} if isinstance(templates, str) else templates
+        # llama.cpp gives a template only bos_token and eos_token, and a BOS even if the model has none.
+        named = {key: text for key, text in source.named_tokens.items() if key not in ("bos_token", "eos_token")}
+        has_bos = words.bos is not None or "bos_token" in source.named_tokens
+        for key, text in (named if has_bos else named | {"bos_token": ""}).items():
+            setting = f"{{% set {key} = {json.dumps(text, ensure_ascii=False)} %}}{{{{ '' }}}}"  # no newline is trimmed
+            by_name = {name: setting * (key in template) + template for name, template in by_name.items()}
         writer.add_chat_template([{"name": name, "template": text} for name, text in sorted(by_name.items())])
+
+
+def _chat_prompt(folder: Path) -> list[int]:
+    """The tokens of some prompt; none unless the model has a chat template that ends its answers."""
+    try:
+        template = ChatTemplate(folder)
+        return [] if template.end_of_turn() is None else template.prompt([{"role": "user", "content": "a"}])
+    except ModelError:
+        return []
 
 
 def _add_bytes(writer: GGUFWriter, size: int, stops: Sequence[int]) -> None:
@@ -117,7 +137,7 @@ def _scores(tokens: Mapping[str, TokenType], merges: Sequence[Sequence[str]]) ->
     return [-float(ranks.get(text, len(ranks))) for text in tokens]
 
 
-def _add_special_tokens(writer: GGUFWriter, tokenizer: Any, size: int, stops: Sequence[int]) -> None:
+def _add_special_tokens(writer: GGUFWriter, tokenizer: Any, chat: list[int], size: int, stops: Sequence[int]) -> None:
     def known(*tokens: int | None) -> list[int]:
         return [token for token in dict.fromkeys(tokens) if token is not None and 0 <= token < size]
 
@@ -129,8 +149,9 @@ def _add_special_tokens(writer: GGUFWriter, tokenizer: Any, size: int, stops: Se
         raise not_written("tokenizers that put several tokens before or after a text")
     if not ends:
         raise not_written("a model without a token that ends a text")
-    writer.add_add_bos_token(bool(before))
-    writer.add_add_eos_token(bool(after))
+    # llama.cpp adds these to chat prompts too, but training has only what the template writes.
+    writer.add_add_bos_token(bool(before) and chat[:1] in ([], before))
+    writer.add_add_eos_token(bool(after) and not chat)
     writer.add_bos_token_id(known(*before, tokenizer.bos_token_id, *ends)[0])
     _add_stops(writer, ends)
     for token in known(tokenizer.unk_token_id):

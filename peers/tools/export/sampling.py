@@ -11,6 +11,7 @@ from transformers import AutoTokenizer
 from peers.data.byte_tokens import CHAT_TEMPLATE
 from peers.data.chat import ChatTemplate
 from peers.data.chat.source import read_source
+from peers.data.chat.stops import stop_tokens
 from peers.data.tokenizer import TOKENIZER_NAME
 from peers.tools.export.loading import LoadedModel
 from swarm.errors import ModelError, UsageError
@@ -62,10 +63,10 @@ def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
     settings: dict[str, Any] = {"do_sample": bool(model.generation_config.do_sample)}
     if sampling.temperature is not None:
         settings = {"do_sample": sampling.temperature > 0, "temperature": sampling.temperature or 1.0}
-    if chat:  # the settings of a base model do not know the token that ends a turn
-        named = model.generation_config.eos_token_id
-        ends = [*(named if isinstance(named, list) else [tokenizer.eos_token_id if named is None else named]), end]
-        settings["eos_token_id"] = [token for token in ends if token is not None] or None
+    named = model.generation_config.eos_token_id
+    # Of an older tokenizer's files, only transformers can tell the last two.
+    ends = [*stop_tokens(opened.tokenizer, named), *([tokenizer.eos_token_id, end] if chat else [])]
+    settings["eos_token_id"] = [token for token in dict.fromkeys(ends) if token is not None] or None
     torch.manual_seed(sampling.seed)
     ids_1L = torch.tensor([ids])
     try:

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from peers.data.digests import refuse_pickles, weights_digest
-from peers.models.files import files_of
+from peers.models.files import files_of, put_stop_tokens
 from peers.models.lora.frozen_sources import frozen_of
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.replay import restore
@@ -140,6 +140,7 @@ def put_byte_tokenizer(run: Run, folder: Path) -> None:
     if model.config_json and not model.tokenizer_digest:
         longest = context_of(json.loads(model.config_json)) if model.is_adapter else longest_of(folder)
         write_tokenizer(folder, longest or run.charter.training.sequence_length)
+        put_stop_tokens(folder, model.config_json)
 
 
 def longest_of(folder: Path) -> int | None:

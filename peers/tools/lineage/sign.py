@@ -28,7 +28,7 @@ from peers.provenance.statement import (
     source_of,
 )
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
-from peers.tools.lineage.base import proven_base
+from peers.tools.lineage.base import proven_base, put_byte_tokenizer
 from peers.tools.lineage.history import base_at, read_run, spans_of
 from peers.tools.lineage.measured import voted
 from peers.tools.lineage.replay import replay
@@ -94,6 +94,7 @@ def sign_state(
         beside = folder.with_name(f"{folder.name}.new")
         shutil.rmtree(beside, ignore_errors=True)
         write_model(run, base_N, state, beside)
+        put_byte_tokenizer(run, beside)
         set_aside(folder)
         beside.rename(folder)
     measured = () if measure is None else measure(run, base_N, folder)

@@ -1,6 +1,7 @@
 """`tapestry export` from state folders: the model, its card, its lineage, and failures that leave nothing."""
 
 import asyncio
+import json
 import resource
 import shutil
 import signal
@@ -45,8 +46,10 @@ def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Pa
     assert AutoModelForCausalLM.from_pretrained(exported).dtype == torch.bfloat16
     verified = verify_base(adopted, None)
     assert np.array_equal(flat(load_model(exported)), torch.tensor(verified.base_N[:]).bfloat16().float())
-    for name in ("LICENSE", "chat_template.jinja", "generation_config.json", "tokenizer.json"):
+    for name in ("LICENSE", "chat_template.jinja", "tokenizer.json"):
         assert (exported / name).read_bytes() == (checkpoint / name).read_bytes()
+    settings = json.loads((exported / "generation_config.json").read_bytes())
+    assert settings == {"do_sample": True, "temperature": 0.9, "eos_token_id": [0]}
     matter: Any = metadata_load(exported / "README.md")
     assert (matter["base_model"], matter["license"]) == ("acme/loom", "apache-2.0")
     assert matter["tapestry"]["state_digest"] == verified.mark.state_digest.hex()

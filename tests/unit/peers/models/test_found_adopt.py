@@ -13,7 +13,7 @@ from peers.data.places import noted_place
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_documents
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.founding.first_weights import given_template
+from peers.founding.turn_end import tokenizer_with
 from peers.models.files import files_of, licence_in
 from swarm.charter import files
 from swarm.corpora import model_files
@@ -82,7 +82,7 @@ def test_the_recipe_is_printed_with_its_dangers() -> None:
 @pytest.mark.parametrize(
     ("words", "code", "remedy"),
     [
-        ("--adopt model --corpus other", 2, "pack their text with `corpus pack --tokenizer model`"),
+        ("--adopt model --corpus other", 2, "pack their text with `tapestry corpus pack --tokenizer model`"),
         ("--adopt model --corpus de=80% --replay en=30%", 2, "add up to 110%"),
         ("--adopt model --corpus de=half", 2, "write DIR=25%"),
         ("--adopt model --replay en", 2, "give that with --corpus"),
@@ -159,7 +159,8 @@ def test_a_given_chat_template_becomes_a_model_file() -> None:
     assert read_source(folder).template == template != read_source(Path("model")).template
     stops = json.loads((folder / "generation_config.json").read_bytes())["eos_token_id"]
     assert ChatTemplate(folder).end_of_turn() in stops and EOS in stops
-    assert given_template(Path("model"), folder)[1] == model.tokenizer_digest
+    with tokenizer_with(Path("model"), folder) as copy:
+        assert tokenizer_digest_of(copy) == model.tokenizer_digest
 
 
 @pytest.mark.parametrize(
@@ -168,7 +169,7 @@ def test_a_given_chat_template_becomes_a_model_file() -> None:
         (CHATML, ADOPT, "could never stop"),
         ("{% for %}", ADOPT, "no valid Jinja in its line 1"),
         (" ", ADOPT, "has no chat template"),
-        (CHATML, (*ADOPT, "--corpus", "de"), "beside the tokenizer"),
+        (CHATML, ("--corpus", "de"), "folder or id in --adopt"),
     ],
 )
 def test_a_chat_template_that_cannot_serve_is_refused(template: str, words: tuple[str, ...], cause: str) -> None:
