@@ -4,6 +4,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -58,6 +59,8 @@ def show_data(
     from peers.data.chat import ChatTemplate
     from peers.data.chat_census import Census
     from peers.data.choice import choose
+    from peers.data.duplicates import Duplicates
+    from peers.data.gather import DataFile
     from peers.data.policy_help import unlabelled
     from peers.models.locate import resolve
 
@@ -69,7 +72,8 @@ def show_data(
     _require_use_somewhere(choice)
     accounting = choice.for_peer()
     template = None if tokenizer is None else ChatTemplate(resolve(tokenizer, weights=False).folder)
-    census = Census(accounting, template, sequence_length)
+    duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in choice.held_out])
+    census = Census(accounting, template, sequence_length, duplicates)
     if text and not as_json:
         _print_text(choice.trained, census)
         accounting.say()
@@ -87,8 +91,9 @@ def _as_document(choice: "Choice", census: "Census", *, with_text: bool) -> dict
     total = choice.size_bytes + sum(file.size_bytes for file in choice.held_out)
     with shown_progress(Console(stderr=True), "reading the data", total) as progress:
         for files, described in ((choice.trained, trained), (choice.held_out, held_out)):
+            reader = census if described is trained else replace(census, duplicates=None)
             for file in files:
-                described.append(census.describe(file, with_text=with_text))
+                described.append(reader.describe(file, with_text=with_text))
                 progress(file.size_bytes)
     if not any(file["text_bytes"] or file.get("conversations") for file in trained):
         raise _no_text(choice.trained, census)
@@ -154,7 +159,7 @@ def _warnings(choice: "Choice") -> list[str]:
 def _no_text(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
     names = ", ".join(file.path.name for file in files[:_MOST_NAMED]) + (", ..." if len(files) > _MOST_NAMED else "")
     lack = f"a peer would have nothing to train on: there is no text in {names}"
-    return DataError("; ".join([lack, *census.accounting.tally.lines]))
+    return DataError("; ".join([lack, *census.accounting.tally.lines, *census.accounting.remarks.lines]))
 
 
 def _as_lines(document: dict[str, Any]) -> str:
@@ -190,7 +195,7 @@ def _documents(counts: dict[str, Any]) -> str:
 
 def _print_text(files: "Sequence[LabelledFile]", census: "Census") -> None:
     """Prints the exact bytes that a trainer reads, or the turns. On a terminal, control characters become symbols."""
-    from peers.data.gather import DataFile, parts_of
+    from peers.data.gather import DataFile
     from peers.data.shards.chat_files import has_conversations
 
     is_terminal, is_empty = sys.stdout.isatty(), True
@@ -199,7 +204,7 @@ def _print_text(files: "Sequence[LabelledFile]", census: "Census") -> None:
             if has_conversations(file):
                 parts = (text.encode("utf-8", "replace") for text in census.texts(file))
             else:
-                parts = (part for part, _ in parts_of(file, remarks=census.accounting.remarks))
+                parts = (part for part, _ in census.parts(file))
             for part in parts:
                 is_empty = is_empty and not part
                 sys.stdout.buffer.write(part.decode().translate(_CONTROLS).encode() if is_terminal else part)

@@ -11,8 +11,9 @@ import msgspec
 from peers.data.accounting import Accounting, below
 from peers.data.chat import ChatTemplate, Conversation
 from peers.data.chat.layouts import MESSAGES
+from peers.data.duplicates import Duplicates
 from peers.data.formats.rows import TEXT_FIELD, described
-from peers.data.gather import DataFile, parts_of, read_from
+from peers.data.gather import DataFile, Parts, parts_of, read_from
 from peers.data.shards.chat_files import MOST_TOKENS, conversations_in, has_conversations
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_path
@@ -29,6 +30,8 @@ class Census:
     template: ChatTemplate | None = None
     """Without it, only rows without a conversation are known to be skipped."""
     sequence_length: int | None = None
+    duplicates: Duplicates | None = None
+    """None for files that are only scored on."""
 
     def describe(self, labelled: LabelledFile, *, with_text: bool) -> dict[str, Any]:
         """A file's entry in the document of `--json`."""
@@ -48,7 +51,7 @@ class Census:
     def _of_text(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
         remarks, documents, text_bytes = self.accounting.remarks, 0, 0
         kept: list[bytes] = []
-        for part, ends_document in parts_of(file, remarks=remarks):
+        for part, ends_document in self.parts(file):
             documents += ends_document
             text_bytes += len(part)
             if with_text:
@@ -68,6 +71,9 @@ class Census:
         more = {"documents": found["conversations"], "skipped_rows": tally.skipped - before}
         return found | more | ({"text": "".join(kept)} if with_text else {})
 
+    def parts(self, file: DataFile) -> Parts:
+        return self.duplicates.parts(file) if self.duplicates else parts_of(file, remarks=self.accounting.remarks)
+
     def texts(self, file: DataFile) -> Iterator[str]:
         """Each conversation of a file, with the role before each turn."""
         return (_as_text(conversation) for conversation, _ in self._taken(file))
@@ -75,7 +81,8 @@ class Census:
     def _taken(self, file: DataFile) -> Iterator[tuple[Conversation, dict[str, int]]]:
         tally, remarks = self.accounting.tally, self.accounting.remarks
         longest = MOST_TOKENS if self.sequence_length is None else self.sequence_length + 1
-        for each in read_from(file, lambda source: conversations_in(source, file, tally, remarks), None):
+        found = read_from(file, lambda source: conversations_in(source, file, tally, remarks), None)
+        for each in self.duplicates.rows(file, found) if self.duplicates else found:
             if self.template is None:
                 yield each, {}
             elif (tokens := self.template.encode(each, longest, tally)) is not None:

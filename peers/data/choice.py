@@ -14,6 +14,7 @@ from swarm.errors import UnlabelledDataError, UsageError
 from swarm.printable import printable
 from swarm.sovereignty.files import labelling
 from swarm.sovereignty.files.data_folder import HIDDEN, LeftOut, counted
+from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
 
@@ -83,13 +84,17 @@ def choose_by(folder: Path, rules: Policy, *, shows_all: bool = False) -> Choice
     trained = labelling.files_for(found.labelled, Use.SHARED_BASE, all_of_them=shows_all)
     held_out = tuple(file for file in found.labelled if labelling.is_held_out(file.dataset))
     left_out = accounting_of(folder, found, (*trained, *held_out)).left_out
+    hints = [*found.hints, *_on_splits(folder, trained)]
+    documents = [file.path for file in trained if (form := format_of(file.path.name)) and form.is_document]
+    if documents and not shows_all:  # releases before 0.10 left them out, even if a pattern named them
+        hints.append(f"extracts the text of {counted(documents)} for training: `tapestry data show --text` prints it")
     return Choice(
         rules=rules,
         trained=trained,
         held_out=held_out,
         silent=tuple(sorted({file.dataset.name for file in found.labelled if labelling.is_silent(file.dataset)})),
         left_out=tuple(each for each in left_out if not _is_of_corpus(each.path)),
-        hints=(*found.hints, *_on_splits(folder, trained)),
+        hints=tuple(hints),
         folder=folder,
     )
 

@@ -5,7 +5,6 @@ no name, so the node cannot open it, and it vanishes with the trainer. So thousa
 later changes to them do not harm the trainer. Large files of plain UTF-8 text are not copied.
 """
 
-import codecs
 import os
 import re
 import tempfile
@@ -19,6 +18,8 @@ import blake3
 import msgspec
 import numpy as np
 
+from peers.data.documents.embedded import cut_outside_base64, without_base64
+from peers.data.documents.extract import extracted
 from peers.data.formats.lines import text_parts
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
@@ -26,18 +27,19 @@ from peers.data.text import OpenFile, Text, open_piece, read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Format, Kind, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
-from swarm.sovereignty.policy import Quoting
+from swarm.sovereignty.policy import Dataset, Quoting
+from swarm.version import RELEASE
 from swarm.written import mark_of
 
 IN_PLACE_BYTES = 2**26
 """The least size of a file that is read in place."""
 _MOST_IN_PLACE = 256
 """Limit on files that are open at the same time; further files are copied."""
-_CHUNK_BYTES = 2**20
 _MOST_SCORED = 256
 """Limit on held-out files used for scores; a larger number is thinned out evenly."""
 _TEXT_COPY = re.compile(r"[0-9a-f]{64}\.(txt|part)")
 T = TypeVar("T")
+Parts = Iterator[tuple[bytes, bool]]
 
 
 class DataFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,12 +51,17 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     encoding: str = ""
     dataset: str = ""
     quoting: Quoting = "auto"
+    drop_duplicates: bool = False
 
     @classmethod
     def of(cls, file: LabelledFile) -> "DataFile":
         """A labelled file, with the settings of its data set."""
-        path, of = os.fsencode(file.path.absolute()), file.dataset
-        return cls(path=path, field=of.field, encoding=of.encoding, dataset=of.name, quoting=of.quoting)
+        return cls.at(file.path.absolute(), file.dataset)
+
+    @classmethod
+    def at(cls, path: Path | str, of: Dataset) -> "DataFile":
+        settings = {key: getattr(of, key) for key in ("field", "encoding", "quoting", "drop_duplicates")}
+        return cls(path=os.fsencode(path), dataset=of.name, **settings)
 
     @property
     def name(self) -> str:
@@ -65,14 +72,14 @@ def gather(
     files: Sequence[DataFile],
     scratch: Path | None,
     progress: Callable[[int], None] = lambda _: None,
-    remarks: Remarks | None = None,
+    read: Callable[[DataFile], Parts] = lambda file: parts_of(file),
 ) -> Text:
     """The text of all files: first those that are read in place, then the others in the given order.
 
     Args:
         scratch: the folder for the nameless copy; by default the system's folder for temporary files.
         progress: called repeatedly with the bytes of text so far.
-        remarks: gets the rows that are skipped.
+        read: gives the parts of a file, or none if it is a duplicate to drop.
 
     Raises:
         DataError: a file or a row cannot be read (the message names it), or the copy cannot be written.
@@ -80,11 +87,12 @@ def gather(
     pieces: list[OpenFile] = []
     copied: list[DataFile] = []
     for file in files:
-        piece = _in_place(file) if len(pieces) < _MOST_IN_PLACE else None
-        if piece is None:
+        with read_errors(file.name):
+            is_large = Path(file.name).stat().st_size >= IN_PLACE_BYTES
+        if not (is_large and len(pieces) < _MOST_IN_PLACE and _is_plain(file)):
             copied.append(file)
-        else:
-            pieces.append(piece)
+        elif sum(ends_document for _, ends_document in read(file)):
+            pieces.append(open_piece(Path(file.name), file.name))
     ends = np.cumsum([piece.size_bytes for piece in pieces], dtype=np.int64)
     document_ends, file_ends = array("q", ends.tobytes()), array("q", ends.tobytes())
     end = file_ends[-1] if file_ends else 0
@@ -92,7 +100,7 @@ def gather(
         copy = tempfile.TemporaryFile(dir=scratch)  # noqa: SIM115
     with copy:
         for file in copied:
-            for part, ends_document in parts_of(file, remarks=remarks):
+            for part, ends_document in read(file):
                 with keeping_copy(scratch):
                     copy.write(part)
                 end += len(part)
@@ -106,9 +114,7 @@ def gather(
     return Text(pieces, np.frombuffer(document_ends, np.int64), np.frombuffer(file_ends, np.int64))
 
 
-def parts_of(
-    file: DataFile, progress: Callable[[int], None] | None = None, remarks: Remarks | None = None
-) -> Iterator[tuple[bytes, bool]]:
+def parts_of(file: DataFile, progress: Callable[[int], None] | None = None, remarks: Remarks | None = None) -> Parts:
     """A file's text for training in parts, each with whether a document ends there.
 
     Args:
@@ -143,16 +149,22 @@ def read_from(
             os.close(descriptor)
 
 
-def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[tuple[bytes, bool]]:
+def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Parts:
     """`parts_of` for a file that is open already. Raises DataError."""
-    form, read = format_of(file.name), _documents(source, file, remarks)
+    form, read = format_of(file.name), documents_in(source, file, remarks)
     if form is not None and form.kind is Kind.TEXT:
         return _one_document(read)
     return ((_encoded(row if row.endswith("\n") else row + "\n"), True) for row in read if row)
 
 
-def _documents(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[str]:
-    return documents(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
+def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[str]:
+    """The documents in an open file of any format. Plain text is one, in several parts. Raises DataError."""
+    name, form, remarks = file.name, format_of(file.name), remarks or Remarks()
+    if form is not None and form.is_document:
+        found = extracted(source, name, form, file.encoding, remarks)
+    else:
+        found = documents(source, name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
+    return without_base64(cut_outside_base64(found) if form and form.kind is Kind.TEXT else found, name, remarks)
 
 
 def beginnings(files: Sequence[DataFile], limit_bytes: int) -> bytes:
@@ -173,7 +185,7 @@ def thinned(files: Sequence[DataFile]) -> Sequence[DataFile]:
     return files[:: -(-len(files) // _MOST_SCORED) or 1]
 
 
-def _one_document(parts: Iterator[str]) -> Iterator[tuple[bytes, bool]]:
+def _one_document(parts: Iterator[str]) -> Parts:
     last = ""
     for part in parts:
         if part:
@@ -185,26 +197,6 @@ def _one_document(parts: Iterator[str]) -> Iterator[tuple[bytes, bool]]:
 
 def _encoded(text: str) -> bytes:
     return text.encode("utf-8", "replace")  # JSON can hold half a character
-
-
-def _in_place(file: DataFile) -> OpenFile | None:
-    """A file that can be read in place, since it is large and all of it is plain UTF-8 text; None otherwise."""
-    path = Path(file.name)
-    with read_errors(path):
-        is_large = path.stat().st_size >= IN_PLACE_BYTES
-    if not is_large or format_of(file.name) != Format(Kind.TEXT) or file.encoding:
-        return None
-    piece = open_piece(path, file.name)
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    try:
-        for start in range(0, piece.size_bytes, _CHUNK_BYTES):
-            chunk = piece.read(start, min(_CHUNK_BYTES, piece.size_bytes - start))
-            if not start and mark_of(chunk)[1]:
-                return None
-            decoder.decode(chunk, final=start + len(chunk) == piece.size_bytes)
-    except UnicodeDecodeError:
-        return None  # reading it as a document reports the error
-    return piece
 
 
 @contextmanager
@@ -234,7 +226,7 @@ def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | N
 
 
 def _is_plain(file: DataFile) -> bool:
-    """Whether the file is UTF-8 text without a mark, which is used in place. Raises DataError if it is no text."""
+    """Whether the file is UTF-8 text without a mark or base64, which is used in place. Raises DataError."""
     path = Path(file.name)
     if format_of(path.name) not in (Format(Kind.TEXT), None) or file.encoding:
         return False
@@ -242,16 +234,17 @@ def _is_plain(file: DataFile) -> bool:
         if mark_of(source.read(4))[1]:
             return False
         source.seek(0)
-        for _ in text_parts(source, file.name, "", ""):
+        parts = cut_outside_base64(text_parts(source, file.name, "", ""))
+        for _ in without_base64(parts, file.name, remarks := Remarks()):
             pass  # text that is not UTF-8 would be learnt as garbage
-    return True
+    return not remarks.counts
 
 
 def _name_of_copy(file: DataFile) -> str:
     """It changes with the file, and with the way the file is read."""
     with read_errors(file.name):
         status = Path(file.name).stat()
-    known_by = [file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
+    known_by = [RELEASE, file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
     return blake3.blake3(msgspec.json.encode(known_by)).hexdigest() + ".txt"
 
 
@@ -262,7 +255,7 @@ def _write_copy(file: DataFile, copy: Path, remarks: Remarks | None) -> None:
     try:
         copy.parent.mkdir(exist_ok=True)
         with part.open("wb") as text:
-            for document in read_from(file, lambda source: _documents(source, file, remarks), None):
+            for document in read_from(file, lambda source: documents_in(source, file, remarks), None):
                 text.write(_encoded(document) + separator)
             text.flush()
             os.fsync(text.fileno())  # a text with this name is trusted, also after a power cut

@@ -1,7 +1,6 @@
 """A Hugging Face data set as text for `tapestry corpus pack`: its files at one commit, and labels from its card."""
 
 import io
-import os
 import re
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -19,9 +18,9 @@ from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_ba
 from peers.data.accounting import Accounting
 from peers.data.formats.fields import FieldError
 from peers.data.formats.remarks import Remarks
-from peers.data.gather import DataFile, parts_in
+from peers.data.gather import DataFile, Parts, parts_in
 from peers.data.shards.chat_files import ConversationsError, Row, has_conversations_in, rows_in
-from peers.data.shards.pieces import Parts, TextFile, Told
+from peers.data.shards.pieces import TextFile, Told
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
 from swarm.errors import DataError, UsageError
@@ -108,7 +107,7 @@ def chosen(sizes: Mapping[str, int], path: str, config: Config | None) -> tuple[
     else:
         matching = Patterns([[path or "**"]]).assign(sizes).matching
         covered = sorted(name for name in sizes if matching[name])
-    left_out = {name: why for name in covered if name != path and (why := _no_text(name, sizes[name]))}
+    left_out = {name: why for name in covered if name != path and (why := _no_text(name, sizes[name], path))}
     splits = {name: set(_SPLIT.findall(name.lower())) for name in covered if name not in left_out}
     if any(_TRAIN & named for named in splits.values()):
         why = "a test or validation split, which a pattern of its own takes"
@@ -120,12 +119,14 @@ def listed(names: list[str]) -> str:
     return ", ".join(names[:_NAMED]) + (", ..." if len(names) > _NAMED else "")
 
 
-def _no_text(name: str, size_bytes: int) -> LeftOut | None:
+def _no_text(name: str, size_bytes: int, typed: str) -> LeftOut | None:
     path, form = Path(name), format_of(name)
     if any(part.startswith(".") for part in path.parts):
         return LeftOut(path, HIDDEN)
     if form is None or form.kind is Kind.TOKENS:
         return unknown_format(path, size_bytes)
+    if form.is_document and not typed.lower().endswith(path.suffix.lower()):  # such as the data set's paper
+        return LeftOut(path, "its text is extracted only if the address names its ending", size_bytes)
     return LeftOut(path, ABOUT_DATA) if card_word(path.name) else None
 
 
@@ -242,10 +243,7 @@ class HubText:
         """The files, to be read with the settings of these labels."""
         found: list[TextFile] = []
         for entry in self.entries:
-            path = os.fsencode(f"hf://datasets/{self.dataset.repo}/{entry.path}")
-            file = DataFile(
-                path=path, field=labels.field, encoding=labels.encoding, dataset=labels.name, quoting=labels.quoting
-            )
+            file = DataFile.at(f"hf://datasets/{self.dataset.repo}/{entry.path}", labels)
             found.append(TextFile(file, entry.size, entry.blob_id, partial(self._parts, entry, file)))
         return found
 

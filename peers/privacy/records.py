@@ -31,6 +31,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.chat import Cause, ChatTemplate, Tally
+from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, gather, keeping_copy
 from peers.data.masks import masked
@@ -202,13 +203,14 @@ class RecordReader:
     remarks: Remarks = field(default_factory=Remarks)
     """Both count private records: they are for the owner's screen alone."""
 
-    def read(self, files: Sequence[DataFile], unit: Unit) -> Records:
+    def read(self, files: Sequence[DataFile], unit: Unit, held_out: Sequence[DataFile] = ()) -> Records:
         """
         Raises:
             PolicyError: the unit does not fit the data.
             DataError: a file cannot be read, or all conversations are skipped.
             ModelError: conversations need a chat template, and the model has none.
         """
+        duplicates = Duplicates(self.remarks, held_out)
         chats: list[DataFile] = []
         texts: list[DataFile] = []
         for file in files:
@@ -216,17 +218,17 @@ class RecordReader:
         if unit == "conversation":
             if texts:
                 raise _misfit(unit, texts[0], "text", "document")
-            return self._conversations(chats)
+            return self._conversations(chats, duplicates)
         if chats and unit == "sequence":
             raise _misfit(unit, chats[0], "conversations", "document" if texts else "conversation")
-        text = gather(texts, self.scratch, self.progress, self.remarks)
+        text = gather(texts, self.scratch, self.progress, duplicates.parts)
         of_text = find_records(text, unit, self.sequence_length, self.words)
-        return Both(of_text, self._conversations(chats)) if chats else of_text
+        return Both(of_text, self._conversations(chats, duplicates)) if chats else of_text
 
-    def _conversations(self, files: Sequence[DataFile]) -> Records:
+    def _conversations(self, files: Sequence[DataFile], duplicates: Duplicates) -> Records:
         template, bounds = ChatTemplate(self.tokenizer), array("q", [0])
         with keeping_copy(self.scratch), tempfile.TemporaryFile(dir=self.scratch) as copy:
-            for row in (row for file in files for row in rows_of(file, remarks=self.remarks)):
+            for row in (row for file in files for row in duplicates.rows(file, rows_of(file, remarks=self.remarks))):
                 if isinstance(row, Cause):
                     self.tally.add(row)
                 elif (tokens := template.encode(row, self.sequence_length + 1, self.tally)) is not None:

@@ -239,7 +239,7 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
         scratch=run.scratch,
         progress=ReadSoFar(run.scratch).tell,
     )
-    records = reader.read(run.given.trained, rules.unit)
+    records = reader.read(run.given.trained, rules.unit, run.given.held_out)
     forget(run.scratch)  # states of plain training may hold records that are private now
     training, told = private_recipe(run.charter.training, rules.batch_size)
     precision = "fp32" if frozen is None else frozen.precision

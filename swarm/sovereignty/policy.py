@@ -70,6 +70,8 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Code page of its text, by a name that Python knows; empty for the default."""
     quoting: Quoting = "auto"
     """Whether quotation marks in its tables enclose cells ("csv"), or are text ("none")."""
+    drop_duplicates: bool = False
+    """Whether a document or conversation that equals an earlier one is left out."""
 
 
 class DpRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

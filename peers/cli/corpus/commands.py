@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from msgspec import structs
 
 from peers.cli import arguments
 from peers.cli.long_work import ended_by_signals
@@ -53,6 +54,9 @@ def pack_corpus(
     field: Annotated[
         str | None, typer.Option(metavar="NAME", help="The field with the text in rows, instead of the policy's.")
     ] = None,
+    drop_duplicates: Annotated[
+        bool, typer.Option("--drop-duplicates", help="Leave out documents and conversations that equal an earlier one.")
+    ] = False,
     policy: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Policy file that labels the data, instead of the folder's.")
     ] = None,
@@ -98,8 +102,11 @@ def pack_corpus(
     source = source_of(folder, policy, licence, field)
     _warn_unless_open(source)
     order = Order(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
+    files = source.files
+    if drop_duplicates:
+        files = [replace(text, file=structs.replace(text.file, drop_duplicates=True)) for text in files]
     with ended_by_signals(), shown() as watcher:
-        packed = pack(source.files, source.rules, out, order, watcher)
+        packed = pack(files, source.rules, out, replace(order, held_out=source.held_out), watcher)
     for line in (*packed.remarks.lines, *packed.notes):
         say(line)
     more = replace(source.accounting, remarks=packed.remarks).document

@@ -21,6 +21,7 @@ from peers.cli import arguments
 from peers.cli.output import say
 from peers.data.accounting import Accounting
 from peers.data.choice import Choice, choose, choose_by
+from peers.data.gather import DataFile
 from peers.data.policy_help import data_patterns, suggested_policy
 from peers.data.shards.pack import files_of_choice
 from peers.data.shards.pieces import TextFile
@@ -60,6 +61,7 @@ class Source:
     accounting: Accounting
     origin: str | None = None
     """`owner/name@commit` for a data set of the hub."""
+    held_out: tuple[DataFile, ...] = ()
 
 
 def source_of(typed: Path, policy: Path | None, licence: str | None, field: str | None) -> Source:
@@ -71,7 +73,8 @@ def source_of(typed: Path, policy: Path | None, licence: str | None, field: str 
         if field is not None:
             trained = [replace(file, dataset=structs.replace(file.dataset, field=field)) for file in choice.trained]
             choice = replace(choice, trained=tuple(trained))
-        source = Source(typed.absolute().name, files_of_choice(choice), choice.rules, choice.for_corpus())
+        files, held_out = files_of_choice(choice), tuple(map(DataFile.of, choice.held_out))
+        source = Source(typed.absolute().name, files, choice.rules, choice.for_corpus(), held_out=held_out)
     for line in source.accounting.lines:
         say(line)
     return source

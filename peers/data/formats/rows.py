@@ -177,7 +177,7 @@ def rows(
             return csv_rows(lines_of(parts, name), name, wanted, quoting, remarks or Remarks())
         case Kind.WIKI:
             return wiki_rows(lines_of(parts, name), name)
-        case Kind.TEXT | Kind.TOKENS:
+        case _:
             raise DataError(f"{name}: {form.kind} has no rows")
 
 

@@ -17,7 +17,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, read_from
 from peers.data.masks import masked
 from peers.data.shards.layout import CONVERSATIONS
-from peers.data.shards.pieces import DocumentPart, TextFile, Told, pieces_of
+from peers.data.shards.pieces import TextFile, Told
 from swarm.errors import UsageError
 from swarm.sovereignty.files.formats import format_of
 
@@ -45,17 +45,6 @@ class ConversationsError(UsageError):
             "that the run adopts"
         )
         self.rows = rows
-
-
-def pieces_or_rows(text: TextFile, separator: str, progress: Told, remarks: Remarks) -> Iterator[DocumentPart | Row]:
-    """`pieces_of` a file of text, or the rows of a file of conversations. Raises DataError."""
-    try:
-        if isinstance(text, ChatFile):
-            yield from text.rows(progress, remarks)
-        else:
-            yield from pieces_of(text, separator, progress, remarks)
-    except ConversationsError as found:  # a file of the hub tells its kind only when it is read
-        yield from found.rows(progress, remarks)
 
 
 def on_disk(file: DataFile) -> TextFile:

@@ -4,7 +4,7 @@ Shards hold conversations of any length, since a corpus is packed before a run's
 than a sequence is cut here, by the rule of peers.data.chat. All get their places at once, from their lengths
 alone. Only an index stays in memory: 16 bytes a conversation, and 8 a sequence.
 
-Every twentieth conversation of a shard is held out, whatever the peer and the context.
+Every twentieth conversation of a shard is held out, whatever the peer and the context (held_out.py).
 
 Shapes: C conversations; D conversations of one shard; R sequences of L tokens each, plus the token to predict.
 """
@@ -20,15 +20,12 @@ from numpy.typing import NDArray
 
 from peers.data.chat import Cause, Tally
 from peers.data.masks import is_target, sequence_of
+from peers.data.shards.held_out import held_conversations
 from peers.data.shards.layout import CONVERSATIONS, Shard, files_of
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.order import places
 from peers.data.text import OpenFile, open_piece
 
-_HELD_OUT_SHARE = 20
-"""One conversation in so many is held out."""
-_MOST_HELD_OUT = 256
-"""Conversations of one shard."""
 _SHORT_SHARE = 0.1
 
 
@@ -54,10 +51,10 @@ class Conversations:
         self._long = Tally()
         trained, held = [np.empty((0, 2), np.int64)], [np.empty((0, 2), np.int64)]
         for path in shards:
-            spans_D2 = self._spans(Shard(path))
-            is_held_D, fits_D = _held_out(len(spans_D2)), spans_D2[:, 1] > 0
+            spans_D2 = self._spans(shard := Shard(path))
+            is_held_D, fits_D = held_conversations(len(spans_D2)), spans_D2[:, 1] > 0
             trained.append(spans_D2[fits_D & ~is_held_D])
-            held.append(spans_D2[fits_D & is_held_D])
+            held.append(spans_D2[fits_D & is_held_D & ~shard.has_copy_D])
         self.trained = _Sequences(np.concatenate(trained), length, seed, self._read)
         self.held_out = _Sequences(np.concatenate(held), length, 0, self._read)
 
@@ -162,10 +159,3 @@ def _cut(is_target_T: NDArray[np.bool_]) -> tuple[int, Cause]:
     if len(ends := np.flatnonzero(is_target_T[:-1] & ~is_target_T[1:])):
         return int(ends[-1]) + 1, Cause.CUT_BEHIND
     return (len(is_target_T) - 1, Cause.CUT_INSIDE) if is_target_T[-2] else (0, Cause.TOO_LONG)
-
-
-def _held_out(count: int) -> NDArray[np.bool_]:
-    """Evenly spread, since files are often sorted by topic."""
-    is_held_D, held = np.zeros(count, np.bool_), min(_MOST_HELD_OUT, count // _HELD_OUT_SHARE)
-    is_held_D[np.arange(1, held + 1) * count // max(1, held) - 1] = True
-    return is_held_D

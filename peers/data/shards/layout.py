@@ -11,7 +11,8 @@ The index is little-endian:
     S x int64      their places among the tokens, in bytes
     D x int64      document indices
 
-Here each document is one sequence, so D is S + 1.
+Here each document is one sequence, so D is S + 1. But a held-out document that has a copy in the corpus stands twice
+in the document index (held_out.py). Other programs see an empty document before it.
 
 A shard of conversations has tokens of a type that Megatron lacks: uint32, whose top bit marks a token that is no target
 (peers.data.masks). Programs that know no masks therefore refuse it, and do not train on prompts.
@@ -118,6 +119,16 @@ class ShardWriter:
         return np.fromfile(self._index, np.int32, documents, offset=_HEADER.size)
 
 
+def mark_copied(path: Path, sequences: int, numbers: NDArray[np.int64]) -> None:
+    """Marks these documents of a finished shard, and no others. Raises OSError."""
+    with files_of(path)[1].open("r+b") as file:
+        file.seek(_HEADER.size + 12 * sequences)
+        file.write(np.insert(np.arange(sequences + 1, dtype=np.int64), numbers, numbers).data)
+        file.truncate()
+        file.seek(_HEADER.size - 8)
+        file.write(struct.pack("<Q", sequences + 1 + len(numbers)))
+
+
 class Shard:
     """One memory-mapped shard. Opening it reads only its index."""
 
@@ -125,7 +136,7 @@ class Shard:
         """`path` has no suffix. Raises DataError if a file is missing, torn or no shard."""
         data, index = files_of(path)
         try:
-            self.tokens_T, self.ends_D = _opened(index, data)
+            self.tokens_T, self.ends_D, self.has_copy_D = _opened(index, data)
         except OSError as error:
             raise DataError(f"{error.filename or index} cannot be read: {error.strerror}") from None
 
@@ -138,8 +149,8 @@ class Shard:
         return int(np.count_nonzero(is_target(self.tokens_T))) if self.has_conversations else 0
 
 
-def _opened(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64]]:
-    """The tokens, and the places where the documents end."""
+def _opened(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64], NDArray[np.bool_]]:
+    """The tokens, the places where the documents end, and whether each is marked."""
     index_bytes, data_bytes = index.stat().st_size, data.stat().st_size
     with index.open("rb") as file:
         head = file.read(_HEADER.size)
@@ -164,6 +175,6 @@ def _opened(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.in
     if (firsts_D < 0).any() or (firsts_D > sequences).any() or (np.diff(firsts_D) < 0).any():
         raise DataError(f"{index}: the documents' places make no sense")
     # Files that other programs wrote may have several sequences in a document.
-    ends_D = np.unique(np.concatenate([[0], ends_S])[firsts_D])
+    ends_D, times_D = np.unique(np.concatenate([[0], ends_S])[firsts_D], return_counts=True)
     tokens_T = np.memmap(data, kind, "r") if total else np.zeros(0, kind)
-    return tokens_T, ends_D[ends_D > 0]
+    return tokens_T, ends_D[ends_D > 0], np.roll(times_D > 1, 1)[ends_D > 0]

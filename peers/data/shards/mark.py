@@ -5,6 +5,7 @@ from collections import Counter
 import msgspec
 
 from peers.data import chat
+from peers.data.formats.remarks import Remark
 from peers.data.shards.layout import TokenType
 from peers.data.shards.manifest import ShardEntry
 from peers.data.shards.pieces import END
@@ -21,6 +22,8 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
     idle_ends: int = 0
     conversations: dict[str, int] = msgspec.field(default_factory=dict[str, int])
     """Those that were skipped or cut, by `peers.data.chat.Cause`."""
+    unscored: int = 0
+    """Held-out documents that have a copy. They are counted at the end."""
 
     def __add__(self, other: "Tally") -> "Tally":
         return Tally(
@@ -40,6 +43,11 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
         """The ways in which the tokens differ from the text."""
         remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
         said = [f"{line}; {remedy}" for line in chat.Tally(self.conversations).nameless_lines]
+        if self.unscored:
+            said.append(
+                f"held-out documents that are not scored, since they have a duplicate: {self.unscored:,}; if no others "
+                "remain, there is no held-out loss until you drop duplicates"
+            )
         if self.separators:
             said.append(
                 f"{separator} occurs {counted(self.separators, 'time')} in plain text files, and ends a document "
@@ -80,6 +88,8 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     tally: Tally = Tally()
     skipped: tuple[tuple[int, int], ...] = ()
     """For earlier files that had rows without text: the place of the file, and the number of such rows."""
+    remarks: tuple[tuple[Remark, dict[int, int]], ...] = ()
+    """The counts of earlier files, by their places."""
 
     @property
     def tokens(self) -> int:

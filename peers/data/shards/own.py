@@ -24,7 +24,7 @@ from peers.terminal.figures import in_bytes
 from swarm.errors import DataError, StateError, UsageError
 
 _SUFFIX = ".packed"
-_FORM = 2
+_FORM = 3
 """Version of the copy's format, and of how text becomes tokens. A new version makes every peer pack anew."""
 _FOLDER_NAME = "text"
 
@@ -82,15 +82,15 @@ def packed_text(
     """
     folder = place / _FOLDER_NAME
     tokens = tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
-    name = blake3.blake3(f"{_FORM} {given.digest} {given.rules.digest} {tokens}".encode()).hexdigest()
+    scored = [(file.path, on_disk(file).stamp) for file in given.held_out]
+    name = blake3.blake3(f"{_FORM} {given.digest} {given.rules.digest} {tokens} {scored}".encode()).hexdigest()
     if _is_whole(folder, name):
         return folder
     try:
         empty(place)
         with hidden_beside(folder, "tapestry peer") as scratch:
-            packing = Packing(
-                by_dataset([on_disk(file) for file in given.trained]), encoding, tokenizer=tokenizer_folder
-            )
+            files = by_dataset([on_disk(file) for file in given.trained])
+            packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=given.held_out)
             end = write_shards(scratch, packing, Mark(), progress)
             write_papers(scratch, packing, end, given.rules, name=name, tokenizer=tokenizer)
             for path in scratch.iterdir():

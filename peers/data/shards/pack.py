@@ -16,13 +16,14 @@ from typing import Protocol
 
 import blake3
 import msgspec
+import numpy as np
 
 from peers.data.choice import Choice
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.data.shards.chat_files import ChatFile, ConversationsError, on_disk
 from peers.data.shards.encoding import InWords
-from peers.data.shards.layout import files_of, holds
+from peers.data.shards.layout import files_of, holds, mark_copied
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus, shard_digest
 from peers.data.shards.mark import Mark, Tally
 from peers.data.shards.pieces import TextFile
@@ -38,7 +39,7 @@ from swarm.storage.disk import read_file, replace_file, sync_folder
 
 _NAME = "journal.json"
 _CORPUS_NAME = "corpus"
-_FORM = 1
+_FORM = 2
 """Raise it whenever the same text gives other pieces or tokens."""
 
 
@@ -103,6 +104,8 @@ class Journal:
 
     def _is_whole(self, mark: Mark) -> bool:
         try:
+            for shard in mark.shards:  # the interruption may have come while copies were marked
+                mark_copied(self.corpus / shard.name, shard.documents, np.empty(0, np.int64))
             if any(shard_digest(self.corpus, shard.name) != shard.digest for shard in mark.shards):
                 return False
             path = self.corpus / open_shard(mark)
@@ -155,6 +158,8 @@ class Order:
     vocabulary: int | None = None
     """Tokens of a new tokenizer; by default the highest possible number."""
     most_tokens: int | None = None
+    held_out: Sequence[DataFile] = ()
+    """Files for evaluation, whose documents are not packed."""
 
 
 @dataclass(frozen=True)
@@ -199,7 +204,8 @@ def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watc
         raise ConversationsError(chat.file.name, chat.rows)
     # A new tokenizer depends on all files.
     tokens = tokenizer_digest_of(order.tokenizer) if order.tokenizer else [order.vocabulary, *map(known_by, files)]
-    with journal_beside(out, files, (tokens, order.most_tokens)) as journal:
+    scored = [known_by(TextFile.on_disk(file)) for file in order.held_out]
+    with journal_beside(out, files, (tokens, order.most_tokens, scored)) as journal:
         try:
             try:
                 packed = _pack(files, rules, journal, order, watcher)
@@ -217,7 +223,8 @@ def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watc
 def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Order, watcher: Watcher) -> Packed:
     mark = _first_mark(files, journal, order, watcher)
     words, boundary = read_vocabulary(tokenizer := journal.corpus / TOKENIZER_FOLDER)
-    packing = Packing(files, InWords(words, boundary, words.bos), order.most_tokens, tokenizer=tokenizer)
+    encoding, digests = InWords(words, boundary, words.bos), journal.corpus.with_name("digests")
+    packing = Packing(files, encoding, order.most_tokens, tokenizer=tokenizer, held_out=order.held_out, digests=digests)
     meter = _Meter(packing, mark, watcher, journal.keep)
     limit = f"up to {order.most_tokens:,} tokens of " if order.most_tokens else ""
     watcher.say(f"packing {limit}{in_bytes(meter.total_bytes)}, with a vocabulary of {words.size:,}")
@@ -272,6 +279,9 @@ class _Meter:
         self._keep = keep
         for place, rows in mark.skipped:
             packing.remarks.skipped(packing.files[place].file.name, rows)
+        for remark, counts in mark.remarks:
+            for place, count in counts.items():
+                packing.remarks.count(packing.files[place].file.name, remark, count)
 
     def read(self, count: int) -> None:
         self._read_bytes += count
@@ -283,7 +293,10 @@ class _Meter:
         files, remarks = self._packing.files, self._packing.remarks
         done = range(self._mark.file, mark.file)
         skipped = [(place, rows) for place in done if (rows := remarks.skipped_in(files[place].file.name))]
-        self._mark = msgspec.structs.replace(mark, skipped=(*self._mark.skipped, *skipped))
+        kept, names = dict(self._mark.remarks), {place: files[place].file.name for place in done}
+        for remark, counts in list(remarks.counts.items()):
+            kept.setdefault(remark, {}).update({place: counts[name] for place, name in names.items() if name in counts})
+        self._mark = msgspec.structs.replace(mark, skipped=(*self._mark.skipped, *skipped), remarks=tuple(kept.items()))
         self._keep(self._mark)
         self._tokens = mark.tokens
         self.read(0)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from peers.data.formats.remarks import Remarks
-from peers.data.gather import DataFile, parts_of
+from peers.data.gather import DataFile, Parts, parts_of
 from peers.data.text import read_errors
 from swarm.sovereignty.files.formats import Kind, format_of
 
@@ -28,7 +28,6 @@ _CUTS = (
 """Places for a cut, best first. Tokenizers themselves split text at the first three, so the tokens stay the same."""
 
 Told = Callable[[int], None]
-Parts = Iterator[tuple[bytes, bool]]
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,8 @@ All shards together are one row of T tokens. Each epoch cuts the row into sequen
 decide the place of the first cut and the order, so peers have different sequences. A restart needs only the number of
 sequences drawn before.
 
-The last sequences of each long shard are held out: no peer trains on them.
+The last sequences of each long shard are held out: no peer trains on them, and those of their documents that have no
+copy are scored (held_out.py).
 
 Shards of conversations are not in that row. Their sequences (conversations.py) are shuffled together with the others.
 
@@ -21,14 +22,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.shards.conversations import Conversations, piece_at
+from peers.data.shards.held_out import HELD_OUT_SEQUENCES, held_out
 from peers.data.shards.layout import Shard, files_of
 from peers.data.shards.order import places
 from swarm.errors import DataError
 
-HELD_OUT_SEQUENCES = 64
-"""Most held-out sequences of a shard, and most that `PackedSampler.held_out` returns."""
-_HELD_OUT_SHARE = 100
-"""One sequence in so many is held out."""
 _OPEN_FILES = 256
 """Most open files. A corpus may have more shards than a process may open files."""
 
@@ -73,7 +71,8 @@ class PackedSampler:
         self._batch_size = batch_size
         self._length = sequence_length
         self._seed = seed
-        plain = {path for path, _ in opened}
+        self._plain = [path for path, _ in opened]
+        plain = set(self._plain)
         others = [path for path in shards if path not in plain]
         self._conversations = Conversations(others, sequence_length, seed, self._piece_of)
         self.sentences = self._conversations.sentences
@@ -106,17 +105,24 @@ class PackedSampler:
 
     def held_out(self) -> NDArray[np.int64]:
         """[H, L+1] tokens that are in no batch; H is 0 if there is little text. Raises DataError."""
+        scored = lru_cache(1)(self._scored)
         places = [
-            (path, kind, at)
-            for (path, size, kind), held in zip(self._shards, self._held_S.tolist(), strict=True)
-            for at in range(size, size + held - 1, self._length)
+            (number, slice(at, at + self._length + 1))
+            for number in range(len(self._shards))
+            for at in range(0, len(scored(number)) - self._length, self._length)
         ]
         held, count = self._conversations.held_out, len(places) + len(self._conversations.held_out)
         # Rounding down would leave out the last ones, which are the conversations. Released peers do that for text.
         every = -(-count // HELD_OUT_SEQUENCES) if len(held) else max(1, count // HELD_OUT_SEQUENCES)
         chosen = range(0, count, every)[:HELD_OUT_SEQUENCES]
-        rows = [self._read(*places[n], self._length + 1) if n < len(places) else held[n - len(places)] for n in chosen]
+        rows = [scored(places[n][0])[places[n][1]] if n < len(places) else held[n - len(places)] for n in chosen]
         return np.stack(rows) if rows else np.empty((0, self._length + 1), np.int64)
+
+    def _scored(self, number: int) -> NDArray[np.int64]:
+        """The held-out tokens of a shard of plain text, without the documents that have a copy."""
+        (path, size, kind), shard = self._shards[number], Shard(self._plain[number])
+        tokens = self._read(path, kind, size, int(self._held_S[number]))
+        return tokens[~np.repeat(shard.has_copy_D, np.diff(shard.ends_D.clip(size), prepend=size))]
 
     def _places(self, numbers_B: NDArray[np.int64]) -> NDArray[np.int64]:
         """[B, 2]: each sequence's place before shuffling, and its epoch's first cut. A batch may span two epochs."""
@@ -152,9 +158,3 @@ class PackedSampler:
     def _read(self, path: Path, kind: np.dtype[Any], at: int, count: int) -> NDArray[np.int64]:
         data = self._piece_of(path).read(at * kind.itemsize, count * kind.itemsize)
         return np.frombuffer(data, kind).astype(np.int64)
-
-
-def held_out(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:
-    """The number of held-out tokens at each shard's end: whole sequences of `length`, and one token before them."""
-    sequences_S = np.minimum(HELD_OUT_SEQUENCES, sizes_S // (_HELD_OUT_SHARE * length))
-    return np.where(sequences_S > 0, sequences_S * length + 1, 0)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
@@ -23,13 +23,16 @@ import tomli_w
 from numpy.typing import NDArray
 
 from peers.data import chat
+from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
-from peers.data.shards.chat_files import ChatFile, Row, encode_rows, pieces_or_rows
+from peers.data.gather import DataFile, Parts
+from peers.data.shards.chat_files import ChatFile, ConversationsError, Row, encode_rows
 from peers.data.shards.encoding import Encoding
-from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType
+from peers.data.shards.held_out import with_copies
+from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType, mark_copied
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encoded, shard_digest
 from peers.data.shards.mark import Mark, Tally
-from peers.data.shards.pieces import DocumentPart, TextFile, Told
+from peers.data.shards.pieces import DocumentPart, TextFile, Told, pieces_of
 from swarm import growing
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
@@ -58,6 +61,10 @@ class Packing:
     """Gets the rows that are skipped."""
     tokenizer: Path | None = None
     """The folder of the encoding's tokenizer, for its chat template; None where tokens are bytes."""
+    held_out: Sequence[DataFile] = ()
+    """Files for evaluation, whose documents are not packed."""
+    digests: Path | str = ""
+    """A file that keeps the documents' digests across interruptions."""
 
     @cached_property
     def template(self) -> chat.ChatTemplate:
@@ -113,9 +120,11 @@ def write_shards(
     """
     tally, last_file = mark.tally, len(packing.files)
     left = None if packing.most_tokens is None else packing.most_tokens - mark.tokens
+    duplicates, saved = Duplicates(packing.remarks, packing.held_out, packing.digests, mark.file), mark.file
     with (
+        closing(duplicates),
         closing(_Shards(folder, mark)) as shards,
-        closing(_encoded(_batches(packing, mark, progress), packing)) as batches,
+        closing(_encoded(_batches(packing, mark, progress, duplicates), packing)) as batches,
     ):
         for batch, found in batches:
             tokens_T, ends_P, closes_P = found.tokens_T, found.ends_P, found.closes_P
@@ -132,9 +141,11 @@ def write_shards(
             shards.add(batch, tokens_T, ends_P, closes_P)
             left = None if left is None else left - len(tokens_T)
             if reached is not None:
+                if saved < (saved := batch.files_P[-1]):  # the open file is read again after an interruption
+                    duplicates.save()
                 reached(shards.synced(batch.files_P[-1], batch.read, tally))
         shards.finish()
-        return shards.synced(last_file, 0, tally)
+        return shards.synced(last_file, 0, msgspec.structs.replace(tally, unscored=shards.mark_copies()))
 
 
 def write_papers(folder: Path, packing: Packing, end: Mark, rules: Policy, *, name: str, tokenizer: str) -> Corpus:
@@ -150,7 +161,8 @@ def write_papers(folder: Path, packing: Packing, end: Mark, rules: Policy, *, na
         DataError: there is no text.
     """
     if not end.shards:
-        raise DataError("; ".join(("there is no text to pack", *chat.Tally(end.tally.conversations).nameless_lines)))
+        causes = (*chat.Tally(end.tally.conversations).nameless_lines, *packing.remarks.nameless_lines)
+        raise DataError("; ".join(("there is no text to pack", *causes)))
     datasets = {dataset.name: dataset for dataset in rules.datasets}
     sources = [datasets[each] for each in packing.datasets[: end.shards[-1].source + 1]]
     corpus = Corpus(
@@ -173,18 +185,18 @@ def open_shard(mark: Mark) -> str:
     return _next_name(mark.shards, mark.source)
 
 
-def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
+def _batches(packing: Packing, mark: Mark, progress: Told, duplicates: Duplicates) -> Iterator[_Batch]:
     # Under a low limit, batches are small, so that little is read or downloaded in vain.
     most_bytes = min(_BATCH_BYTES, max(2**12, (packing.most_tokens or 2 * _BATCH_BYTES) // 2))
     sources = {name: source for source, name in enumerate(packing.datasets)}
-    separator = packing.encoding.separator
     pieces: list[DocumentPart | Row] = []
     files_P: list[int] = []
     size = source = read = 0
     kind: TokenType = packing.encoding.kind
     for place, text in enumerate(packing.files[mark.file :], mark.file):
         packed = mark.pieces if place == mark.file else 0
-        rest = islice(pieces_or_rows(text, separator, progress, packing.remarks), packed, None)
+        duplicates.number = place
+        rest = islice(_pieces_or_rows(text, packing, progress, duplicates), packed, None)
         for number, piece in enumerate(rest, packed + 1):
             is_text = isinstance(piece, DocumentPart)
             belongs = sources[text.file.dataset], packing.encoding.kind if is_text else CONVERSATIONS
@@ -200,6 +212,20 @@ def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
                 pieces, files_P, size = [], [], 0
     if pieces:
         yield _Batch(pieces, source, kind, files_P, read)
+
+
+def _pieces_or_rows(text: TextFile, packing: Packing, told: Told, seen: Duplicates) -> Iterator[DocumentPart | Row]:
+    def parts(progress: Told, remarks: Remarks | None) -> Parts:
+        listeners: list[Told] = [lambda _: None, progress]  # a file that is read twice counts once
+        return seen.parts(text.file, lambda: text.parts(listeners.pop(), remarks))
+
+    try:
+        if isinstance(text, ChatFile):
+            yield from seen.rows(text.file, text.rows(told, packing.remarks))
+        else:
+            yield from pieces_of(replace(text, parts=parts), packing.encoding.separator, told, packing.remarks)
+    except ConversationsError as found:  # a file of the hub tells its kind only when it is read
+        yield from seen.rows(text.file, found.rows(told, packing.remarks))
 
 
 def _bytes_of(piece: DocumentPart | Row) -> int:
@@ -304,6 +330,16 @@ class _Shards:
         self._finished.append(entry)
         self._writer = None
 
+    def mark_copies(self) -> int:
+        """Marks the held-out documents that have a copy, once all shards are finished. Returns their number."""
+        paths, count = [self._folder / entry.name for entry in self._finished], 0
+        for place, numbers in enumerate(with_copies(paths, SHARD_TOKENS) if paths else ()):
+            if len(numbers):
+                mark_copied(paths[place], (entry := self._finished[place]).documents, numbers)
+                self._finished[place] = msgspec.structs.replace(entry, digest=shard_digest(self._folder, entry.name))
+                count += len(numbers)
+        return count
+
     def synced(self, file: int, pieces: int, tally: Tally) -> Mark:
         """Syncs the open shard, and returns the mark behind its last token."""
         if (writer := self._writer) is not None:
@@ -339,10 +375,9 @@ def _policy(rules: Policy, sources: Sequence[Dataset]) -> str:
         tables["figures_to"] = list(rules.figures_to)
     if rules.dp is not None:
         tables["dp"] = growing.to_builtins(rules.dp)
+    of_shards = {"encoding": "", "field": "text", "drop_duplicates": False}
     tables["dataset"] = [
-        growing.to_builtins(
-            msgspec.structs.replace(dataset, files=(f"shard-{source}-*{TOKENS_SUFFIX}",), encoding="", field="text")
-        )
+        growing.to_builtins(msgspec.structs.replace(dataset, files=(f"shard-{source}-*{TOKENS_SUFFIX}",), **of_shards))
         for source, dataset in enumerate(sources)
     ]
     return tomli_w.dumps(tables)

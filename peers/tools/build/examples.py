@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from peers.data.chat import ChatTemplate, Conversation, Tally, Tokens
+from peers.data.duplicates import Duplicates
 from peers.data.formats.fields import FieldError, names_of
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
@@ -36,6 +37,7 @@ class Order:
     """The examples that a stage needs."""
 
     files: Sequence[DataFile]
+    held_out: Sequence[DataFile] = ()
     planted: Sequence[Canary]
     insertions: int
     seed: int
@@ -54,9 +56,10 @@ def instructions(order: Order, template: ChatTemplate, longest: int) -> tuple[li
         ModelError: the rows need a chat template, and the model has none that can be used.
     """
     found: list[Conversation] = []
+    seen = Duplicates(order.remarks, order.held_out)
     for file in order.files:
         with read_errors(file.name), Path(file.name).open("rb") as opened:
-            found += conversations_in(opened, file, order.tally, order.remarks)
+            found += seen.rows(file, conversations_in(opened, file, order.tally, order.remarks))
     if not found:
         raise DataError("; ".join(["the data of the stage sft holds no example", *order.tally.lines]))
     is_chat = any(each.form != "plain" for each in found)
@@ -70,7 +73,8 @@ def instructions(order: Order, template: ChatTemplate, longest: int) -> tuple[li
 
 def preferences(order: Order, tokenizer: Any) -> tuple[list[Example], int]:
     """The same for a `dpo` stage, whose examples `trl` turns into tokens. Raises DataError."""
-    found = [example for file in order.files for example in read_preferences(file, order.remarks)]
+    seen = Duplicates(order.remarks)
+    found = [example for file in order.files for example in seen.rows(file, read_preferences(file, order.remarks))]
     if not found:
         raise DataError("the data of the stage dpo holds no example")
     generator = random.Random(order.seed)

@@ -49,6 +49,10 @@ class Scoring(msgspec.Struct, frozen=True, kw_only=True):
     """Secrets that each canary is ranked among."""
     tasks: tuple[GateTask, ...] = ()
 
+    @property
+    def files(self) -> list[DataFile]:
+        return [file for files in self.held_out.values() for file in files]
+
 
 class TrainStage(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Trains one stage and scores the result."""

@@ -22,6 +22,7 @@ from transformers.trainer import SCALER_NAME
 
 from peers.data.batches import as_one
 from peers.data.chat import Cause, ChatTemplate, Tally
+from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import gather
 from peers.data.text import Text
@@ -193,7 +194,7 @@ def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, r
     scratch = Path(job.out) if ranks.is_first else Path(job.out, f"rank-{ranks.number}")
     scratch.mkdir(exist_ok=True)
     data = Windows(
-        gather(job.files, scratch, remarks=remarks),
+        gather(job.files, scratch, read=Duplicates(remarks, job.scoring.files).parts),
         encode,
         1 if reading.words is None else _BYTES_PER_TOKEN,
         count=count,
@@ -218,6 +219,7 @@ def _on_examples(
     settings, planted = job.settings, len(job.planted) * job.insertions
     order = Order(
         files=job.files,
+        held_out=job.scoring.files,
         planted=job.planted,
         insertions=job.insertions,
         seed=settings.seed,

@@ -271,7 +271,7 @@ def _made(job: TrainStage) -> tuple[str, ...]:
 
 def _held_out(job: Job) -> dict[str, list[Path]]:
     """The text to score on, by language. Raises DataError."""
-    of_all = [file for files in job.scoring.held_out.values() for file in files]
+    of_all = job.scoring.files
     (scratch := Path(job.out, "held_out")).mkdir(exist_ok=True)
     text = dict(zip(of_all, as_text_files(of_all, scratch), strict=True))
     return {language: [text[file] for file in files] for language, files in job.scoring.held_out.items()}

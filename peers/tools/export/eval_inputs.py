@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from peers.data.accounting import Accounting
 from peers.data.formats.fields import FieldError
 from peers.data.formats.remarks import Remarks
-from peers.data.formats.rows import TEXT_FIELD, documents
-from peers.data.gather import DataFile
+from peers.data.formats.rows import TEXT_FIELD
+from peers.data.gather import DataFile, documents_in
 from peers.tools.eval_tasks.task_files import OwnTask, is_path, require_harness, tasks_at
 from swarm.charter.countries import code_of, named
 from swarm.errors import DataError, PolicyError, UsageError
@@ -45,7 +45,7 @@ class TextFile:
         form = format_of(self.path.name)
         with self.path.open("rb") as file:
             parts = self._parts(file)
-            for text in parts if form is not None and form.has_rows else [_joined(parts, most_characters)]:
+            for text in parts if form and (form.has_rows or form.is_document) else [_joined(parts, most_characters)]:
                 whole = text[:most_characters].encode("utf-8", "replace").decode()  # JSON can hold half a character
                 yield whole.replace("\r\n", "\n").replace("\r", "\n")
 
@@ -55,14 +55,7 @@ class TextFile:
 
     def _parts(self, file: BinaryIO) -> Iterator[str]:
         try:
-            yield from documents(
-                file,
-                str(self.path),
-                field=self.field,
-                encoding=self.encoding,
-                quoting=self.quoting,
-                remarks=self.remarks,
-            )
+            yield from documents_in(file, self.source, self.remarks)
         except FieldError as error:
             raise DataError(f"{error.lack} (--field names another, such as {error.likely!r})") from None
 

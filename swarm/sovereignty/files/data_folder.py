@@ -29,7 +29,7 @@ _ABOUT_DATA = re.compile(
       | (licen[cs]e|copying) (?:[-_.](?:data|code|mit|apache|bsd|l?gpl|cc|odc)[-\w.]*?)?
       | ((?-i:NOTICE|AUTHORS|CHANGES|CITATION|CONTRIBUTING|MANIFEST)|changelog|code_of_conduct)
       | (datasheet|data(?:set)?[-_]?card|_success|checksums?|(?:md5|sha\d+)sums?)
-    ) (?:\.(?:md|txt|rst|cff|bib|md5|sha\d+))?
+    ) (?:\.(?:md|txt|pdf|html|rst|cff|bib|md5|sha\d+))?
     | (dataset_infos?|dataset_dict|dataset-metadata|datapackage|croissant|state|infos?|meta|metadata|manifest
       |tokenizer|tokenizer_config|special_tokens_map) \.json
     | (cache)-[0-9a-f]{16}\w*\.arrow  # `datasets` leaves changed copies of the rows beside a saved data set
@@ -50,7 +50,11 @@ _WAYS_ON = {
         ".sqlite",
         ".db",
     ),
-    "a document with markup: save its text as .txt": (".docx", ".doc", ".odt", ".rtf", ".epub", ".html", ".htm"),
+    "a document in another format: save it as .docx or .pdf, as `soffice --convert-to pdf` does": (
+        *(".doc", ".docm", ".dotx", ".odt", ".rtf", ".wpd", ".pages", ".ppt", ".pptx", ".odp"),
+    ),
+    "a book or page in another format: convert it to .epub or .pdf": (".mobi", ".azw3", ".djvu", ".mht", ".mhtml"),
+    "mail in another format: export it as .eml or .mbox, as msgconvert and readpst do": (".msg", ".pst", ".emlx"),
 }
 _WAY_ON = {ending: why for why, endings in _WAYS_ON.items() for ending in endings}
 _NO_TEXT = frozenset(
@@ -180,7 +184,7 @@ def _look_at(entry: os.DirEntry[str], path: Path, name: str, endings: Container[
         return LeftOut(path, "a linked folder")
     if not stat.S_ISREG(status.st_mode):
         return LeftOut(path, NO_FILE)
-    if entry.name.startswith("."):
+    if entry.name.startswith(".") or (entry.name.startswith("~$") and path.suffix == ".docx"):  # Word's lock file
         return LeftOut(path, HIDDEN)
     form = format_of(entry.name)
     if form is None and path.suffix.lower() not in endings:

@@ -1,11 +1,12 @@
 """Tells data files by their names alone: all known endings are here. Reads nothing.
 
-`peers.data.formats.rows` reads the files.
+`peers.data.formats.rows` and `peers.data.documents` read the files.
 """
 
 import re
 from dataclasses import dataclass
 from enum import StrEnum
+from importlib.util import find_spec
 from pathlib import PurePath
 from typing import Literal
 
@@ -24,6 +25,12 @@ class Kind(StrEnum):
     ARROW = "Arrow"
     WIKI = "a Wikipedia extract"
     TOKENS = "token shards"
+    PDF = "PDF"
+    DOCX = "DOCX"
+    HTML = "HTML"
+    EPUB = "EPUB"
+    MAIL = "a mail"
+    MAILBOX = "a mailbox"
 
 
 Packed = Literal["", "gz", "zst", "xz", "bz2"]
@@ -39,6 +46,15 @@ _KINDS = {
     ".parquet": Kind.PARQUET,
     ".arrow": Kind.ARROW,
 }
+_DOCUMENTS = {
+    ".pdf": Kind.PDF,
+    ".docx": Kind.DOCX,
+    **dict.fromkeys((".html", ".htm", ".xhtml"), Kind.HTML),
+    ".epub": Kind.EPUB,
+    ".eml": Kind.MAIL,
+    ".mbox": Kind.MAILBOX,
+}
+_KINDS.update(_DOCUMENTS)
 _WIKI = re.compile(r"wiki_[0-9]{2,}")
 """The names that wikiextractor gives its files. They have no ending."""
 TOKENS_SUFFIX = ".tokens.bin"
@@ -58,7 +74,18 @@ class Format:
     @property
     def has_rows(self) -> bool:
         """Whether the file holds rows with named fields, and not bare text."""
-        return self.kind is not Kind.TEXT
+        return self.kind is not Kind.TEXT and not self.is_document
+
+    @property
+    def is_document(self) -> bool:
+        """Whether the text has to be extracted."""
+        return self.kind in _DOCUMENTS.values()
+
+    @property
+    def missing_extra(self) -> str:
+        """A sentence if this installation cannot extract the text; else empty."""
+        is_missing = self.is_document and not (find_spec("pypdf") and find_spec("lxml"))
+        return 'to extract its text, pip install "tapestry-swarm[documents]"' if is_missing else ""
 
 
 def format_of(name: str) -> Format | None:

@@ -5,7 +5,8 @@
    refused. Two names of one file must have one label.
 3. Nothing outside the folder is reached: no `..`, no absolute pattern, no link that leads out (`data_folder.py`).
 4. A file that no data set covers is refused if it has one of the endings in `ALWAYS_DATA`, and left out otherwise.
-5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending.
+5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending. So do
+   documents and mail: whoever wrote `*` for an earlier release did not label those.
 6. Cards and metadata, such as `README.md`, are left out unless a pattern spells their name (`data_folder.py`).
 7. For a user's own script, files of any format are data if a pattern names their ending, such as `**/*.png`.
 """
@@ -17,7 +18,7 @@ from pathlib import Path
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.files.data_folder import ABOUT_DATA, DataFile, LeftOut, card_word, causes, list_folder
-from swarm.sovereignty.files.formats import DATA_SUFFIXES
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
 from swarm.sovereignty.files.patterns import Patterns, alike
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import Dataset, Policy
@@ -79,6 +80,13 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
         if not is_seen and _is_unnamed_card(file, [pattern for _, pattern in matching]):
             left_out.append(LeftOut(file.path, ABOUT_DATA))
             continue
+        if file.format is not None and file.format.is_document and not (shows_all and ending in endings):
+            wanted = pattern_for(file.path.name)
+            is_named = any(alike(pattern).endswith(wanted.removeprefix("**/*")) for _, pattern in matching)
+            unnamed = "" if is_named else f'its text is extracted only if a pattern names its ending, as "{wanted}"'
+            if why := "; ".join(filter(None, (unnamed, file.format.missing_extra))):
+                left_out.append(LeftOut(file.path, why, file.size_bytes))
+                continue
         if len(owners) > 1:
             both = " and ".join(policy.datasets[owner].name for owner in owners[:2])
             raise UnlabelledDataError(f"{file.path} has no clear label: data sets {both} both cover it")

@@ -76,7 +76,7 @@ def packed(data: Path, state: Path, tokenizer: str = "") -> tuple[Path, int]:
 def test_conversations_in_bytes_are_packed_once_and_limit_attention(data: Path, tmp_path: Path) -> None:
     assert PackedText(packed(data, tmp_path / "state")[0]).boundary is None
     (data / "policy.toml").write_text(POLICY.replace('"*.txt"', '"*.txt", "*.jsonl"'))
-    (data / "a.jsonl").write_text('{"instruction": "Wer?", "output": "Ada"}\n' * 2)
+    (data / "a.jsonl").write_text('{"instruction": "Wer?", "output": "Ada"}\n{"instruction": "Wo?", "output": "Ulm"}')
     folder, read = packed(data, tmp_path / "state")
     assert read == sum(path.stat().st_size for path in data.glob("[ab].*")) and not packed(data, tmp_path / "state")[1]
     assert [(shard.documents, shard.targets) for shard in read_manifest(folder).shards] == [(2, 0), (2, 8)]

@@ -9,10 +9,11 @@ import torch
 from msgspec.structs import replace
 from transformers import LlamaConfig, LlamaForCausalLM
 
+from peers.data.shards.held_out import held_out
 from peers.data.shards.layout import ShardWriter
 from peers.data.shards.order import places
 from peers.data.shards.provided import CorpusPosition
-from peers.data.shards.sampler import PackedSampler, held_out
+from peers.data.shards.sampler import PackedSampler
 from peers.models.loss import causal_loss
 from peers.models.packing import positions, within_documents
 from peers.training.inner_loop import save_position

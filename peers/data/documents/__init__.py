@@ -1,0 +1,1 @@
+"""Extracts the text of PDF, DOCX, HTML, EPUB and mail. Begin with `extract.py`."""

@@ -1,0 +1,70 @@
+"""Reads a file of documents in the calling process. Nothing is fetched, run, or written to the disk.
+
+A refusal names the file and the cause. It never repeats a library's message, which may quote the content.
+"""
+
+import io
+from collections import Counter
+from collections.abc import Iterator
+from typing import BinaryIO
+
+from peers.data.documents.limits import MOST_BYTES, RefusedError
+from peers.data.formats.compressed import PackedError, chunks
+from peers.data.formats.remarks import Remark, Remarks
+from swarm.errors import DataError, TapestryError
+from swarm.sovereignty.files.formats import Format, Kind
+from swarm.written import LFS_POINTER, pointed_bytes
+
+_NO_TEXT = Remark("documents without text are skipped", "a scan needs OCR first, such as by ocrmypdf")
+
+
+def extracted(file: BinaryIO, name: str, form: Format, encoding: str, remarks: Remarks) -> Iterator[str]:
+    """The text of a document, or of each mail in a mailbox. Raises DataError."""
+    counts = Counter[Remark]()
+    try:
+        for text in _texts(file, form, encoding, counts):
+            counts[_NO_TEXT] += not text
+            for remark, count in counts.items():
+                remarks.count(name, remark, count)
+            if text:
+                yield text
+    except (RefusedError, PackedError) as error:
+        raise DataError(f"{name}: {error}") from None
+    except RecursionError:
+        raise DataError(f"{name}: its parts are nested hundreds of levels deep, which is too deep") from None
+    except TapestryError:
+        raise  # of a download
+    except Exception:  # noqa: BLE001 - parsers raise errors of any type for damaged files
+        remedy = "save or copy it again, or move it out of the folder"
+        raise DataError(f"{name}: it is damaged, or not {form.kind}: {remedy}") from None
+
+
+def _texts(file: BinaryIO, form: Format, encoding: str, counts: Counter[Remark]) -> Iterator[str]:
+    if lack := form.missing_extra:
+        raise RefusedError(lack)
+    from peers.data.documents import mail, markup, pdf
+
+    if pointed_bytes(file.read(200)) is not None:
+        raise RefusedError(f"no text, but {LFS_POINTER}")
+    file.seek(0)
+    if form.kind is Kind.MAILBOX:
+        yield from (mail.mail_text(each, encoding, counts) for each in mail.mails(chunks(file, form.packed)))
+        return
+    if form.packed or form.kind in (Kind.HTML, Kind.MAIL):  # the others are read in place
+        packed, file = file, io.BytesIO()
+        for chunk in chunks(packed, form.packed):
+            file.write(chunk)
+            if file.tell() > MOST_BYTES:
+                raise RefusedError(f"it has more than {MOST_BYTES:,} bytes: split it")
+        file.seek(0)
+    match form.kind:
+        case Kind.PDF:
+            yield pdf.pdf_text(file, counts)
+        case Kind.DOCX:
+            yield markup.docx_text(file, counts)
+        case Kind.EPUB:
+            yield markup.epub_text(file, counts)
+        case Kind.HTML:
+            yield markup.page_text(file.read(), encoding, counts)
+        case _:
+            yield mail.mail_text(file.read(), encoding, counts)
