@@ -1,7 +1,6 @@
 """`tapestry found`: begins a run in one command."""
 
 import math
-import shlex
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
@@ -27,6 +26,7 @@ from swarm.charter.signing import run_id, sign_charter
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
+from swarm.printable import shell_word
 
 _MEMBER = "founder"
 _members, _page = partial(option, "Several members"), partial(option, "Public page")
@@ -200,7 +200,7 @@ def found(
     # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
     with ended_by_signals(), hidden_beside(folder, "tapestry found") as hidden, Doing() as doing:
         node.save(hidden / BOOTSTRAP_KEY_NAME)
-        charter = write_charter(
+        charter, warnings = write_charter(
             hidden / CHARTER_NAME, options, members.for_members(preset) if invited else preset, doing.say
         )
         if invited:
@@ -211,7 +211,7 @@ def found(
             if identity is None:
                 founder.save(key)
         hidden.rename(folder)
-    following = shlex.join(["tapestry", "bootstrap", "--stay", "--charter", str(folder / "charter.toml")])
+    following = f"tapestry bootstrap --stay --charter {shell_word(folder / CHARTER_NAME)}"
     recipe, recipe_lines = (own_model.report if is_own_model else summary.report)(
         members.with_planned_tokens(charter, options), options
     )
@@ -224,6 +224,7 @@ def found(
         "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
         **recipe,
+        "warnings": [*recipe["warnings"], *warnings],
         "next": following,
     }
     sent = traffic(needs_of(among_peers(charter)), link_mbit * 1e6)
@@ -233,6 +234,7 @@ def found(
     lines = [
         f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
         *recipe_lines,
+        *(f"warning: {text}" for text in warnings),
         *people_lines,
         *_frozen_line(charter, adopt),
         "next, on the machine that others will reach:",

@@ -27,6 +27,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.compat.charters import without_older_peers
 from swarm.errors import CharterError, UsageError
+from swarm.printable import shell_word
 
 if TYPE_CHECKING:
     from peers.models.model import Say
@@ -93,8 +94,8 @@ def state0_beside(charter_file: Path) -> Path:
     return charter_file.with_name(f"{charter_file.stem}.state0.safetensors")
 
 
-def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") -> manifest.Charter:
-    """Writes an unsigned charter and its state 0, or none of them. Returns the charter.
+def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") -> tuple[manifest.Charter, list[str]]:
+    """Writes an unsigned charter and its state 0, or none of them. Returns the charter, and warnings on its model.
 
     Raises:
         TapestryError: the options break a rule, the model cannot be made or trained, or the disk refuses.
@@ -130,7 +131,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
             raise
     texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
     note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
-    return charter
+    return charter, start.warnings
 
 
 def draft(options: RunOptions) -> manifest.Charter:
@@ -271,7 +272,7 @@ def _model(options: RunOptions) -> manifest.Model:
             if other.tokenizer != packed.tokenizer:
                 raise UsageError(
                     f"{folder} has other tokens than {corpora[0]}: pack its text again, with "
-                    f"`tapestry corpus pack --tokenizer {corpora[0] / TOKENIZER_FOLDER}`"
+                    f"`tapestry corpus pack --tokenizer {shell_word(corpora[0] / TOKENIZER_FOLDER)}`"
                 )
         tokenizer_digest = packed.tokenizer
         if adopt is None:

@@ -15,6 +15,7 @@ from peers.founding.pacing import pacing_in_words
 from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.errors import UsageError
+from swarm.printable import shell_word
 
 
 def new(
@@ -61,9 +62,10 @@ def new(
         **{each: value for each, value in values.items() if each not in left_open},
     )
     with ended_by_signals(), Doing() as doing:
-        charter = write_charter(out, options, RELEASED, doing.say)
+        charter, warnings = write_charter(out, options, RELEASED, doing.say)
     pacing = pacing_in_words(charter, options)
     notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
+    notes += "".join(f"warning: {text}\n" for text in warnings)
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"
     if charter.model.is_adapter:
@@ -73,13 +75,13 @@ def new(
             f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)\n{notes}"
         )
     show(
-        {"file": str(out), "state_file": str(state_file), "run_id": run_id(charter)}
+        {"file": str(out), "state_file": str(state_file), "run_id": run_id(charter), "warnings": warnings}
         | {"parameters": charter.model.parameters, "state_digest": charter.model.state_digest}
         | {"waits": charter.training.waits, "fragments": charter.training.fragments, "pacing": pacing},
         f"run {run_id(charter)}\ncharter in {out}, state 0 in {state_file} "
         f"({size})\n{pacing}\n{notes}"
         f"next: {founders.threshold} of {len(founders.keys)} founders run "
-        f"`tapestry charter sign {out} --identity KEY`",
+        f"`tapestry charter sign {shell_word(out)} --identity KEY`",
         as_json=json,
     )
 
