@@ -3,47 +3,67 @@
     prompt, completion            two texts, or two lists of turns
     messages                      [{"role": ..., "content": ...}, ...]
     conversations                 [{"from": ..., "value": ...}, ...], as in ShareGPT
-    instruction, input, output    as in Alpaca; `input` may be missing
+    instruction, output           as in Alpaca, or a question and its answer under other usual names
 
-`system` and `tools` may stand beside each but two texts.
-If a row has several layouts, the first that is not null counts.
+A system prompt, context, history, tools, reasoning and marks may stand beside them. If a row has several layouts, the
+first that is not null counts. A field is taken out of its row when it is read, so that those left over can be named.
 
 The first row tells such a file from one of text. A row with text under the policy's `field` is text, whatever else it
 holds.
 """
 
-from collections.abc import Collection, Iterator, Sequence
-from typing import Any, BinaryIO, cast
+from collections.abc import Collection, Iterator
+from typing import Any, BinaryIO
 
 from peers.data.chat.tally import Cause, Tally
 from peers.data.chat.turns import (
+    MARK_KEYS,
+    REASONING_KEYS,
     Conversation,
     Form,
-    Turn,
+    Marked,
     are_turns,
-    as_list,
-    by_lower_name,
-    is_null,
+    take,
+    take_marks,
+    take_text,
     tools_in,
     turns_in,
+    turns_of,
+    with_reasoning,
 )
-from peers.data.formats.fields import TURN_FIELDS, FieldError, Row, names_of, value_at
-from peers.data.formats.remarks import Remarks
+from peers.data.formats.cells import structure
+from peers.data.formats.fields import (
+    ANSWER_FIELDS,
+    NEEDS,
+    QUESTION_FIELDS,
+    TURN_FIELDS,
+    FieldError,
+    Row,
+    by_lower_name,
+    has_layout,
+    is_empty,
+    is_null,
+    names_of,
+    unread,
+    value_at,
+)
+from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import TEXT_FIELD, rows
 from swarm.errors import DataError
-from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.policy import Quoting
 
 MESSAGES = "messages"
-_PAIRS = (("prompt", "completion"), ("prompt", "response"))
-_INSTRUCTED = (("instruction", "output"), ("instruction", "response"))
-_LAYOUTS = (_PAIRS[0], *((key,) for key in TURN_FIELDS), *_INSTRUCTED, _PAIRS[1])
-_INPUTS = ("input", "context")
-COLUMNS = frozenset({*(key for keys in _LAYOUTS for key in keys), *_INPUTS, "system", "history", "tools"})
+_MAY_BE_TURNS = ("contents", "chosen")
+_CONTEXTS = ("question", "input", "context", "contexts", "passage")
+_SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
+_HISTORIES = ("history", "chat_history")
+_TOOLS = ("tools", "functions")
+_MEDIA = ("image", "images", "image_url", "image_path", "video", "videos", "audio", "audios")
+_MAIN = (*TURN_FIELDS, *_MAY_BE_TURNS, *QUESTION_FIELDS, *ANSWER_FIELDS)
+COLUMNS = frozenset((*_MAIN, *_CONTEXTS, *_SYSTEMS, *_HISTORIES, *_TOOLS, *REASONING_KEYS, *MARK_KEYS))
 """All fields that a layout reads."""
-NEEDS = "a conversation has the fields messages, or conversations, or prompt and completion, or instruction and output"
-_Marked = list[tuple[Turn, bool]]
-"""Turns, and whether the model learns each."""
+_SKIPPING = Remark("fields for which rows are skipped", "rename a field that means something else")
+_BEHIND = Remark("conversations whose turns behind the last answer to learn are left out")
 
 
 def holds_conversations(
@@ -56,13 +76,16 @@ def holds_conversations(
 
     row = _first(file, name, (field,), encoding, quoting)
     value = value_at(row or {}, field)
-    if isinstance(value, str) or (is_null(value) and field != MESSAGES):
-        return False
-    if are_turns(value) or field not in (TEXT_FIELD, MESSAGES):
-        return are_turns(value)
+    if field not in (TEXT_FIELD, MESSAGES):
+        return are_turns(value, name)
+    if field == TEXT_FIELD and field in (row or {}):
+        return not isinstance(value, str) and are_turns(value, name)
+    if isinstance(value, str) and value:
+        return are_turns(value, name)
     other = _first(file, name, COLUMNS, encoding, quoting)
-    is_only_header = row is None and other == {}
-    return is_only_header or has_layout(other or {})
+    if not other:
+        return row is None and other == {}  # only a header
+    return has_layout(other) or any(are_turns(other.get(key), name) for key in _MAY_BE_TURNS)
 
 
 def _first(file: BinaryIO, name: str, wanted: Collection[str], encoding: str, quoting: Quoting) -> Row | None:
@@ -93,12 +116,16 @@ def conversations(
     Raises:
         DataError: the file cannot be read, or a row is malformed; the message names the place.
     """
-    form = format_of(name)
-    has_columns = form is not None and form.kind in (Kind.PARQUET, Kind.ARROW)
-    wanted = COLUMNS if field == TEXT_FIELD and not has_columns else COLUMNS | {field}
+    remarks = remarks or Remarks()
+    note, columns = remarks.counter(name), dict[str, None]()
+    wanted = COLUMNS | {field}
     try:
         for where, row in rows(file, name, wanted, encoding=encoding, quoting=quoting, remarks=remarks):
-            found = conversation_of(_without_filling(row) if has_columns else row, where, field)
+            # JSON may leave a field out where a table has null.
+            columns = columns or dict.fromkeys(key for key in row if key in _MAIN)
+            noted: list[Remark] = []
+            found = conversation_of({**columns, **row} if columns.keys() & row else row, where, field, noted)
+            note(noted if isinstance(found, Cause) else [*noted, *remarks.check(found)])
             if not isinstance(found, Cause):
                 yield found
             elif tally is not None:
@@ -107,110 +134,137 @@ def conversations(
         raise DataError(f"{error.lack}: {NEEDS}, so rename its columns") from None
 
 
-def _without_filling(value: Any, depth: int = 0) -> Any:
-    """Arrow gives all objects of a column the same keys, so a tool call gets null for the other tools' arguments."""
-    if isinstance(value, list):
-        return [_without_filling(each, depth) for each in cast(list[Any], value)]
-    if not isinstance(value, dict):
-        return value
-    kept = {key: each for key, each in cast(Row, value).items() if each is not None or depth < 2}
-    return {key: _without_filling(each, depth + 1) for key, each in kept.items()}
-
-
-def has_layout(row: Row) -> bool:
-    """Whether a row has the fields of a layout."""
-    fields = by_lower_name(row)
-    return any(set(keys) <= fields.keys() for keys in _LAYOUTS)
-
-
-def conversation_of(row: Row, where: str, field: str = "") -> Conversation | Cause:
+def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] | None = None) -> Conversation | Cause:
     """The conversation in a row, or the cause to skip the row.
 
     Args:
         where: the row's place, for messages.
         field: the field with the turns, if it has a name of its own.
+        noted: gets what is not read.
 
     Raises:
         DataError: the row has no layout, or a field or a turn is malformed.
     """
-    fields = by_lower_name(row)
-    named = value_at(row, field)
-    if are_turns(named):
-        return _made(turns_in(named, field, where), "turns", fields, where)
-    layouts = [keys for keys in _LAYOUTS if set(keys) <= fields.keys()]
-    if not layouts and not _is_empty(named):
+    noted = [] if noted is None else noted
+    fields = {key: each for key, each in by_lower_name(row).items() if not is_null(each) and each not in ("", [])}
+    media = [key for key in _MEDIA if not is_empty(fields.get(key))]
+    if skipping := media or take_marks(fields):
+        noted += [_SKIPPING._replace(field=key) for key in skipping]
+        return Cause.MEDIA if media else Cause.MARKED
+    if is_named := are_turns(named := value_at(row, field), where):
+        fields[field.lower()] = named
+    elif not has_layout(row) and not is_empty(named) and row.keys().isdisjoint(_MAY_BE_TURNS):
         raise DataError(f"{where}: {NEEDS}, and this row has {names_of(row)}: rename its fields")
-    keys = next((keys for keys in layouts if not any(_is_empty(fields[key]) for key in keys)), None)
-    if keys is None:
-        is_asked = any(not _is_empty(fields[keys[0]]) for keys in layouts)
-        return Cause.NO_ANSWER if is_asked else Cause.EMPTY
-    if keys in _PAIRS:
-        return _completed(fields, keys[-1], where)
-    turns = _instructed(fields, keys[-1], where) if keys in _INSTRUCTED else turns_in(fields[keys[0]], keys[0], where)
-    return _made(turns, "turns", fields, where)
+    marked, form = _exchange(fields, field.lower() if is_named else "", where, noted)
+    found = _made(marked, form, fields, where, noted)
+    # Many data sets repeat a turn in a field of its own.
+    said = [turn["content"] for turn, _ in marked]
+    noted += unread({key: each for key, each in fields.items() if each not in said}, field.lower() if is_named else "")
+    return found
 
 
-def _is_empty(value: object) -> bool:
-    return is_null(value) or value in ("", "[]", [])
-
-
-def _completed(fields: Row, key: str, where: str) -> Conversation | Cause:
-    """Two texts are joined as they are, as TRL does. With `response` in place of `completion`, they are turns."""
-    pair = (("user", "prompt"), ("assistant", key))
-    in_cells = all(are_turns(fields[name]) for _, name in pair)  # a table holds lists as text
-    are_lists = [in_cells or isinstance(fields[name], list) for _, name in pair]
-    asked, answered = (
-        turns_in(fields[name], name, where) if is_list else [_said(role, fields, name, where)]
-        for (role, name), is_list in zip(pair, are_lists, strict=True)
+def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remark]) -> tuple[Marked, Form]:
+    """Takes a row's turns, or its question, and then the answer. `listed` is the field with the turns, if known."""
+    question, answer = (next((key for key in keys if key in fields), "") for keys in (QUESTION_FIELDS, ANSWER_FIELDS))
+    if {"prompt", "completion"} <= fields.keys():
+        question, answer = "prompt", "completion"
+    elif not listed:
+        keys = (*TURN_FIELDS, *(() if question else _MAY_BE_TURNS))
+        listed = next((key for key in keys if not is_empty(fields.get(key))), "")
+    if not listed and not question:
+        return [], "turns"
+    is_list = bool(listed) or are_turns(fields[question], where)
+    # A table holds turns as text, but an answer may also be JSON that only looks like them.
+    given = fields.get(answer)
+    parsed = structure(given, where) if is_list or answer in ("completion", "chosen") else given
+    replies = next(
+        (each for each in (parsed, [parsed]) if not isinstance(parsed, str) and are_turns(each, where)), None
     )
-    if key == "completion" and not any(are_lists):
-        return Conversation((asked[0][0], answered[0][0]), (1,), "plain", where=where)
-    form = "completion" if any(are_lists) and len(answered) == 1 else "turns"
-    return _made([*((turn, False) for turn, _ in asked), *answered], form, fields, where)
+    if listed:
+        asked = turns_in(fields.pop(listed), listed, where, noted)
+        if answer == listed or (asked and asked[-1][0]["role"] == "assistant"):
+            return asked, "turns"
+    elif is_list:
+        asked = [(turn, False) for turn, _ in turns_in(fields.pop(question), question, where, noted)]
+    else:
+        texts = [_text(fields, question, where), *_contexts(fields, where)]
+        if (question, answer) == ("prompt", "completion") and replies is None:
+            # As in TRL, the completion goes on where the prompt ends. So all else stands before the prompt.
+            before = [text for text in (take_text(fields, *_SYSTEMS), *texts[1:]) if text.strip() not in texts[0]]
+            prompt = {"role": "user", "content": "\n\n".join([*before, texts[0]])}
+            return [(prompt, False), ({"role": "assistant", "content": _text(fields, answer, where)}, True)], "plain"
+        asked = _history(take(fields, *_HISTORIES), where, noted)
+        asked.append(({"role": "user", "content": "\n\n".join(text for text in texts if text.strip())}, False))
+    if not answer:
+        return asked, "turns"
+    answered = turns_in(
+        replies or [{"role": "assistant", "content": _text(fields, answer, where)}], answer, where, noted
+    )
+    fields.pop(answer, None)
+    if asked and asked[-1][0] in [turn for turn, _ in answered] and answered[0][0]["role"] != "assistant":
+        return answered, "turns"  # `chosen` often repeats the prompt
+    is_completion = not listed and (is_list or replies) and len(answered) == 1
+    return [*asked, *answered], "completion" if is_completion else "turns"
 
 
-def _instructed(fields: Row, key: str, where: str) -> _Marked:
-    """Alpaca's layout. The input follows the instruction behind an empty line."""
-    given = [_text(fields, name, where) for name in ("instruction", *_INPUTS) if not _is_empty(fields.get(name))]
-    asked = {"role": "user", "content": "\n\n".join(text for text in given if text.strip())}
-    return [*_history(fields.get("history"), where), (asked, False), _said("assistant", fields, key, where)]
+def _text(fields: dict[str, Any], key: str, where: str) -> str:
+    if not isinstance(value := fields.pop(key), str | int | float):
+        raise DataError(f"{where}: {key!r} takes text, and holds a value of another type")
+    return str(value)
 
 
-def _history(value: object, where: str) -> _Marked:
-    """Earlier pairs of a question and its answer, which some files in Alpaca's layout have."""
-    turns: _Marked = []
-    for pair in [] if _is_empty(value) else as_list(value) or [None]:
-        match pair:
-            case [str() as asked, str() as answered]:
-                turns.append(({"role": "user", "content": asked}, False))
-                turns.append(({"role": "assistant", "content": answered}, bool(answered.strip())))
+def _contexts(fields: dict[str, Any], where: str) -> Iterator[str]:
+    """Takes the texts that belong to the question. Alpaca's input stays as it is, also if it looks like a list."""
+    for key in (key for key in _CONTEXTS if key in fields):
+        match fields[key] if key == "input" else structure(fields[key], where):
+            case [*passages] if all(isinstance(each, str) for each in passages):
+                del fields[key]
+                yield from passages
+            case _:
+                yield _text(fields, key, where)
+
+
+def _history(value: object, where: str, noted: list[Remark]) -> Marked:
+    """Earlier turns, or pairs of a question and its answer."""
+    turns: list[object] = []
+    found = structure(value or [], where)
+    for each in found if isinstance(found, list) else [None]:
+        match structure(each, where):
+            case [asked, answered]:
+                turns += [{"role": "user", "content": asked}, {"role": "assistant", "content": answered}]
+            case _ if are_turns([each], where):
+                turns.append(each)
             case _:
                 raise DataError(f"{where}: 'history' is no list of pairs of a question and its answer")
-    return turns
+    return turns_in(turns, "history", where, noted)
 
 
-def _said(role: str, fields: Row, key: str, where: str) -> tuple[Turn, bool]:
-    text = _text(fields, key, where)
-    return {"role": role, "content": text}, role == "assistant" and bool(text.strip())
-
-
-def _text(fields: Row, key: str, where: str) -> str:
-    value = fields[key]
-    if not isinstance(value, str):
-        raise DataError(f"{where}: {key!r} takes text, and holds a value of another type")
-    return value
-
-
-def _made(marked: Sequence[tuple[Turn, bool]], form: Form, fields: Row, where: str) -> Conversation | Cause:
-    """The conversation up to its last answer: later turns teach nothing."""
-    system = fields.get("system")
-    if isinstance(system, str) and system.strip() and all(turn["role"] != "system" for turn, _ in marked):
-        marked = [_said("system", fields, "system", where), *marked]
+def _made(marked: Marked, form: Form, fields: dict[str, Any], where: str, noted: list[Remark]) -> Conversation | Cause:
+    """Takes what stands beside the turns. The conversation ends with its last answer: later turns teach nothing."""
+    if not marked:
+        return Cause.EMPTY
+    if form == "plain":
+        return Conversation((marked[0][0], marked[1][0]), (1,), form, where=where)
+    last, is_learnt = marked[-1]
+    if last["role"] == "assistant" and "thinking" not in last:
+        marked[-1] = {**last, **with_reasoning(take_text(fields, *REASONING_KEYS))}, is_learnt
+    if all(turn["role"] != "system" for turn, _ in marked) and (system := take(fields, *_SYSTEMS)) is not None:
+        match structure(system, where):
+            case {"parts": parts} | ([{"text": _}, *_] as parts):  # Gemini, Anthropic
+                first = turns_of({"role": "system", "content": parts}, where, noted)
+            case _:
+                first = turns_of({"role": "system", "content": system}, where, noted)
+        marked[:0] = first if first[0][0]["content"].strip() else []
+    tools: list[Row] = []
+    for key in _TOOLS:
+        if not tools and (tools := tools_in(fields.get(key), where)):
+            del fields[key]
     answers = tuple(number for number, (_, is_learnt) in enumerate(marked) if is_learnt)
     if not answers:
         return Cause.NO_ANSWER
     turns = tuple(turn for turn, _ in marked[: answers[-1] + 1])
+    noted += [_BEHIND] if len(turns) < len(marked) else []
     prompt = turns[: answers[0]]
     if prompt and not any(turn["content"].strip() for turn in prompt):
         return Cause.EMPTY
-    return Conversation(turns, answers, form, tools_in(fields.get("tools")), where)
+    return Conversation(turns, answers, form, tuple(tools), where)

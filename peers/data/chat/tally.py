@@ -13,6 +13,8 @@ class Cause(StrEnum):
 
     EMPTY = "empty"
     NO_ANSWER = "no_answer"
+    MARKED = "marked"
+    MEDIA = "media"
     NO_TOOLS = "no_tools"
     REFUSED = "refused"
     TOO_LONG = "too_long"
@@ -24,6 +26,8 @@ _KEPT = (Cause.CUT_BEHIND, Cause.CUT_INSIDE)
 _SAID = {
     Cause.EMPTY: "rows skipped, since their conversation or prompt is null or empty",
     Cause.NO_ANSWER: "conversations skipped, since they have no answer",
+    Cause.MARKED: "conversations skipped, since their row is marked as not to be learnt",
+    Cause.MEDIA: "conversations skipped, since they are about an image, a video or a sound",
     Cause.NO_TOOLS: "conversations skipped, since the model's chat template knows no tool calls",
     Cause.REFUSED: "conversations skipped, since the model's chat template refuses their turns",
     Cause.TOO_LONG: "conversations skipped, since their prompt alone fills the context",
@@ -31,7 +35,7 @@ _SAID = {
     Cause.CUT_INSIDE: "conversations longer than the context, cut inside their first answer",
 }
 _REMEDIES = {
-    Cause.NO_ANSWER: "; give each a turn of the assistant, a completion or an output",
+    Cause.NO_ANSWER: "; give each a turn of the assistant, a completion or an output, with no mark against it",
     Cause.REFUSED: "; many templates take no system turn, or only turns that alternate",
     Cause.TOO_LONG: "; shorten the prompts, or take a larger sequence length",
 }

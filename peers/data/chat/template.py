@@ -119,6 +119,14 @@ class ChatTemplate:
             tally.add(cause, where)
         return tokens
 
+    def text_of(self, conversation: Conversation) -> str:
+        """The text that `encode` makes tokens of. Raises RefusedError or ModelError."""
+        compiled = self._for(conversation)
+        turns, tools = _escaped(conversation.turns, compiled), conversation.tools
+        if conversation.form == "completion":
+            return compiled.answers.last_answer(turns, tools).text
+        return "".join(text for text, _ in compiled.answers.pieces(turns, conversation.answers, tools))
+
     def prompt(self, turns: Sequence[Turn]) -> list[int]:
         """The tokens of some turns, and of the beginning of an answer. Raises ModelError."""
         compiled = self._usual

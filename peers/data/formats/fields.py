@@ -1,10 +1,12 @@
 """Finds the text in a row, and says what a row holds instead. Messages show names of fields, and never their values."""
 
 import json
+import math
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from typing import Any, cast
 
+from peers.data.formats.remarks import Remark
 from swarm.errors import DataError
 
 Row = Mapping[str, Any]
@@ -15,6 +17,13 @@ _DEEPEST = 3
 _KINDS: dict[type, str] = {int: "a number", float: "a number", bool: "a truth value", list: "a list", dict: "an object"}
 TURN_FIELDS = ("messages", "conversations", "conversation")
 """Fields whose turns are found without a word in the policy."""
+QUESTION_FIELDS = ("instruction", "prompt", "question", "query", "problem", "user", "human", "input", "inputs")
+ANSWER_FIELDS = ("output", "response", "completion", "chosen", "solution", "answer", "assistant", "target", "targets")
+"""Of several in a row, the first with content counts."""
+NEEDS = "a conversation has the fields messages, or conversations, or prompt and completion, or instruction and output"
+UNREAD = Remark("fields that are not read")
+_IDS = frozenset({"", "id", "_id", "uuid", "idx", "index", "unnamed: 0", "__index_level_0__"})
+"""A row's number is no content."""
 _SPEAKERS = ({"role", "content"}, {"from", "value"})
 """The keys of a turn in the two usual forms of chat data."""
 
@@ -28,10 +37,49 @@ class FieldError(DataError):
         self.likely = likely
         """The field that holds the most text."""
         line = f"field = {json.dumps(likely, ensure_ascii=False)}"
-        super().__init__(f"{lack}: name the one with the text in the policy's [[dataset]], such as {line}")
+        chats = "for conversations, rename the questions to instruction and the answers to output"
+        super().__init__(
+            f"{lack}: {chats}; else name the one with the text in the policy's [[dataset]], such as {line}"
+        )
 
     def __reduce__(self) -> tuple[type, tuple[str, str]]:
         return type(self), (self.lack, self.likely)
+
+
+def is_null(value: object) -> bool:
+    """Whether a value is missing. pandas writes NaN for that."""
+    return value is None or (isinstance(value, float) and math.isnan(value))
+
+
+def is_empty(value: object) -> bool:
+    """Whether a value has no content, as any format spells that."""
+    return is_null(value) or value in ("", "[]", "{}", [], {})
+
+
+def by_lower_name(row: Row) -> dict[str, Any]:
+    """The fields under their names in lower case. Of two such names, the other keeps its capitals."""
+    found: dict[str, Any] = {}
+    for name, value in row.items():
+        lower = name.strip().lower()
+        found[name if lower in row or lower in found else lower] = value
+    return found
+
+
+def has_layout(row: Row) -> bool:
+    """Whether a row has the fields of a conversation."""
+    names = by_lower_name(row).keys()
+    return bool(names & TURN_FIELDS or (names & QUESTION_FIELDS and names & ANSWER_FIELDS))
+
+
+def unread(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iterator[Remark]:
+    """The remark for each field with content, but for the field or path that is read."""
+    for name, value in fields.items():
+        if name == read or name.lower() in _IDS or is_empty(value):
+            continue
+        if isinstance(value, dict) and read.startswith(f"{name}."):
+            yield from unread({f"{name}.{key}": each for key, each in cast(Row, value).items()}, read, remark)
+        else:
+            yield Remark(remark.what, remark.remedy, name if len(name) <= _LONGEST_NAME else "...")
 
 
 def value_at(row: Row, field: str) -> object:
@@ -63,6 +111,8 @@ def no_text_in(row: Row, field: str, where: str, *, is_first: bool = True) -> Da
             f"{lack}: these are chat rows, which a peer and the stage sft of a build read{named}; for other "
             f"uses, write each conversation as one text"
         )
+    if value is _ABSENT and isinstance(row.get("data"), list):
+        return DataError(f"{lack}: if 'data' holds the rows, give each such object a file whose name ends in .json")
     sizes = dict(_texts(row, "", _DEEPEST))
     within = {name: size for name, size in sizes.items() if name.startswith(f"{field}.")} or sizes
     if isinstance(value, list) or not within:

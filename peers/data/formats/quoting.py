@@ -191,6 +191,8 @@ def _looks_enclosed(records: Sequence[_Record], layout: Layout) -> bool:
 def _cause(error: csv.Error) -> str:
     if "expected after" in str(error):
         return "a quotation mark within a text in quotation marks: write it twice"
-    if "unexpected end" in str(error) or "field limit" in str(error):
+    if "field limit" in str(error):
+        return f"a quotation mark opens a text, and none closes it within {csv.field_size_limit():,} characters"
+    if "unexpected end" in str(error):
         return "a quotation mark opens a text, and none closes it"
     return "not a row of a table"

@@ -1,13 +1,18 @@
 """Collects what readers have to say about files that they did read: what they left out, and guesses."""
 
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from swarm.printable import printable
 from swarm.sovereignty.files.data_folder import counted
 
 _MOST_NAMED = 20
 """Files that one sentence names."""
+_MOST_FIELDS = 40
+"""Fields that are counted apart in one file. Keys may be data, and differ in every row."""
 
 
 class Remark(NamedTuple):
@@ -17,13 +22,15 @@ class Remark(NamedTuple):
     """Such as "pages without text". It may pass the node, so it holds nothing from a file."""
     remedy: str = ""
     field: str = ""
-    """The field that it is about. Only the data's owner sees it."""
+    """With a field, each file gets a sentence, and only the data's owner sees it."""
 
 
 class Remarks:
     """Remarks by file, so a file that is read twice counts once."""
 
-    def __init__(self) -> None:
+    def __init__(self, check: Callable[[Any], Iterable[Remark]] = lambda _: ()) -> None:
+        self.check = check
+        """Says what a model would not learn of a row's text or conversation: `peers.data.chat.ModelCheck`."""
         self._skipped: dict[str, int] = {}
         self._guesses: dict[str, str] = {}
         self.counts: dict[Remark, dict[str, int]] = {}
@@ -34,6 +41,22 @@ class Remarks:
         if so_far:
             files = self.counts.setdefault(remark, {})
             files[name] = max(so_far, files.get(name, 0))
+
+    def counter(self, name: str) -> Callable[[Iterable[Remark]], None]:
+        """For one reading of a file from its beginning. Call it once for each row, with that row's remarks."""
+        so_far = Counter[Remark]()
+
+        def count_row(found: Iterable[Remark]) -> None:
+            known: dict[Remark, None] = {}
+            for remark in found:
+                has_room = remark in so_far or not remark.field or len(so_far) < _MOST_FIELDS
+                known[remark := remark if has_room else remark._replace(field="...")] = None
+                so_far.setdefault(remark, 0)
+            for remark in known:
+                so_far[remark] += 1
+                self.count(name, remark, so_far[remark])
+
+        return count_row
 
     def skipped(self, name: str, rows: int) -> None:
         """Notes that so many rows of a file had no text so far."""
@@ -56,7 +79,7 @@ class Remarks:
         said = [f"rows skipped, since their text is null or empty: {self.skipped_rows:,}"] if self._skipped else []
         if self._guesses:
             said.append(f"tables whose quotation marks can be read in two ways: {len(self._guesses):,}")
-        said += [f"{remark.what}: {sum(files.values()):,}" for remark, files in self.counts.items()]
+        said += [f"{each.what}: {sum(files.values()):,}" for each, files in self.counts.items() if not each.field]
         return [f"{line} (`tapestry data show` names the files)" for line in said]
 
     @property
@@ -70,10 +93,22 @@ class Remarks:
             first, *others = self._guesses
             said.append(self._guesses[first])
             said[-1] += f"; so for {counted([PurePath(name) for name in others])}" if others else ""
+        # Splits of a data set often have files of the same name.
+        above = os.path.commonprefix([name for files in self.counts.values() for name in files]).rfind("/") + 1  # noqa: RUF071
+        causes: dict[tuple[str, str], dict[str, Counter[str]]] = {}
         for remark, files in self.counts.items():
-            places = [f"{count:,} in {PurePath(name).name}" for name, count in list(files.items())[:_MOST_NAMED]]
+            for name, count in files.items():
+                causes.setdefault(remark[:2], {}).setdefault(name[above:], Counter())[remark.field] = count
+        for (what, remedy), files in causes.items():
+            places = list(files.items())[:_MOST_NAMED]
             if rest := list(files.values())[_MOST_NAMED:]:
-                places.append(f"and {sum(rest):,} in {len(rest):,} more")
-            what = f"{remark.what} {remark.field!r}" if remark.field else remark.what
-            said.append(f"{what}: {', '.join(places)}" + (f"; {remark.remedy}" if remark.remedy else ""))
+                places.append((f"{len(rest):,} more", sum(rest, Counter[str]())))
+            if "" in places[0][1]:
+                said.append(f"{what}: " + ", ".join(f"{fields['']:,} in {name}" for name, fields in places))
+            else:
+                for name, fields in places:
+                    most = fields.most_common(_MOST_FIELDS + 1)
+                    counts = (f"{field!r} in {rows:,} {'row' if rows == 1 else 'rows'}" for field, rows in most)
+                    said.append(f"{name}: {what}: {', '.join(counts)}")
+            said[-1] += f"; {remedy}" if remedy else ""
         return [printable(line) for line in said]

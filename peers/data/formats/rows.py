@@ -3,18 +3,18 @@
 An unreadable row is an error that names its place, never its content. Only rows without text are skipped.
 """
 
-import math
 from collections.abc import Collection, Iterator
 from itertools import chain
 from pathlib import Path
 from typing import BinaryIO
 from xml.sax.saxutils import unescape
 
+from peers.data.formats.cells import structure
 from peers.data.formats.columns import column_rows
-from peers.data.formats.fields import Row, no_text_in, value_at
+from peers.data.formats.fields import UNREAD, Row, has_layout, is_null, no_text_in, unread, value_at
 from peers.data.formats.json_rows import json_lines, json_values
 from peers.data.formats.lines import MAX_CHARACTERS, lines_of, text_parts
-from peers.data.formats.remarks import Remarks
+from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.tables import csv_rows
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, Format, Kind, format_of
@@ -24,6 +24,10 @@ from swarm.written import LFS_POINTER, pointed_bytes
 _OPENS = "<doc "
 _CLOSES = "</doc>"
 TEXT_FIELD = "text"
+_BESIDE_TEXT = Remark(
+    "the field 'text' is read, and not the conversation beside it",
+    'to learn only the answers, set field = "messages" in the policy',
+)
 
 
 def wiki_rows(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
@@ -115,7 +119,7 @@ def documents(
         field: the field or column that holds the text; ignored for plain text. "a.b" is the field b within a.
         encoding: the code page of a file without a byte-order mark; empty for UTF-8.
         quoting: the meaning of quotation marks in a table.
-        remarks: gets the number of rows whose text is null or empty. Null yields no document.
+        remarks: gets the rows whose text is null or empty, and the other fields. Null yields no document.
 
     Raises:
         DataError: the file or one of its rows cannot be read.
@@ -133,16 +137,23 @@ def documents(
         yield from shard_documents(Path(name))
         return
     remarks = remarks or Remarks()
-    skipped, is_first = 0, True
+    skipped, is_first, note = 0, True, remarks.counter(name)
+    others = UNREAD
     for where, row in rows(file, name, (field,), encoding=encoding, quoting=quoting, remarks=remarks):
         text = value_at(row, field)
-        is_null = text is None or (isinstance(text, float) and math.isnan(text))  # pandas has NaN for missing text
-        if is_null or text == "":
+        if type(text) in (int, float) and not is_null(text):
+            text = str(text)  # as CSV has it
+        if is_first and field == TEXT_FIELD and has_layout(row):
+            others = _BESIDE_TEXT
+        if len(row) > 1 or field not in row:
+            note(unread(row, field, others))
+        if is_null(text) or text == "":
             skipped += 1
             remarks.skipped(name, skipped)
         if isinstance(text, str):
+            note(remarks.check(text))
             yield text
-        elif not is_null:
+        elif not is_null(text):
             raise no_text_in(row, field, where, is_first=is_first)
         is_first = False
 
@@ -156,14 +167,32 @@ def rows(
     quoting: Quoting = "auto",
     remarks: Remarks | None = None,
 ) -> Iterator[tuple[str, Row]]:
-    """The rows in an open file, each with its place for messages.
+    """The rows in an open file, each with all its fields and its place for messages.
+
+    Values have the types of JSON. `cells.structure` reads a list or an object that a cell spells as text.
 
     Args:
-        wanted: fields. A table in text must have one of these columns. Other columns may be left out.
+        wanted: fields, which get this spelling whatever their letter case. CSV must have one of them. The values of
+            other fields are only good for telling whether they have content.
 
     Raises:
         DataError: the file or one of its rows cannot be read, or it is plain text.
     """
+    outer = {field.partition(".")[0] for field in wanted if "." in field}
+    spelt = {field.lower(): field for field in (*outer, *wanted)}
+    for where, stored in _stored_rows(file, name, wanted, encoding, quoting, remarks or Remarks()):
+        row: dict[str, object] = {}
+        for key, value in stored.items():
+            field = spelt.get(key.strip().lower(), key)
+            row[key if field in stored or field in row else field] = (
+                structure(value, where) if field in outer else value
+            )
+        yield where, row
+
+
+def _stored_rows(
+    file: BinaryIO, name: str, wanted: Collection[str], encoding: str, quoting: Quoting, remarks: Remarks
+) -> Iterator[tuple[str, Row]]:
     form = _format(name)
     if form.kind in (Kind.PARQUET, Kind.ARROW):
         return column_rows(file, name, form, wanted)
@@ -172,9 +201,9 @@ def rows(
         case Kind.JSON_LINES:
             return json_lines(lines_of(parts, name), name)
         case Kind.JSON_ARRAY:
-            return json_values(parts, name)
+            return json_values(parts, name, wanted, remarks.counter(name))
         case Kind.CSV | Kind.TSV:
-            return csv_rows(lines_of(parts, name), name, wanted, quoting, remarks or Remarks())
+            return csv_rows(lines_of(parts, name), name, wanted, quoting, remarks)
         case Kind.WIKI:
             return wiki_rows(lines_of(parts, name), name)
         case _:

@@ -6,15 +6,17 @@ its texts was cut at an unknown place. `quoting.py` splits the lines into cells.
 """
 
 import csv
+import json
 import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
+from peers.data.formats.cells import checked, json_types
 from peers.data.formats.fields import FieldError, Row, names_of
 from peers.data.formats.lines import MAX_CHARACTERS
 from peers.data.formats.quoting import Layout, Splitter
-from peers.data.formats.remarks import Remarks
+from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.policy import Quoting
@@ -24,8 +26,12 @@ _NOWHERE = "\x1f"
 """Separator for a table with one column, where commas are text."""
 _MOST_ABOVE = 50
 """Lines that are searched for a header."""
+_MOST_WANTED = 4
+"""Columns that a message lists."""
 _COLUMN = re.compile(r"(?:[^\W\d][\w:-]{0,30}(?:[ .][\w:-]{1,20})?)?")
 """A cell that looks like a column's name. Messages show no other cell."""
+_AS_JSON = Remark("columns that are read as JSON, which `datasets` writes for mixed types")
+_IN_QUOTES = Remark("columns whose texts keep their quotation marks", "if `datasets` added those, save as Parquet")
 
 
 @dataclass(frozen=True)
@@ -41,7 +47,7 @@ class _Header:
 def csv_rows(
     lines: Iterator[str], name: str, wanted: Collection[str], quoting: Quoting, remarks: Remarks
 ) -> Iterator[tuple[str, Row]]:
-    """The wanted cells of each row by column, with the row's place. Empty rows are left out.
+    """The cells of each row by column, with the row's place. Empty rows are left out.
 
     Args:
         lines: the file's lines, with their ends.
@@ -62,12 +68,21 @@ def csv_rows(
             break
     if not above:
         return
+    if sum(map(len, above)) > MAX_CHARACTERS:  # the csv module fails on a longer cell
+        lines = chain([above.pop()], lines)
+    wanted = {*wanted, *(field.partition(".")[0] for field in wanted)}
     header = _header(above, f"{name}, line {empty + 1}", wanted)
     places = {column: header.cells.index(column) for column in wanted if column in header.cells}
     if quoting == "auto" and not _may_be_unquoted(header, above[header.lines - 1], name):
         quoting = "csv"
     layout = Layout(header.delimiter, len(header.cells), max(places.values()), header.is_spaced)
     splitter = Splitter(name, layout, quoting, remarks)
+    columns: dict[str, None] = {}
+    for place, cell in enumerate(header.cells):  # pandas gives its index, the first column, no name
+        columns[f"column {place + 1}" if cell in columns or (place and not cell) else cell] = None
+    first = list(csv.reader(above[header.lines :])) if header.delimiter == "," and quoting == "csv" else []
+    types = {column: json_types([row[at] for row in first if at < len(row)]) for column, at in places.items()}
+    quoted, note = [column for column in types if str in types[column]], remarks.counter(name)
     for number, cells in splitter.rows(chain(above[header.lines :], lines), empty + header.lines + 1):
         where = f"{name}, line {number}"
         if not any(map(str.strip, cells)):
@@ -82,7 +97,12 @@ def csv_rows(
                 f"{where}: the row ends before its column {header.cells[max(places.values())]!r}: "
                 f"a text with a line end in it needs quotation marks around it{splitter.other_way}"
             )
-        yield where, {column: cells[place] for column, place in places.items()}
+        row = dict(zip(columns, cells, strict=False))
+        for column in (each for each in quoted if json_types([row[each]])):
+            if is_mixed := len(types[column]) > 1:  # else they may be quotations
+                row[column] = checked(json.loads(row[column]), where, row[column])
+            note([(_AS_JSON if is_mixed else _IN_QUOTES)._replace(field=column)])
+        yield where, row
 
 
 def _may_be_unquoted(header: _Header, line: str, name: str) -> bool:
@@ -123,6 +143,8 @@ def _header_by(delimiter: str, above: Sequence[str], skipped: int, wanted: Colle
 def _no_header(above: Sequence[str], where: str, wanted: Collection[str]) -> DataError:
     """The refusal with the table's columns. A first row that looks like data is not shown."""
     lack = f"{where}: no header row with a column {' or '.join(map(repr, sorted(wanted)))}"
+    if len(wanted) > _MOST_WANTED:
+        lack = f"{where}: no header row with a known column"
     tables = ([row for row in csv.reader(above, delimiter=each) if any(row)] for each in _DELIMITERS)
     first, *rows = max(tables, key=lambda table: len(table[0]) if table else 0) or [[]]
     names = [cell.strip() for cell in first]

@@ -44,7 +44,7 @@ def test_all_streams_of_a_file_are_read_and_none_is_lost_quietly(ending: str) ->
 def test_limits_hold_for_every_packer(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
     endless = PACKS[ending](b"a" * 2**21)
     assert "".join(read(endless, f"a.txt{ending}")) == "a" * 2**21
-    monkeypatch.setattr(compressed, "_ALWAYS_BYTES", 2**20)
+    monkeypatch.setattr(compressed, "ALWAYS_BYTES", 2**20)
     with pytest.raises(DataError, match="more than 250 times its size"):
         read(endless, f"a.txt{ending}")
 
