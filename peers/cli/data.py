@@ -56,7 +56,7 @@ def show_data(
 
     Exit 1 with the cause if a peer would refuse the folder.
     """
-    from peers.data.chat import ChatTemplate
+    from peers.data.chat import ModelCheck
     from peers.data.chat_census import Census
     from peers.data.choice import choose
     from peers.data.duplicates import Duplicates
@@ -71,7 +71,10 @@ def show_data(
     choice = choose(folder, policy)
     _require_use_somewhere(choice)
     accounting = choice.for_peer()
-    template = None if tokenizer is None else ChatTemplate(resolve(tokenizer, weights=False).folder)
+    template = None
+    if tokenizer is not None:
+        check = accounting.remarks.check = ModelCheck(resolve(tokenizer, weights=False).folder)
+        template = check.template
     duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in choice.held_out])
     census = Census(accounting, template, sequence_length, duplicates)
     if text and not as_json:
@@ -131,11 +134,7 @@ def _require_use_somewhere(choice: "Choice") -> None:
 
 
 def _warnings(choice: "Choice") -> list[str]:
-    """Sentences on data that a peer would train on in vain, in a country that does not exist, or with its prompts."""
-    from peers.data.chat_census import hides_conversations
-    from peers.data.gather import DataFile
-    from swarm.sovereignty.files import data_folder
-
+    """Sentences on data that a peer would train on in vain, or in a country that does not exist."""
     datasets = {file.dataset.name: file.dataset for file in choice.trained}.values()
     said: list[str] = []
     for each in datasets:
@@ -147,11 +146,6 @@ def _warnings(choice: "Choice") -> list[str]:
     if closed and all(each.privacy == Privacy.LICENCE for each in datasets):
         said.append(
             f"no update leaves this peer: {closed[0]!r} is private, and no data set here names a protection (privacy)"
-        )
-    if hiding := [file.path for file in choice.trained if hides_conversations(DataFile.of(file))]:
-        said.append(
-            f"the field 'text' is read, and not the conversation beside it, in {data_folder.counted(hiding)}: "
-            'to learn only the answers, set field = "messages" in the policy'
         )
     return said
 

@@ -6,13 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from peers.data.accounting import Accounting, below
 from peers.data.chat import ChatTemplate, Conversation
-from peers.data.chat.layouts import MESSAGES
 from peers.data.duplicates import Duplicates
-from peers.data.formats.rows import TEXT_FIELD, described
+from peers.data.formats.rows import described
 from peers.data.gather import DataFile, Parts, parts_of, read_from
 from peers.data.shards.chat_files import MOST_TOKENS, conversations_in, has_conversations
 from peers.data.shards.layout import Shard
@@ -89,12 +86,6 @@ class Census:
                 yield each, {"tokens": len(tokens.ids), "answer_tokens": sum(tokens.is_target)}
 
 
-def hides_conversations(file: DataFile) -> bool:
-    """Whether a file is read as text only since its rows have a field `text` beside their conversation."""
-    asked = msgspec.structs.replace(file, field=MESSAGES)
-    return file.field == TEXT_FIELD and has_conversations(asked) and not has_conversations(file)
-
-
 def _of_shard(tokens: Path) -> dict[str, Any] | None:
     try:
         shard = Shard(shard_path(tokens))
@@ -110,7 +101,11 @@ def _as_text(conversation: Conversation) -> str:
     if conversation.form == "plain":
         return "".join(turn["content"] for turn in conversation.turns) + "\n"
     lines: list[str] = []
-    for turn in conversation.turns:
+    if conversation.tools:
+        lines.append(f"tools: {json.dumps(conversation.tools, ensure_ascii=False)}\n")
+    for number, turn in enumerate(conversation.turns):
+        lines += [f"reasoning: {turn['thinking']}\n"] if "thinking" in turn else []
+        mark = " (not learnt)" if turn["role"] == "assistant" and number not in conversation.answers else ""
         calls = json.dumps(turn["tool_calls"], ensure_ascii=False, default=str) if "tool_calls" in turn else ""
-        lines.append(f"{turn['role']}: {turn['content']}{calls}\n")
+        lines.append(f"{turn['role']}{mark}: {turn['content']}{calls}\n")
     return "".join(lines) + "\n"

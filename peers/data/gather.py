@@ -167,12 +167,12 @@ def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> I
     return without_base64(cut_outside_base64(found) if form and form.kind is Kind.TEXT else found, name, remarks)
 
 
-def beginnings(files: Sequence[DataFile], limit_bytes: int) -> bytes:
+def beginnings(files: Sequence[DataFile], limit_bytes: int, remarks: Remarks | None = None) -> bytes:
     """The beginnings of the files' texts, equally long, within the limit together. Raises DataError."""
     chosen, found = thinned(files), list[bytes]()
     for file in chosen:
         text, size = b"", limit_bytes // len(chosen)
-        for part, _ in parts_of(file):
+        for part, _ in parts_of(file, remarks=remarks):
             text += part
             if len(text) >= size:
                 break

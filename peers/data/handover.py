@@ -20,7 +20,7 @@ from swarm.sovereignty.policy import OPEN_ONLY, Policy
 _NAME = "data.json"
 _READ_NAME = "read"
 _REMARKS_NAME = "remarks"
-_MOST_REMARK_BYTES = 4096
+_MOST_REMARK_BYTES = 2**16
 _OWNER_ONLY = 0o600
 _SAID_EVERY_S = 10.0
 
@@ -66,19 +66,22 @@ def clear(scratch: Path) -> None:
 
 
 def tell_owner(scratch: Path, lines: Sequence[str]) -> None:
-    """Leaves remarks on private records for the owner's screen. A warning would stay in the node's events."""
+    """Leaves remarks on private data for the owner's screen. A warning would stay in the node's events."""
+    if not lines:
+        return
     with suppress(OSError):  # a full disk ends the training itself, with its cause
         draft = scratch / f"{_REMARKS_NAME}.new"
-        draft.write_text("\n".join(lines), "utf-8")
+        draft.write_text("\n".join([*remarks_for_owner(scratch), *lines]), "utf-8")
         draft.replace(scratch / _REMARKS_NAME)
 
 
 def remarks_for_owner(scratch: Path) -> list[str]:
     """The lines of `tell_owner`, once."""
     try:
-        with (scratch / _REMARKS_NAME).open("rb") as file:
+        taken = (scratch / _REMARKS_NAME).replace(scratch / f"{_REMARKS_NAME}.{os.getpid()}")  # more may come meanwhile
+        with taken.open("rb") as file:
+            taken.unlink()
             told = file.read(_MOST_REMARK_BYTES)
-        (scratch / _REMARKS_NAME).unlink()
     except OSError:
         return []
     return [printable(line) for line in told.decode(errors="replace").splitlines()]

@@ -11,7 +11,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from peers.data.chat import ChatTemplate, Conversation
+from peers.data.chat import Conversation, ModelCheck
+from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, thinned
 from peers.data.masks import count_targets, ids_of, is_target, masked, sequence_of
 from peers.data.shards.chat_files import rows_of
@@ -37,15 +38,19 @@ def answer_bytes(tokens_T: NDArray[Any], words: TextTokenizer | None) -> int:
     return len(targets) if words is None else len(words.tokenizer.decode(targets).encode())
 
 
-def first_answers(files: Sequence[DataFile], reading: Reading, length: int) -> list[Answers]:
+def first_answers(
+    files: Sequence[DataFile], reading: Reading, length: int, remarks: Remarks | None = None
+) -> list[Answers]:
     """The files' first conversations, in up to 16 pieces; none if no answer fits. Raises DataError or ModelError."""
     if not files:
         return []
-    template, files = ChatTemplate(reading.folder), thinned(files)
+    remarks = remarks or Remarks()
+    check = remarks.check = ModelCheck(reading.folder)
+    template, files = check.template, thinned(files)
     found = [
         masked(tokens.ids, tokens.is_target)
         for file in files
-        for conversation in _beginning(file, MAX_SCORED_BYTES // len(files))
+        for conversation in _beginning(file, MAX_SCORED_BYTES // len(files), remarks)
         if (tokens := template.encode(conversation, length + 1)) is not None
     ]
     if not found:
@@ -64,8 +69,8 @@ def bits_per_answer_byte(model: Any, answers: Answers) -> float:
     return nats / math.log(2) / answers.size_bytes
 
 
-def _beginning(file: DataFile, size_bytes: int) -> Iterator[Conversation]:
-    for row in rows_of(file):
+def _beginning(file: DataFile, size_bytes: int, remarks: Remarks) -> Iterator[Conversation]:
+    for row in rows_of(file, remarks=remarks):
         if isinstance(row, Conversation):
             yield row
             if (size_bytes := size_bytes - row.text_bytes) <= 0:

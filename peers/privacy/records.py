@@ -30,7 +30,7 @@ from typing import Literal, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.chat import Cause, ChatTemplate, Tally
+from peers.data.chat import Cause, ChatTemplate, ModelCheck, Tally
 from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, gather, keeping_copy
@@ -210,6 +210,7 @@ class RecordReader:
             DataError: a file cannot be read, or all conversations are skipped.
             ModelError: conversations need a chat template, and the model has none.
         """
+        self.remarks.check = ModelCheck(self.tokenizer)
         duplicates = Duplicates(self.remarks, held_out)
         chats: list[DataFile] = []
         texts: list[DataFile] = []

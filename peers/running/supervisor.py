@@ -217,7 +217,7 @@ class Peer:
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
-            if self._scratch is not None and self._training.options.dp is not None:
+            if self._scratch is not None:
                 for line in remarks_for_owner(self._scratch.path):
                     self._on_event(events.Stamped(at=unix_s(), event=events.Note(text=line)))
             for note in () if self._search is None else self._search.news():

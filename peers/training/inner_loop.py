@@ -17,7 +17,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from peers.data.handover import ReadSoFar
+from peers.data.handover import ReadSoFar, tell_owner
 from peers.data.shards.own import packed_text
 from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
@@ -251,7 +251,8 @@ def _pack(run: TrainerContext, folder: Path) -> PackedText:
         so_far.tell(read_bytes)
 
     def pack() -> Path:
-        return packed_text(run.given, folder, run.reading.encoding, tokenizer, tell, run.warn, run.reading.folder)
+        reading, to_owner = run.reading, partial(tell_owner, run.scratch)
+        return packed_text(run.given, folder, reading.encoding, tokenizer, tell, run.warn, reading.folder, to_owner)
 
     return PackedText(broadcast_path(run.ranks, pack))
 

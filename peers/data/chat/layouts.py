@@ -12,7 +12,7 @@ The first row tells such a file from one of text. A row with text under the poli
 holds.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 from peers.data.chat.tally import Cause, Tally
@@ -49,6 +49,7 @@ from peers.data.formats.fields import (
 )
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import TEXT_FIELD, rows
+from peers.data.formats.tables import NO_HEADER
 from swarm.errors import DataError
 from swarm.sovereignty.policy import Quoting
 
@@ -73,29 +74,28 @@ def holds_conversations(
 
     A file that cannot be read holds none: `documents` then names the cause. The arguments are those of `documents`.
     """
-
-    row = _first(file, name, (field,), encoding, quoting)
-    value = value_at(row or {}, field)
-    if field not in (TEXT_FIELD, MESSAGES):
-        return are_turns(value, name)
-    if field == TEXT_FIELD and field in (row or {}):
-        return not isinstance(value, str) and are_turns(value, name)
-    if isinstance(value, str) and value:
-        return are_turns(value, name)
-    other = _first(file, name, COLUMNS, encoding, quoting)
-    if not other:
-        return row is None and other == {}  # only a header
-    return has_layout(other) or any(are_turns(other.get(key), name) for key in _MAY_BE_TURNS)
-
-
-def _first(file: BinaryIO, name: str, wanted: Collection[str], encoding: str, quoting: Quoting) -> Row | None:
-    """The first row; empty if there is none, and None if it cannot be read."""
-    try:
-        return next((row for _, row in rows(file, name, wanted, encoding=encoding, quoting=quoting)), {})
-    except DataError:
-        return None
-    finally:
-        file.seek(0)
+    for wanted in ((field,), COLUMNS):
+        try:
+            where, row = next(rows(file, name, wanted, encoding=encoding, quoting=quoting), (name, None))
+        except DataError as error:
+            if NO_HEADER not in str(error):
+                return wanted is COLUMNS  # it has no text, and `conversations` names the fault
+            where, row = name, dict[str, Any]()
+        finally:
+            file.seek(0)
+        if row is None:
+            return wanted is COLUMNS  # only a header
+        value = value_at(row, field)
+        try:
+            if wanted is COLUMNS:
+                return has_layout(row) or any(are_turns(row.get(key), where) for key in _MAY_BE_TURNS)
+            if field == TEXT_FIELD and field in row:
+                return not isinstance(value, str) and are_turns(value, where)
+            if field not in (TEXT_FIELD, MESSAGES) or (isinstance(value, str) and not is_empty(value)):
+                return are_turns(value, where)
+        except DataError:
+            return True  # turns beyond a limit
+    return False
 
 
 def conversations(
@@ -181,8 +181,10 @@ def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remar
         (each for each in (parsed, [parsed]) if not isinstance(parsed, str) and are_turns(each, where)), None
     )
     if listed:
-        asked = turns_in(fields.pop(listed), listed, where, noted)
+        asked = turns_in(repeated := fields.pop(listed), listed, where, noted)
         if answer == listed or (asked and asked[-1][0]["role"] == "assistant"):
+            if replies and replies == structure(repeated, where):
+                fields.pop(answer, None)
             return asked, "turns"
     elif is_list:
         asked = [(turn, False) for turn, _ in turns_in(fields.pop(question), question, where, noted)]

@@ -21,6 +21,7 @@ from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.policy import Quoting
 
+NO_HEADER = "no header row"
 _DELIMITERS = ",;\t|"
 _NOWHERE = "\x1f"
 """Separator for a table with one column, where commas are text."""
@@ -142,9 +143,9 @@ def _header_by(delimiter: str, above: Sequence[str], skipped: int, wanted: Colle
 
 def _no_header(above: Sequence[str], where: str, wanted: Collection[str]) -> DataError:
     """The refusal with the table's columns. A first row that looks like data is not shown."""
-    lack = f"{where}: no header row with a column {' or '.join(map(repr, sorted(wanted)))}"
+    lack = f"{where}: {NO_HEADER} with a column {' or '.join(map(repr, sorted(wanted)))}"
     if len(wanted) > _MOST_WANTED:
-        lack = f"{where}: no header row with a known column"
+        lack = f"{where}: {NO_HEADER} with a known column"
     tables = ([row for row in csv.reader(above, delimiter=each) if any(row)] for each in _DELIMITERS)
     first, *rows = max(tables, key=lambda table: len(table[0]) if table else 0) or [[]]
     names = [cell.strip() for cell in first]

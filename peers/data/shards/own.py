@@ -67,6 +67,7 @@ def packed_text(
     progress: Told,
     warn: Callable[[str], None],
     tokenizer_folder: Path | None = None,
+    tell_owner: Callable[[list[str]], None] = lambda _: None,
 ) -> Path:
     """The folder with the packed text of some files. Packs the text if the folder is missing or outdated.
 
@@ -75,6 +76,7 @@ def packed_text(
         progress: called with the number of bytes read.
         warn: called after packing, with a sentence for each way in which the tokens differ from the text.
         tokenizer_folder: has the chat template for conversations; None if tokens are bytes.
+        tell_owner: gets the sentences that name files and fields, which must not pass the node.
 
     Raises:
         DataError: a file cannot be read, there is no text, or the disk refuses.
@@ -104,6 +106,7 @@ def packed_text(
         ) from None
     for sentence in (*packing.remarks.nameless_lines, *end.tally.sentences(encoding.separator)):
         warn(sentence)
+    tell_owner(packing.remarks.lines)
     return folder
 
 

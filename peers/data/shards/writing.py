@@ -66,9 +66,12 @@ class Packing:
     digests: Path | str = ""
     """A file that keeps the documents' digests across interruptions."""
 
+    def __post_init__(self) -> None:
+        self.remarks.check = self.model
+
     @cached_property
-    def template(self) -> chat.ChatTemplate:
-        return chat.ChatTemplate(self.tokenizer)
+    def model(self) -> chat.ModelCheck:
+        return chat.ModelCheck(self.tokenizer)
 
     @property
     def datasets(self) -> list[str]:
@@ -260,7 +263,7 @@ def _framed(batch: _Batch, packing: Packing) -> _Framed:
     if batch.kind != CONVERSATIONS:
         return _framed_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
     fates = chat.Tally()
-    tokens_T, ends_P = encode_rows(packing.template, cast("list[Row]", batch.pieces), fates)
+    tokens_T, ends_P = encode_rows(packing.model.template, cast("list[Row]", batch.pieces), fates)
     tally = Tally(conversations={cause.value: count for cause, count in fates.counts.items()})
     return _Framed(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally)
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from peers.data.chat import ChatTemplate, Conversation, Tally, Tokens
 from peers.data.duplicates import Duplicates
-from peers.data.formats.fields import FieldError, names_of
+from peers.data.formats.fields import FieldError, is_null, names_of, unread
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
 from peers.data.gather import DataFile
@@ -86,22 +86,22 @@ def preferences(order: Order, tokenizer: Any) -> tuple[list[Example], int]:
 
 
 def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
-    """The preferences in a file of rows. A row with a null is skipped and counted. Raises DataError."""
+    """The preferences in a file of rows. A row with an empty field is skipped and counted. Raises DataError."""
     needs, skipped = f"an example has the keys {', '.join(_CHOICE)}", 0
+    note = remarks.counter(file.name)
     try:
         with read_errors(file.name), Path(file.name).open("rb") as opened:
             found = rows(opened, file.name, _CHOICE, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
             for where, row in found:
                 if not set(_CHOICE) <= row.keys():
                     raise DataError(f"{where}: {needs}, and this row has {names_of(row)}: rename its fields")
-                example = {key: row[key] for key in _CHOICE}
-                if None in example.values():
+                example = {key: str(row[key]) if isinstance(row[key], int | float) else row[key] for key in _CHOICE}
+                note(unread({key: each for key, each in row.items() if key not in _CHOICE}))
+                if any(is_null(row[key]) or row[key] == "" for key in _CHOICE):
                     skipped += 1
                     remarks.skipped(file.name, skipped)
-                elif key := next((key for key, text in example.items() if not (isinstance(text, str) and text)), ""):
-                    raise DataError(
-                        f"{where}: a field is empty, or of another type than it must be: {key!r} takes text"
-                    )
+                elif key := next((key for key, text in example.items() if not isinstance(text, str)), ""):
+                    raise DataError(f"{where}: a field is of another type than it must be: {key!r} takes text")
                 else:
                     yield example
     except FieldError as error:

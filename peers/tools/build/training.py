@@ -21,7 +21,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer import SCALER_NAME
 
 from peers.data.batches import as_one
-from peers.data.chat import Cause, ChatTemplate, Tally
+from peers.data.chat import Cause, ChatTemplate, ModelCheck, Tally
 from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import gather
@@ -159,7 +159,7 @@ def train(
     if job.device not in KNOWN_TO_TRAINER:
         os.environ["ACCELERATE_TORCH_DEVICE"] = job.device  # else the Trainer would take the CPU
     torch.manual_seed(job.settings.seed)
-    remarks, tally = Remarks(), Tally()
+    remarks, tally = Remarks(ModelCheck(reading.folder)), Tally()
     if job.stage == "cpt":
         trainer, left_out = _pre_training(job, model, reading, ranks, remarks), 0
     else:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from peers.data.digests import is_whole, weights_digest
+from peers.data.formats.remarks import Remarks
 from peers.data.gather import as_text_files
 from peers.models.files import put_licences, put_stop_tokens
 from peers.models.reading import Reading, encoder, reading_of
@@ -200,8 +201,9 @@ def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable
                 model = _with_adapter(model, folder)
             _save(model, _tokenizer(job.base), Path(after))
             put_licences(Path(job.base), Path(after))
-    tell(Doing(what="scoring"))
-    evaluation = evaluate(partial(load, device=job.device), job.base, before, after, _held_out(job), job.scoring, tasks)
+    held_out = _held_out(job, remarks := Remarks())
+    tell(Doing(what="scoring", remarks=tuple(remarks.lines)))
+    evaluation = evaluate(partial(load, device=job.device), job.base, before, after, held_out, job.scoring, tasks)
     return Done(evaluation=evaluation, final_loss=final_loss)
 
 
@@ -269,11 +271,11 @@ def _made(job: TrainStage) -> tuple[str, ...]:
     return (ADAPTER_FOLDER, WEIGHTS_FOLDER) if job.method == "lora" else (WEIGHTS_FOLDER,)
 
 
-def _held_out(job: Job) -> dict[str, list[Path]]:
+def _held_out(job: Job, remarks: Remarks) -> dict[str, list[Path]]:
     """The text to score on, by language. Raises DataError."""
     of_all = job.scoring.files
     (scratch := Path(job.out, "held_out")).mkdir(exist_ok=True)
-    text = dict(zip(of_all, as_text_files(of_all, scratch), strict=True))
+    text = dict(zip(of_all, as_text_files(of_all, scratch, remarks), strict=True))
     return {language: [text[file] for file in files] for language, files in job.scoring.held_out.items()}
 
 

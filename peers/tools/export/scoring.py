@@ -10,14 +10,13 @@ Shapes: L tokens of a window, V tokens of the vocabulary.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from torch.nn import functional
 
-from peers.data.chat import Cause, ChatTemplate, Tally
+from peers.data.chat import Cause, ChatTemplate, ModelCheck, Tally
 from peers.data.masks import ids_of, is_target, masked
 from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.tokens import TextTokenizer
@@ -75,14 +74,16 @@ def held_out(files: Sequence[TextFile], reading: Reading, context: int, most_tok
         DataError: a file cannot be read, or there is no token to score.
         ModelError: conversations need a chat template, and the model has none.
     """
-    found, template = HeldOut([]), cache(lambda: ChatTemplate(reading.folder))
+    found, check = HeldOut([]), ModelCheck(reading.folder)
     if len(files) * context <= most_tokens:  # small files go first, and leave the rest of their share to large ones
         files = sorted(files, key=lambda file: file.path.stat().st_size)
     for number, file in enumerate(files):
+        if file.remarks is not None:
+            file.remarks.check = check
         before = found.tokens
         until = min(most_tokens, before + max(context - 1, (most_tokens - before) // (len(files) - number)))
         if has_conversations(file.source):
-            _add_conversations(found, file, template(), reading.words, context, until)
+            _add_conversations(found, file, check.template, reading.words, context, until)
         else:
             _add_text(found, file, reading.words, context, until)
         found.files += found.tokens > before

@@ -110,7 +110,7 @@ def held_out(
                 scorer = reading.scorer(as_text_files(texts, Path(scratch), remarks), length)
                 bits[f"held-out {language}"] = math.nan if scorer is None else scorer(model)
             if chats:
-                pieces = first_answers(chats, reading, length)
+                pieces = first_answers(chats, reading, length, remarks)
                 if not pieces:
                     raise DataError(f"no held-out conversation in {language!r} has an answer within {length:,} tokens")
                 total = sum(bits_per_answer_byte(model, each) * each.size_bytes for each in pieces)

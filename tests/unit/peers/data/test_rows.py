@@ -64,7 +64,7 @@ def test_text_is_made_once_and_again_when_its_file_has_changed(tmp_path: Path, s
 @pytest.mark.parametrize(
     ("content", "where"),
     [
-        ('{"text": "fine"}\n{"text": 3}\n', "line 2: 'text' is a number"),
+        ('{"text": "fine"}\n{"text": true}\n', "line 2: 'text' is a truth value"),
         ('{"text": "fine"}\n\n{"body": "secret"}\n', "line 3: no field 'text'"),
         ('{"text": "fine"}\n{"text": "secr', "line 2: not a JSON object"),
         ('["secret"]\n', "line 1: not a JSON object"),
@@ -85,8 +85,8 @@ def test_a_bad_table_is_named(tmp_path: Path) -> None:
     other = write(tmp_path / "other.parquet", "body")
     with pytest.raises(DataError, match="no field 'text', but id, body"):
         as_text([other], {}, tmp_path)
-    numbers = write(tmp_path / "numbers.parquet", documents=[None, 3])
-    with pytest.raises(DataError, match="row 2: 'text' is a number"):
+    numbers = write(tmp_path / "numbers.parquet", documents=[None, [3]])
+    with pytest.raises(DataError, match="row 2: 'text' is a list"):
         as_text([numbers], {}, tmp_path)
     torn = tmp_path / "torn.parquet"
     torn.write_bytes(other.read_bytes()[:-20])
