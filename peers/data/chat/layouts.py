@@ -12,6 +12,7 @@ The first row tells such a file from one of text. A row with text under the poli
 holds.
 """
 
+import json
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
@@ -146,7 +147,7 @@ def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] |
         DataError: the row has no layout, or a field or a turn is malformed.
     """
     noted = [] if noted is None else noted
-    fields = {key: each for key, each in by_lower_name(row).items() if not is_null(each) and each not in ("", [])}
+    fields = {key: each for key, each in by_lower_name(row).items() if not is_null(each) and each not in ("", [], {})}
     media = [key for key in _MEDIA if not is_empty(fields.get(key))]
     if skipping := media or take_marks(fields):
         noted += [_SKIPPING._replace(field=key) for key in skipping]
@@ -195,7 +196,7 @@ def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remar
             before = [text for text in (take_text(fields, *_SYSTEMS), *texts[1:]) if text.strip() not in texts[0]]
             prompt = {"role": "user", "content": "\n\n".join([*before, texts[0]])}
             return [(prompt, False), ({"role": "assistant", "content": _text(fields, answer, where)}, True)], "plain"
-        asked = _history(take(fields, *_HISTORIES), where, noted)
+        asked = _history(fields, where, noted)
         asked.append(({"role": "user", "content": "\n\n".join(text for text in texts if text.strip())}, False))
     if not answer:
         return asked, "turns"
@@ -218,27 +219,30 @@ def _text(fields: dict[str, Any], key: str, where: str) -> str:
 def _contexts(fields: dict[str, Any], where: str) -> Iterator[str]:
     """Takes the texts that belong to the question. Alpaca's input stays as it is, also if it looks like a list."""
     for key in (key for key in _CONTEXTS if key in fields):
-        match fields[key] if key == "input" else structure(fields[key], where):
-            case [*passages] if all(isinstance(each, str) for each in passages):
-                del fields[key]
-                yield from passages
-            case _:
-                yield _text(fields, key, where)
+        passages = fields[key] if key == "input" else structure(fields[key], where)
+        if isinstance(passages, list) and all(isinstance(each, str) for each in passages):
+            del fields[key]
+            yield from passages
+        elif isinstance(fields[key], list | dict):
+            yield json.dumps(fields.pop(key), ensure_ascii=False)
+        else:
+            yield _text(fields, key, where)
 
 
-def _history(value: object, where: str, noted: list[Remark]) -> Marked:
-    """Earlier turns, or pairs of a question and its answer."""
+def _history(fields: dict[str, Any], where: str, noted: list[Remark]) -> Marked:
+    """Takes earlier turns, or pairs of a question and its answer. A text of that name is something else."""
+    key = next((key for key in _HISTORIES if key in fields), None)
+    if key is None or not isinstance(found := structure(fields[key], where), list):
+        return []
+    del fields[key]
     turns: list[object] = []
-    found = structure(value or [], where)
-    for each in found if isinstance(found, list) else [None]:
+    for each in found:
         match structure(each, where):
             case [asked, answered]:
                 turns += [{"role": "user", "content": asked}, {"role": "assistant", "content": answered}]
-            case _ if are_turns([each], where):
-                turns.append(each)
             case _:
-                raise DataError(f"{where}: 'history' is no list of pairs of a question and its answer")
-    return turns_in(turns, "history", where, noted)
+                turns.append(each)
+    return turns_in(turns, key, where, noted)
 
 
 def _made(marked: Marked, form: Form, fields: dict[str, Any], where: str, noted: list[Remark]) -> Conversation | Cause:

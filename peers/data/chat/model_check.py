@@ -55,7 +55,7 @@ class ModelCheck:
             token: each.content for token, each in words.tokenizer.get_added_tokens_decoder().items() if each.special
         }
         strings = [text for token, text in added.items() if token != words.unknown and text.strip()]
-        return pattern_of(strings), added.get(words.bos, ""), added.get(end, "")
+        return pattern_of(strings), "" if words.bos is None else added.get(words.bos, ""), added.get(end, "")
 
     def __call__(self, row: str | Conversation) -> Iterator[Remark]:
         special, first, last = self._special

@@ -43,9 +43,8 @@ MARK_KEYS = (
     "is_correct",
     "masked",
 )
-_TRUTH = dict.fromkeys(("true", "1", "1.0", "yes"), True) | dict.fromkeys(
-    ("false", "0", "0.0", "no", "-1", "-1.0"), False
-)
+_TRUTH: dict[str, bool] = dict.fromkeys(("true", "1", "1.0", "yes"), True)
+_TRUTH.update(dict.fromkeys(("false", "0", "0.0", "no", "-1", "-1.0"), False))
 _PARTS = {
     **dict.fromkeys(("text", "input_text", "output_text", "refusal"), "text"),
     **dict.fromkeys(("reasoning", "thinking", "reasoning_text", "redacted_thinking"), "reasoning"),
@@ -144,12 +143,12 @@ def tools_in(value: object, where: str) -> list[Row]:
 
 def turns_of(value: object, where: str, noted: list[Remark]) -> Marked:
     """One turn. Results of tools among its parts become turns before it. Raises DataError."""
-    fields = fields_of(value, where)
+    fields: dict[str, Any] = fields_of(value, where)
     if not fields:
         raise DataError(f"{where}: a turn is an object with role and content, or with from and value")
     names, said = list(fields), take(fields, *_ROLE_KEYS)
     if said is None and _part_of(fields)[1] in ("call", "result"):  # OpenAI's Responses have them between the turns
-        said, fields = "assistant", {"content": [fields]}
+        said, fields = "assistant", dict[str, Any](content=[fields])
     said = said or take(fields, "type")  # LangChain
     if said is None or fields.keys().isdisjoint((*_CONTENT_KEYS, *_CALL_KEYS)):
         raise DataError(f"{where}: a turn has role and content, or from and value; this one has {names_of(names)}")

@@ -17,7 +17,7 @@ _DEEPEST = 3
 _KINDS: dict[type, str] = {int: "a number", float: "a number", bool: "a truth value", list: "a list", dict: "an object"}
 TURN_FIELDS = ("messages", "conversations", "conversation")
 """Fields whose turns are found without a word in the policy."""
-QUESTION_FIELDS = ("instruction", "prompt", "question", "query", "problem", "user", "human", "input", "inputs")
+QUESTION_FIELDS = ("instruction", "prompt", "question", "query", "problem", "input", "inputs", "user", "human")
 ANSWER_FIELDS = ("output", "response", "completion", "chosen", "solution", "answer", "assistant", "target", "targets")
 """Of several in a row, the first with content counts."""
 NEEDS = "a conversation has the fields messages, or conversations, or prompt and completion, or instruction and output"

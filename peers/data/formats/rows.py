@@ -143,6 +143,8 @@ def documents(
         text = value_at(row, field)
         if type(text) in (int, float) and not is_null(text):
             text = str(text)  # as CSV has it
+        elif not isinstance(text, str) and not is_null(text):
+            raise no_text_in(row, field, where, is_first=is_first)
         if is_first and field == TEXT_FIELD and has_layout(row):
             others = _BESIDE_TEXT
         if len(row) > 1 or field not in row:
@@ -153,8 +155,6 @@ def documents(
         if isinstance(text, str):
             note(remarks.check(text))
             yield text
-        elif not is_null(text):
-            raise no_text_in(row, field, where, is_first=is_first)
         is_first = False
 
 

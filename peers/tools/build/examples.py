@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from peers.data.chat import ChatTemplate, Conversation, Tally, Tokens
+from peers.data.chat.turns import are_turns
 from peers.data.duplicates import Duplicates
 from peers.data.formats.fields import FieldError, is_null, names_of, unread
 from peers.data.formats.remarks import Remarks
@@ -100,7 +101,9 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
                 if any(is_null(row[key]) or row[key] == "" for key in _CHOICE):
                     skipped += 1
                     remarks.skipped(file.name, skipped)
-                elif key := next((key for key, text in example.items() if not isinstance(text, str)), ""):
+                elif key := next(
+                    (key for key, text in example.items() if not isinstance(text, str) or are_turns(text, where)), ""
+                ):
                     raise DataError(f"{where}: a field is of another type than it must be: {key!r} takes text")
                 else:
                     yield example

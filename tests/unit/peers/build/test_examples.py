@@ -62,11 +62,11 @@ def test_only_answers_are_labels_in_any_layout(tmp_path: Path) -> None:
     found = [{**ANSWERS[0], "id": 7, "system": "x"}, {**CHATS[1], "tools": 3}, {"instruction": "2?", "output": "2."}]
     made = sorted(sft(order_of(rows(tmp_path, found))), key=lambda example: example["input_ids"])
     assert [bytes(example["input_ids"]) for example in made] == [
-        b"Question 0?Answer 0.\xff",
+        b"x\n\nQuestion 0?Answer 0.\xff",
         b"\xfd1?\xff\xfc1.\xff",
         b"\xfd2?\xff\xfc2.\xff",
     ]
-    assert made[0]["labels"] == [-100] * 11 + list(b"Answer 0.\xff")
+    assert made[0]["labels"] == [-100] * 14 + list(b"Answer 0.\xff")
     assert made[1]["labels"] == [-100] * 5 + list(b"1.\xff")
 
 
@@ -79,8 +79,8 @@ def test_parquet_holds_the_same_examples(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("row", "cause"),
     [
-        ({"prompt": "SECRET"}, "and this row has prompt: rename its fields"),
-        ({"prompt": "SECRET", "completion": 7}, "of another type"),
+        ({"ask": "SECRET"}, "and this row has ask: rename its fields"),
+        ({"prompt": "SECRET", "completion": [7]}, "of another type"),
         ({"messages": [{"role": "wizard", "content": "SECRET"}]}, "an unknown role"),
         (["SECRET"], "not a JSON object"),
     ],
@@ -115,5 +115,5 @@ def test_skipped_rows_are_counted_and_others_take_their_place(tmp_path: Path) ->
     assert dpo(order) == CHOICES[1:2] and order.remarks.skipped_rows == 1
     with pytest.raises(DataError, match="this row has instruction, output: rename its fields"):
         dpo(order_of(rows(tmp_path, [{"instruction": "a", "output": "b"}])))
-    with pytest.raises(DataError, match="a field is empty"):
-        dpo(order_of(rows(tmp_path, [{**CHOICES[0], "chosen": ""}])))
+    with pytest.raises(DataError, match="'chosen' takes text"):
+        dpo(order_of(rows(tmp_path, [{**CHOICES[0], "chosen": json.dumps(CHATS[0]["messages"])}])))

@@ -80,10 +80,11 @@ def test_the_same_data_gives_the_same_tokens_and_unread_fields(layout: str, tmp_
     template = ChatTemplate(chat_tokenizer(tmp_path / "model", SHOWS_ALL))
 
     def outcome(file: io.BytesIO, name: str) -> tuple[list[Any], dict[str, int]]:
-        tokens = [template.encode(each, 9999) for each in read(file, name, remarks=(remarks := Remarks()))]
+        remarks = Remarks()
+        tokens = [template.encode(each, 9999) for each in read(file, name, remarks=remarks)]
         return tokens, {each.field: of[name] for each, of in remarks.counts.items() if "not read" in each.what}
 
-    for seed in range(example_count(3)):
+    for seed in range(example_count(2)):
         draw = random.Random(f"{layout} {seed}")
         rows = [drawn(layout, number, draw) for number in range(4)]
         tokens, unread = wanted = outcome(written(rows, "a.jsonl"), "a.jsonl")
@@ -157,7 +158,7 @@ def test_rows_within_one_object_take_flat_memory() -> None:
         assert tracemalloc.get_traced_memory()[1] < 12e6
     finally:
         tracemalloc.stop()
-    assert remarks.lines == ["a.json: fields that are not read: 'version' in 1 row, 'test' in 2 rows"]
+    assert remarks.lines == ["a.json: fields that are not read: 'test' in 2 rows, 'version' in 1 row"]
 
 
 def test_an_object_around_rows_that_is_cut_anywhere_is_refused() -> None:

@@ -24,7 +24,8 @@ def test_special_strings_in_rows_stay_text(family: str, tmp_path: Path) -> None:
     said = pack(tmp_path / "text", out, *OPEN, *given)
     assert texts(out) == MENTIONS
     assert [each.count(read_manifest(out).boundary) for each in documents(out)] == [1] * len(MENTIONS)
-    assert (said["separators"], said["lost_share"], said["warnings"]) == (0, 0, [])
+    assert (said["separators"], said["lost_share"], len(said["warnings"])) == (0, 0, 1)
+    assert said["warnings"][0].startswith("rows that spell the model's special tokens")
 
 
 def test_text_that_is_normalised_to_the_boundarys_string_ends_no_document(tmp_path: Path) -> None:

@@ -178,9 +178,10 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
     model, data, state = chat_tokenizer(tmp_path / "model", CHATML), tmp_path / "data", tmp_path / "state"
     data.mkdir()
     (data / "policy.toml").write_text(POLICY.replace("*.txt", "*.jsonl"))
-    chat = {"messages": [Q, A | {"thinking": "r"}], "ward": 7}
-    for name, row in (("a.jsonl", chat), ("b.jsonl", {"text": "<|im_start|>user", "messages": [Q, A]})):
-        (data / name).write_bytes(written([row] * 3, name).getvalue())
+    chats = [{"messages": [*turns(each), A | {"thinking": "r"}], "ward": 7} for each in "abc"]
+    texts = [{"text": f"<|im_start|>{each}", "messages": [Q, A]} for each in "abc"]
+    for name, rows in (("a.jsonl", chats), ("b.jsonl", texts)):
+        (data / name).write_bytes(written(rows, name).getvalue())
     warned, told, encoding = list[str](), list[str](), InWords(*read_vocabulary(model))
     place = own.place_for(state, data)
     own.packed_text(given(data, state), place, encoding, "a", lambda _: None, warned.append, model, told.extend)
