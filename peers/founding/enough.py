@@ -1,7 +1,10 @@
 """Two upper bounds on the useful size of a swarm, for the released field `enough` of `--json`. Pure.
 
 No command prints them. The cost of averaging is in neither, and `tapestry bench scaling` loses most of each further
-peer long before them. docs/models.md has the sources.
+peer long before them.
+
+Larger models do not close that gap. In MuLoCo (arXiv 2505.23725), 16 peers keep about 70 % of their compute from 150 M
+to 3.1 B parameters, as calculated from the paper's losses and a power law through its baselines.
 """
 
 from typing import Literal

@@ -1,6 +1,6 @@
 """Chooses a new run's training recipe from the model's size, its origin and the expected swarm. Pure.
 
-The values are anchored at a billion parameters, and scaled by powers of the size (docs/models.md has the table).
+The values are anchored at a billion parameters, and scaled by powers of the size.
 """
 
 import json

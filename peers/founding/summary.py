@@ -163,7 +163,7 @@ def auxiliary_line(charter: Charter) -> str:
     needs = ", ".join(f"{row['needed']:,} for {row['trainers']:,} PCs" for row in auxiliary_document(charter))
     return (
         f"auxiliary peers at 1 Gbit/s that the bytes need, this server included: {needs}; "
-        "dialable PCs carry what is missing (docs/running.md, Auxiliary peers)"
+        "dialable PCs carry what is missing (docs/guides/networks.md, Servers)"
     )
 
 

@@ -4,6 +4,8 @@ Accelerators go through `torch.accelerator`: CUDA, ROCm, MPS, XPU and out-of-tre
 is that of the forward and backward pass (torch's autocast). The rung decides that of weights and optimizer state.
 `python -m peers.machine.device CHOICE` starts the accelerator and describes all its cards as one:
 `peers.machine.discovery` runs that inside a trainer's sandbox.
+
+TF32 stays off: its cards have bf16, and it would round RoPE's angles and the clipping of differential privacy.
 """
 
 import gc

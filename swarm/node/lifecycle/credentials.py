@@ -121,7 +121,7 @@ class Credentials:
         if most and self.config.has_trainer and (dp is None or dp.epsilon > most):
             raise PolicyError(
                 f'the charter demands differential privacy: give the data privacy = "dp" and an epsilon of at most '
-                f"{most:g} in its policy (docs/adapters.md), and use the built-in trainer",
+                f"{most:g} in its policy (docs/explanations/threat-model.md), and use the built-in trainer",
                 Reason.PRIVACY_MISSING,
             )
         held_out = self.config.held_out

@@ -1,6 +1,9 @@
 """Runs every rung and adapters on fake CUDA tensors, builds their kernels, and predicts speeds from the counts.
 
 It needs torch's CUDA build and no GPU: `make lab NAME=cuda`. A step that fails ends it; a missed bar is only recorded.
+
+No kernel runs, so it cannot find wrong values. It uses one card, and misses one wait in each micro-batch, which
+`transformers` skips on fake tensors.
 """
 
 import argparse

@@ -73,7 +73,7 @@ class World(Network):
         self.charter = done("found", folder / "run", "--name", "x", "--open", *options)["charter"]
 
     def open_server(self, *more: str, before: Sequence[str] = ()) -> None:
-        """Starts the bootstrap node with the line of docs/running.md. `before` is a command that runs it."""
+        """Starts the bootstrap node with the line of docs/guides/networks.md. `before` is a command that runs it."""
         words = ("--charter", self.charter, *ON_443, *more, "--json")
         self.server = self.start(self.on(SERVER, *before), "server", "bootstrap", *words)
         entrance = entrance_of(self.server)
