@@ -36,7 +36,8 @@ _TRANSFERS = 4.4
 Newcomers download in the rest."""
 FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.93, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The limits of the outer step (`swarm.chain.schedule`). The rate counts in runs that are too short for momentum.
-From rate 2 on, a direction in which peers have converged would swing ever further."""
+From rate 2 on, a direction in which peers have converged would swing ever further.
+A momentum above 0.93 did worse with 32 simulated peers."""
 _FEWEST_INNER_STEPS = 16
 """Momentum gains from frequent syncs where links allow them. With fewer, slow machines end no step in most rounds."""
 _MUON_MOMENTUM = 0.8

@@ -1,1 +1,1 @@
-"""Record-level differential privacy in the built-in trainer (tier 2). Its guarantee is in docs/sovereignty.md."""
+"""Record-level differential privacy in the built-in trainer. See docs/explanations/threat-model.md."""

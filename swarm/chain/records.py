@@ -1,6 +1,8 @@
 """Commit records: what a round decided, with the votes that prove it. They chain by hash and verify from the charter.
 
 A record's identity is the digest of its value; which votes of the quorum it carries may differ from peer to peer.
+
+A result's digest covers its contributors, or two peers could agree on its bytes and still keep different residuals.
 """
 
 from collections.abc import Callable, Sequence

@@ -28,6 +28,7 @@ _MOST_CLAIMS = 16
 _FULL_STEPS = 32
 """Steps between two updates of a fragment. An update of so many is long enough for the outer rate."""
 _MOST_SLOWER = 10.0
+"""Limits the scaling of slow peers' updates. A higher inner rate would gain as much, but a large model may diverge."""
 _CHUNKS_BESIDE = 16
 """Frames of other lanes that may travel ahead of a chunk that was asked for."""
 _BEATS_A_ROUND, _LONGEST_BEAT_S = 60, 5.0

@@ -10,6 +10,8 @@ the trainers' own momentum.
 Every record states its `OuterStep`, and voters compute it again from the record before. The formulas take only +, -, x,
 / and square roots, which give the same bits on every CPU. Peers with other constants would refuse each other's rounds,
 so once a release has them, a change needs a new word for `outer.schedule`.
+
+Trainers do not follow the outer momentum between rounds: that touches all weights in every step, and gained nothing.
 """
 
 import math

@@ -152,7 +152,7 @@ Outer = Nesterov | AdamW
 
 Codec = Literal["float32", "bfloat16", "int8", "int4", "int3", "int2"]
 BLOCK_ELEMENTS = {"int8": 128, "int4": 64, "int3": 256, "int2": 128}
-"""The block size of each codec that has blocks, chosen by measurement (docs/reasons.md)."""
+"""The block size of each codec that has blocks, chosen by measurement (`tapestry bench blocks`)."""
 RESULT_CODECS: dict[str, Codec] = {"int2": "int3"}
 """The codec of results that goes with a codec of updates, where it is another one. The errors of updates nearly cancel
 in the mean; nothing lessens those of results."""
@@ -198,7 +198,7 @@ class Mean(_Part, frozen=True, kw_only=True, tag="mean", tag_field="kind"):
 
 
 class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="kind"):
-    """Owners of chunks see sums only: updates are masked, 16 bits per element (docs/round.md, Secure sums)."""
+    """Owners of chunks see sums only: updates are masked, 16 bits per element (docs/explanations/protocol.md)."""
 
     bits: int = 8
     """Bits of a quantised element before it is masked. The sum of all peers has to fit into 16."""

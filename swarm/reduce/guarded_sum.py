@@ -6,6 +6,7 @@ residual. Otherwise this is the plain weighted mean. A group's mean goes up with
 a mean of many updates is short by itself.
 
 In a chunk that most peers left idle, the same limits hold for each peer's longest recent chunk instead (`peaks`).
+The median there would silence the only peer that trained it, and a median of busy peers would let a liar set its limit.
 
 Shape letter: n elements of the chunk.
 """

@@ -1,4 +1,8 @@
-"""The steps that leader and followers share: reduce under a roster, check a proposed value, vote, commit."""
+"""The steps that leader and followers share: reduce under a roster, check a proposed value, vote, commit.
+
+Results are on disk before the vote. Otherwise a power cut at all voters could leave a decided round that can be neither
+completed nor replaced.
+"""
 
 import asyncio
 from collections.abc import Iterable, Sequence

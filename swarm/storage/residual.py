@@ -5,6 +5,8 @@ model, only that fragment of the residual is added and replaced.
 
 The saved file has the round after which the residual was saved, the tokens of whole updates in it, and each chunk's
 codes. The BLAKE3 of all that ends it. With several fragments, release 0.5 wrote other chunks and no `_BY_CHUNK`.
+
+Eight bits suffice because the residual is itself a small error. It does not decay, which gained nothing with int2.
 """
 
 import struct

@@ -9,6 +9,8 @@ A version is a table from chunks to slots. A chunk that no other version has is 
 version while other tasks run takes its own `pin`. The arrays that `read` gives are good until that pin is released.
 
 The store survives no crash, and need not: a restart takes a checkpoint and replays the rounds after it.
+
+Free slots are reused, because the kernel would have to clear a fresh page first.
 """
 
 import heapq

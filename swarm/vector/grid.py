@@ -2,6 +2,9 @@
 
 Shape letters in this package: N elements of a vector (or of the slice at hand), V state vectors, B elements
 of a block.
+
+Owners, frames, results and hashes share one grid, so one number names a chunk everywhere. A default chunk fits a
+second-level cache, yet is large beside the cost of a frame and its line in the ledger.
 """
 
 from collections.abc import Iterable, Iterator

@@ -7,6 +7,8 @@ Shapes: N values or codes, K blocks of `block` values each; the last block may b
 scale is the bits of a bfloat16: zero, or a positive normal number.
 
 `fallback/kernels.py` documents the functions. They accept any content, and raise ValueError for wrong sizes.
+
+numba would be as fast as C, but adds over 100 MiB to every process.
 """
 
 from typing import TYPE_CHECKING

@@ -6,4 +6,7 @@
 
 Norms, biases and other vectors stay float32. All arithmetic of a step is float32, on one piece at a time (stepping.py).
 Its results are rounded stochastically (rounding.py). The streamed rung keeps the same tensors in host memory.
+
+Without the correction byte, most steps at a rate of 3e-5 would be below half a unit of bfloat16. The optimizers are
+plain torch operations because a compiled step, as in torchao, would need a compiler on every peer.
 """

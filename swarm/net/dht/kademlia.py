@@ -1,4 +1,8 @@
-"""A run's Kademlia DHT: which nodes to ask, and known entries. `node.py` stores for others."""
+"""A run's Kademlia DHT: which nodes to ask, and known entries. `node.py` stores for others.
+
+A look-up asks the nearest known nodes one at a time, because hivemind's search fetches many copies of every entry.
+Silent nodes are skipped for `_LONGEST_S` at most: a longer backoff would keep peers apart for minutes after an outage.
+"""
 
 import asyncio
 from collections import deque

@@ -3,6 +3,8 @@
 Addresses cannot tell: a private address may be reachable for all peers of the run, and a public one for none. An asked
 peer dials only the host from which the question came, so that it cannot be made to dial other hosts. A peer in the same
 private network can dial this one even if the world cannot. So one success is not enough.
+
+libp2p's AutoNAT is no substitute: it calls no private address reachable, and p2pd does not report its verdict.
 """
 
 import asyncio

@@ -4,6 +4,8 @@ Most routers keep the port from which a connection leaves, and let answers to it
 each other over a relayed stream at which address it will be seen. Then they dial until the two attempts meet (TCP's
 simultaneous open). With routers that choose another port for every target this fails, and the relay goes on carrying
 the stream.
+
+p2pd's own hole punching needs a public address that four other hosts have seen, which a small run cannot provide.
 """
 
 import asyncio

@@ -1,6 +1,8 @@
 """Keeps a port forwarded by the router while a node runs. Only `--forward-port` starts this.
 
 A mapping proves nothing, since the provider may have another NAT. The dial-back still decides.
+
+p2pd's own port mapping would forward its loopback port instead of the node's (`swarm.net.tcp.port`).
 """
 
 import asyncio

@@ -6,6 +6,8 @@ their final place, and the reader wakes once. A cancelled read may have used up 
 
 The kernel copies bytes in the thread that sends or receives them. So frames of megabytes bypass the transport, and a
 thread moves them while the event loop goes on.
+
+Long reads pause instead of setting SO_RCVLOWAT, which makes the kernel acknowledge every second packet.
 """
 
 import asyncio

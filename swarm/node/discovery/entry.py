@@ -1,4 +1,7 @@
-"""Finds a way into the swarm: an address that a person typed, or a peer that this state folder remembers."""
+"""Finds a way into the swarm: an address that a person typed, or a peer that this state folder remembers.
+
+The node dials these addresses itself, because p2pd would not report one that does not answer.
+"""
 
 import asyncio
 from collections.abc import Mapping, Sequence

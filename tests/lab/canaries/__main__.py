@@ -5,6 +5,8 @@ nodes' messages before encryption, or in the packets on the wires. None may be i
 metrics, ledger, events, checkpoints, records), or in the ledger exported for any tier. The Shared Base must pass the
 extraction gate. Afterwards one node leaks on purpose, and the model is trained on the canaries alone: each detector has
 to notice.
+
+The extraction gate is a statistical test, which fails a clean model in up to 1.8 % of runs.
 """
 
 import sys

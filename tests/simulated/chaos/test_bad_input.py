@@ -283,7 +283,7 @@ def test_links_that_became_slower_are_learnt(
     silence(monkeypatch, lasts=is_one_silent)
 
     async def main() -> None:
-        # A lone slow peer teaches nothing if it misses most rosters, as with half of all seeds (docs/round.md).
+        # A lone slow peer teaches nothing if it misses most rosters, as with half of all seeds.
         seed = 0 if len(slower) == 1 else 1
         sim = await unequal_links(levels, 500, Link(min_latency_s=0.2, max_latency_s=0.25), seed)
         await sim.until_round(20, *HONEST, within_s=2000)
