@@ -1,4 +1,4 @@
-# CI runs `check`, `test` and `processes`. Every target sets up what it needs, from a bare clone.
+# CI runs `check`, `docs`, `test` and `processes`. Every target sets up what it needs, from a bare clone.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -24,7 +24,7 @@ listed = awk -F ':.* \#$(1) ' '/^[a-z]+:/ && NF == 2 { printf "  %-11s %s\n", $$
 NAME :=
 SUITES := $(shell $(call listed,:) | awk '{ print $$1 }')
 
-.PHONY: help setup check test processes demo bench gpu released clean lab $(SUITES)
+.PHONY: help setup check test processes reference docs demo bench gpu released clean lab $(SUITES)
 
 setup: $(READY) ## installs Tapestry and its tools into .venv
 	@$(BIN)/python -m compileall -q swarm peers bootstrap benchmarks
@@ -43,18 +43,30 @@ $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
 help:
 	@$(call listed,#)
 
-check: setup ## ruff, pyright, import-linter, and a check for sentences without a subject
+check: setup ## ruff, pyright and import-linter
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/pyright
 	$(BIN)/lint-imports
-	$(BIN)/python -m tests.words
 
 test: setup ## unit, simulated and compatibility tests, and one swarm of real processes
 	$(PYTEST) -m "$(MARKED)"
 
 processes: setup ## the other tests of real processes, and the long cases that `test` leaves out
 	$(PYTEST) -m "long and not lab"
+
+reference: setup ## regenerates docs/reference and the README's figures from the code and the result files
+	$(BIN)/python -m tests.reference
+
+# MkDocs gets an environment of its own, so that `make setup` does not grow and the site needs no torch.
+.cache/docs/.ready: docs/site/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --no-compile --no-deps --requirement $<
+	@touch $@
+
+docs: .cache/docs/.ready ## builds the manual as a site in out/site, and checks its links
+	.cache/docs/bin/mkdocs build --strict
+	@echo "To read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory out/site"
 
 demo: setup ## three regions train one shared model on this machine
 	$(BIN)/tapestry demo --out out/demo

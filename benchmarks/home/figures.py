@@ -80,7 +80,7 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
-    """The result. docs/performance.md defines each figure; None means that the simulation had no such case."""
+    """The result. None means that the simulation had no such case."""
 
     machine: computers.Machine
     cpu_s: float
@@ -90,23 +90,35 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     quorum: str
     rounds: int
     forks: int
+    """Records on any disk that follow the same record as another one."""
     compute_share: float | None
+    """Time in inner steps, from a PC's first seat until it goes off."""
     counted_share: float | None
+    """Tokens on record over all tokens that honest PCs trained, without the round that is open at the end."""
     newcomer_s: float | None
+    """The longest time from switching on to a counted update; `return_s` is the same for night PCs."""
     return_s: float | None
     never_counted: int
     longest_pause_s: float
+    """Between two rounds with updates; `outage_pause_s` is the same while the server is down."""
     outage_pause_s: float | None
     largest_owner_share: float | None
+    """Median share of the chunks, over rounds with three dialable seats or more; `peak_owner_share` is the maximum."""
     peak_owner_share: float | None
     leader_bytes_per_round: int
+    """All but model chunks and relayed frames, in the worst of the fullest rounds after the first."""
     busiest_bytes_per_round: int = 0
+    """The same for any machine and round, including the records that it gives to newcomers."""
     full_rounds: int = 0
+    """The most consecutive rounds that are on time and count every PC."""
     on_time_share: float | None = None
+    """Rounds that follow the previous one within 1.1 times `round_seconds`."""
     disk_bytes_per_day: int
+    """Growth of records, ledger and receipts at the busiest PC."""
     owner_disk_bytes_per_day: int | None = None
     other_disk_bytes_per_day: int | None = None
     written_bytes_per_day: int
+    """Also counts results, checkpoints, residuals, downloads and the inner optimizer's state."""
     usual: Usual | None = None
     sent_bytes_per_day: int
     server_bytes_per_day: int
@@ -117,16 +129,21 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     planned_tokens: int | None = None
     decay_day: float | None = None
     honest_named: int | None = None
+    """Healthy PCs that were named: some peer objected to their updates or means, or suggested a ban."""
     broken_named_s: float | None = None
+    """The longest time from a PC's first broken update until it is named, or until the end."""
     broken_unnamed: int | None = None
     unearned_credit_share: float | None = None
+    """The public page's credit that went to PCs after they broke."""
     checked_credit_share: float | None = None
     audit_share: float | None = None
     outage_arrival_s: float | None = None
+    """The longest wait for a counted update among night PCs that arrived while a server was down."""
     late_arrivals: int | None = None
     cases: tuple[Case, ...] = ()
     errors: list[str]
     bars: list[Bar]
+    """The exit code does not depend on them."""
     samples: list[Sample]
 
 

@@ -23,14 +23,23 @@ class Reason(StrEnum):
     """Why a passport was refused. Stable: these codes go into ledgers and metrics."""
 
     WRONG_RUN = "wrong_run"
+    """The passport is for another run."""
     WRONG_PEER = "wrong_peer"
+    """The passport is for another peer."""
     UNKNOWN_MEMBER = "unknown_member"
+    """The charter does not list the passport's member."""
     BAD_SIGNATURE = "bad_signature"
+    """The member's key has not signed the passport."""
     EXPIRED = "expired"
+    """The passport has expired."""
     NOT_YET_VALID = "not_yet_valid"
+    """The passport starts in the future, so a clock may be wrong."""
     WRONG_REGION = "wrong_region"
+    """The passport's jurisdiction is not in its region."""
     SELF_SIGNED = "self_signed"
+    """The peer signed its own passport, which only volunteers may do, and only in runs that admit them."""
     REVOKED = "revoked"
+    """The passport or a key behind it has been revoked."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,11 +28,11 @@ class RunTable(_Part, frozen=True, kw_only=True):
     """Rounds from the record that first carries this key to the run's last record, both included; 0: no end is set. The
     learning rate falls in them. Only an amendment sets it."""
     scoring_seconds: int = 0
-    """Above 0, the last of them only scores the final model, and waits so long for a trainer that can."""
+    """If above 0, the last round only scores the final model, and waits this long for a trainer to do so."""
     description: str = ""
     contact: str = ""
     install_from: str = ""
-    """A git URL of Tapestry. These three are for the run's page: no peer acts on them."""
+    """A git URL of Tapestry. Like `description` and `contact`, it is only shown on the run's page."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):
@@ -42,7 +42,7 @@ class Recipe(_Part, frozen=True, kw_only=True):
     """`muon`: Muon for the matrices between embeddings and head, and AdamW for all else."""
     beta1: float = 0.9
     beta2: float = 0.999
-    """Shares of a gradient's mean and square that AdamW keeps."""
+    """`beta1` and `beta2` are AdamW's decay rates for the mean and the square of the gradients."""
     decays_vectors: bool = True
     """Whether weight decay also applies to norms, biases and other vectors."""
     max_grad_norm: float = 0.0
@@ -51,7 +51,7 @@ class Recipe(_Part, frozen=True, kw_only=True):
     """Inner steps, from the run's first on, in which the learning rate rises to `training.inner_lr`. Where rounds are
     due after seconds, the steps of all peers count together."""
     muon_momentum: float = 0.95
-    """Share of a gradient's mean that Muon keeps."""
+    """Muon's momentum coefficient."""
 
 
 WARM_UP_SHARE, DECAY_SHARE = 0.1, 0.2
@@ -93,7 +93,7 @@ class Training(_Part, frozen=True, kw_only=True):
     sequence_length: int = 256
     """Bytes per sequence of the built-in trainer; tokens, where the charter names a tokenizer."""
     inner_lr: float = 2e-3
-    """AdamW learning rate of the built-in trainer."""
+    """Peak learning rate of the built-in trainer, for both AdamW and Muon."""
     inner_weight_decay: float = 0.1
     recipe: Recipe = Recipe()
     fragments: int = 1
@@ -220,6 +220,7 @@ Aggregation = Mean | SecureSum
 
 class Weights(_Part, frozen=True, kw_only=True):
     policy: Literal["uniform", "tokens"] = "uniform"
+    """Whether updates count equally in the mean, or by their tokens."""
     cap_percent: int = 100
     """The largest share of a round, in per cent, that one member may have. Renormalising never raises it."""
     audited: bool = False
@@ -289,11 +290,11 @@ class Governance(_Part, frozen=True, kw_only=True):
 
 class Privacy(_Part, frozen=True, kw_only=True):
     delta: float = 1e-6
-    """Of (epsilon, delta)-differential privacy, for members that train with it; well below one over their records."""
+    """The delta of (epsilon, delta)-differential privacy. Keep it well below 1 / a member's number of records."""
     epsilon: float = 0.0
     """Every peer trains with differential privacy, and spends at most this; 0 leaves that to each member."""
     noise_multiplier: float = 0.0
-    """With `epsilon`, for members whose policy has no `[dp]` table."""
+    """The noise that members use under `epsilon` if their policy has no `[dp]` table."""
 
 
 class Corpus(_Part, frozen=True, kw_only=True):
@@ -303,7 +304,7 @@ class Corpus(_Part, frozen=True, kw_only=True):
     digest: str
     """Hex BLAKE3 of its contents (`swarm.corpora.contents`), by which every piece of every file can be checked."""
     bytes: int
-    """Of all its files."""
+    """The total size of the corpus's files."""
     tokens: int
     licences: tuple[str, ...]
     """The licences of the corpus's data sets, as their policy wrote them."""
@@ -334,6 +335,7 @@ class Member(_Part, frozen=True, kw_only=True):
 
 class Founders(_Part, frozen=True, kw_only=True):
     keys: tuple[PeerId, ...]
+    """The public keys that may sign this charter."""
     threshold: int
     """Signatures needed before the charter is valid."""
 

@@ -37,7 +37,7 @@ class Adapter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Names the frozen model's config and weights, which peers pass on (`swarm.corpora.frozen`)."""
     frozen_parameters: int = 0
     frozen_bytes: int = 0
-    """Of those files."""
+    """The total size of the frozen model's files."""
 
 
 class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -62,7 +62,7 @@ class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     licence: str = ""
     """The licence in the adopted model's card."""
     dtype: Dtype = "float32"
-    """Of the adopted weights, and so of exports. The Shared Base is always float32."""
+    """The precision of the adopted weights, and therefore of exports. The Shared Base is always float32."""
     adapter: Adapter = Adapter()
     named_tensors: bool = False
     """Whether the model's files list the tensors of the members' own model (`swarm.diloco.layout`). The vector may then

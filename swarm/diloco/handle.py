@@ -120,6 +120,7 @@ class Swarm:
         self._ranks = ranks
         self._signed = signed
         self.charter = signed.charter
+        """The run's charter."""
         self.run_id = signing.run_id(self.charter)
         self._score: Callable[[torch.nn.Module], float] | None = None
         self._optimizer: SwarmOptimizer | None = None

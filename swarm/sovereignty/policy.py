@@ -54,14 +54,16 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     files: tuple[str, ...]
     """Globs relative to the data folder."""
     label: Label
+    """How far anything derived from the data may travel."""
     residency: str
     """ISO 3166 alpha-2 code of the jurisdiction whose law applies to the data."""
     licence: str
+    """If the charter lists `data.licences`, training the Shared Base requires one of them."""
     language: str
     uses: tuple[Use, ...]
     """Permitted uses; every other use is refused."""
     privacy: Privacy = Privacy.LICENCE
-    """The protection without which nothing derived from it may leave."""
+    """The protection that is required before anything derived from the data may leave."""
     votes: bool = False
     """For private evaluation data: whether votes on candidate bases, one bit each, may leave all the same."""
     field: str = "text"
@@ -94,7 +96,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     datasets: tuple[Dataset, ...]
     dp: DpRules | None = None
     isolation: str = NONE
-    """The trainer's isolation below which nothing is trained: a level of `swarm.sandbox.levels`."""
+    """The weakest level of the trainer's sandbox at which this peer may train."""
     figures_to: tuple[str, ...] = ()
     """Addresses of metrics services outside the run that this peer's own figures may go to."""
     origin: str = ""

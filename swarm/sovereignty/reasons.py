@@ -1,6 +1,6 @@
 """Stable codes for permits and refusals, for programs, ledgers and exports. Sentences are for people.
 
-A code never changes its meaning; docs/data.md has the table.
+A code never changes its meaning; docs/reference/events.md has the table.
 """
 
 from enum import StrEnum
@@ -10,22 +10,31 @@ class Reason(StrEnum):
     """One code per rule."""
 
     ALLOWED = "allowed"
+    """No rule forbids the request."""
 
     # A policy file that cannot be used.
     UNLABELLED = "unlabelled"
     """A data set or a file without a label, or with two."""
     UNKNOWN_LABEL = "unknown_label"
+    """A data set's label is not one of the four labels."""
     UNKNOWN_VERSION = "unknown_version"
+    """This release cannot read the policy's `version`."""
     UNKNOWN_KEY = "unknown_key"
+    """The policy has a key that this release does not know."""
     MISSING_FIELD = "missing_field"
+    """The policy lacks a required key."""
     BAD_VALUE = "bad_value"
+    """A value in the policy has the wrong type or is out of range."""
     NOT_TOML = "not_toml"
+    """The policy file is not valid TOML."""
     TOO_LONG = "too_long"
+    """The policy file is too large."""
     UNREADABLE = "unreadable"
+    """The policy file cannot be read."""
 
     # Data that may not be used here, or for this.
     PURPOSE_MISMATCH = "purpose_mismatch"
-    """Its `uses` do not name this purpose."""
+    """The data set's `uses` do not include this purpose."""
     LICENCE_NOT_ACCEPTED = "licence_not_accepted"
     """The charter names the accepted licences, and this one is not among them."""
     OUTSIDE_RESIDENCY = "outside_residency"
@@ -39,19 +48,27 @@ class Reason(StrEnum):
 
     # Differential privacy, as the gate judges it.
     PRIVACY_RECEIPT_MISSING = "privacy_receipt_missing"
+    """The trainer gave no statement of its privacy accounting (a receipt) with the update."""
     PRIVACY_RECEIPT_WRONG = "privacy_receipt_wrong"
-    """For another unit, delta, noise or clipping norm than policy and charter demand, or with impossible numbers."""
+    """The receipt's unit, delta, noise or clipping norm is not the required one, or its numbers are impossible."""
     PRIVACY_BUDGET_EXCEEDED = "privacy_budget_exceeded"
+    """The update would exceed the privacy budget."""
     PRIVACY_BUDGET_SPENT = "privacy_budget_spent"
-    """Within the budget, but without a step: this peer only receives from now on."""
+    """The budget allows no further step, so this peer only receives from now on."""
 
     # Other answers of the gate.
     PRIVATE_DATA = "private_data"
+    """The data is private, and the policy does not let this update or vote leave."""
     OUT_OF_RANGE = "out_of_range"
+    """The update holds a NaN, an infinity or an absurdly large number."""
     NORM_BOUND = "norm_bound"
+    """A chunk of the update exceeds the charter's `reduce.max_rms`."""
     SINGLE_UPDATE_WOULD_CROSS = "single_update_would_cross"
+    """A single peer's update would leave its region."""
     LABEL_FORBIDS_CROSSING = "label_forbids_crossing"
+    """The charter lets single updates cross a border, but the data's label does not."""
     AGGREGATE_TOO_SMALL = "aggregate_too_small"
+    """A sum that would cross a border has too few members in it."""
     NOT_MASKED = "not_masked"
     """Too few members are there for a secure sum to hide this peer's update in."""
     VERDICT_ONLY = "verdict_only"
@@ -59,5 +76,6 @@ class Reason(StrEnum):
     SERVICE_NOT_NAMED = "service_not_named"
     """Figures for a metrics service outside the run that the policy's `figures_to` does not name."""
     NOT_ADMITTED = "not_admitted"
+    """An observer without a passport asked for the records or figures of a members' run."""
     NOT_SHARED = "not_shared"
     """Text of a corpus that the charter does not name."""

@@ -27,4 +27,4 @@ class Privacy(StrEnum):
     SECAGG = "secagg"
     """Tier 3: secure aggregation; no peer sees a single update of another."""
     ENCLAVE = "enclave"
-    """Tier 4: an attested enclave."""
+    """Tier 4: an attested enclave. No run provides one yet, so such data is refused."""

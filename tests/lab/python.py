@@ -17,10 +17,10 @@ from xml.etree import ElementTree
 
 from benchmarks.harness import fingerprint, say, to_json
 from swarm import events
+from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
 from tests.processes.processes import COMMAND, Peer, digests_of, entrance_of, wait_for
-from tests.tables import ROOT
 
 ROUNDS = 5
 TESTS = (

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
 from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
 from tests.processes.test_found import Founded
-from tests.tables import ROOT
 
 SCRIPT = ROOT / "deploy/slurm/peer.sbatch"
 WARNING = signal.Signals["SIG" + re.findall(r"^#SBATCH --signal=B:(\w+)@", SCRIPT.read_text(), re.MULTILINE)[0]]

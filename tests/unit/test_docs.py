@@ -1,15 +1,16 @@
-"""README and docs name only things that exist, and their tables are those of the result files."""
+"""README and docs name only things that exist, and the generated pages are current."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-from tests import tables
-from tests.tables import ROOT
+from tests.paths import ROOT
+from tests.reference import markdown, pages
 
-PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
-every_page = pytest.mark.parametrize("page", PAGES, ids=[page.name for page in PAGES])
+MANUAL = sorted(ROOT.glob("docs/**/*.md"))
+PAGES = [*sorted(ROOT.glob("*.md")), *MANUAL]
+every_page = pytest.mark.parametrize("page", PAGES, ids=[str(page.relative_to(ROOT)) for page in PAGES])
 
 
 def _prose(page: Path) -> str:
@@ -22,7 +23,7 @@ def _leads_somewhere(page: Path, link: str) -> bool:
     if not anchor or not target.exists():
         return target.exists()
     headings = re.findall(r"^#+ (.*)", _prose(target), flags=re.MULTILINE)
-    return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return anchor in map(markdown.anchor, headings)
 
 
 @every_page
@@ -40,12 +41,17 @@ def test_paths_and_modules_exist(page: Path) -> None:
     assert [one for one in modules if not (one.with_suffix(".py").exists() or (one / "__main__.py").exists())] == []
 
 
-def test_the_readme_links_every_page() -> None:
-    assert [page.name for page in PAGES[1:] if f"(docs/{page.name})" not in _prose(PAGES[0])] == []
+def test_the_navigation_has_every_page() -> None:
+    listed = re.findall(r"[\w/-]+\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"))
+    assert [page for page in MANUAL if page.relative_to(ROOT / "docs").as_posix() not in listed] == []
 
 
-@pytest.mark.parametrize("page", tables.PAGES, ids=[page.name for page in tables.PAGES])
-def test_tables_are_those_of_the_results(page: Path) -> None:
-    text = page.read_text(encoding="utf-8")
-    assert "<!-- table: " in text
-    assert text == tables.filled(text), "run: python -m tests.tables"
+def test_the_reference_is_current() -> None:
+    wanted = pages.generated()
+    found = {path: path.read_text(encoding="utf-8") for path in (pages.README, *pages.FOLDER.rglob("*.md"))}
+    assert [path.name for path in wanted | found if wanted.get(path) != found.get(path)] == [], "run: make reference"
+
+
+def test_the_only_marked_table_is_the_headline() -> None:
+    marks = [(page, name) for page in PAGES for name in re.findall(r"(?m)^<!-- table: (\w+)", _prose(page))]
+    assert marks == [(pages.README, "headline")], "other tables belong in tests/reference/results"

@@ -18,7 +18,7 @@ from peers.cli.app import app
 from peers.machine.torch_builds import TORCH
 from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.version import RELEASE, running_version, source_version
-from tests.tables import ROOT
+from tests.paths import ROOT
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PINS = {

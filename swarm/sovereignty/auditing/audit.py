@@ -52,15 +52,21 @@ class Code(StrEnum):
     """Kinds of faults in a ledger. Codes are stable."""
 
     EDITED = "edited"
+    """An entry was changed after it was written."""
     MISSING = "missing"
+    """The numbering of the entries has a gap."""
     REORDERED = "reordered"
+    """An entry was inserted or moved."""
     NOT_A_LEDGER = "not_a_ledger"
+    """No line of the file is a ledger entry."""
     TRUNCATED = "truncated"
     """The ledger is shorter than a head that was signed over it."""
     REWRITTEN = "rewritten"
     """The ledger has another history than a head that was signed over it."""
     FORKED = "forked"
+    """Two signed heads over the same number of entries differ."""
     WRONG_SIGNER = "wrong_signer"
+    """A head was signed by a peer other than the ledger's owner."""
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness import UNKNOWN, commit, commit_of, fingerprint
+from tests.paths import RESULTS
 from tests.summary import write_summary
-from tests.tables import RESULTS
 
 
 def _git(folder: Path, *words: str) -> str:

@@ -57,7 +57,7 @@ def texts() -> Iterator[str]:
         sources = (path.read_text() for path in (ROOT / package).rglob("*.py"))
         yield from (text for source in sources if any(map(source.__contains__, READERS)) for text in strings(source))
     yield from (
-        path.read_text() for path in (ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("deploy/**/*.md"))
+        path.read_text() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("deploy/**/*.md"))
     )
     yield from (f"{each.opts[0]} {each.metavar}" for command in COMMANDS.values() for each in command.params)
 

@@ -14,7 +14,7 @@ from peers.founding.options import RunOptions
 from peers.founding.recipe import with_spare_days
 from swarm.charter.manifest import DECAY_SHARE, Corpus, Data, SecureSum
 from swarm.errors import UsageError
-from tests.tables import RESULTS
+from tests.paths import RESULTS
 from tests.unit.peers.founding.test_presets import founded
 
 

@@ -1,0 +1,67 @@
+"""Generates the README's table of headline figures. Each row links to the full table."""
+
+from collections.abc import Iterator
+
+from benchmarks.scaling.report import worth_text
+from benchmarks.scaling.setting import DEFAULTS, PUBLIC
+from peers.founding.first_model import llamas
+from peers.machine.fit import described, largest
+from tests.reference.markdown import anchor, grid
+from tests.reference.results import allreduce, clusters, home, memory, race, worth
+from tests.reference.results.table import Table, matching, read
+
+
+def _basis(page: str, full: Table, setting: str) -> str:
+    return f"[{full.basis.lower()}](docs/reference/results/{page}.md#{anchor(full.title)}), {setting}"
+
+
+def _rows() -> Iterator[tuple[str, str, str]]:
+    scaling = worth.read_scaling("scaling.json")
+    worths = {row.name: worth_text(row).partition(" (")[0] for row in scaling.results if row.peers == 8}
+    yield (
+        "Speed-up of 8 peers over one GPU",
+        f"**{worths[PUBLIC]} times** on home links, {worths[DEFAULTS]} with more frequent averaging",
+        _basis("training", worth.worths, f"{scaling.parameters:,} parameters"),
+    )
+
+    links = read("race.json")["links"]
+    times = [{one["name"]: one["seconds_to_target"] for one in link["contestants"]} for link in links]
+    saved = (1 - seconds["Tapestry"] / seconds["hivemind"] for seconds in times)
+    yield (
+        "Time to reach hivemind's final loss",
+        ", ".join(
+            f"**{100 * share:.0f} % less** at {link['link_mbit']} Mbit/s"
+            for share, link in zip(saved, links, strict=True)
+        ),
+        _basis("training", race.race, "4 peers, scaled-down model and links"),
+    )
+
+    yield (
+        "Averaging 128 MB among 4 peers",
+        f"**{allreduce.times_hivemind():.1f} times** as fast as hivemind",
+        _basis("network", allreduce.whole_round, "one machine, large chunks"),
+    )
+
+    days = [read(name) for name in matching("home/seed-*/home.json")]
+    yield (
+        "50 home PCs training 1 B parameters",
+        f"GPUs compute **{100 * min(day['compute_share'] for day in days):.0f} %** of the time once they have joined",
+        _basis("network", home.home, "one day at 20 Mbit/s"),
+    )
+
+    sizes = {rung: memory.billions(run) for rung, run in largest(llamas(), described(24, 64)).items()}
+    yield (
+        "Largest model on a 24 GB card",
+        f"**{sizes['lean']}** parameters, or {sizes['streamed']} when offloading to 64 GB of RAM",
+        _basis("hardware", memory.machines, "not run on a GPU"),
+    )
+
+    yield (
+        "Clusters instead of single machines",
+        f"held-out loss changes by **{100 * (read('cluster/quality.json')['loss_ratio'] - 1):+.1f} %**",
+        _basis("clusters", clusters.clusters, "CPU ranks, tiny model"),
+    )
+
+
+def table() -> str:
+    return grid(("What", "Result", "Basis"), _rows())

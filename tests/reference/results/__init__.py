@@ -1,0 +1,1 @@
+"""The result tables, by subject. `table.py` explains how to add one."""

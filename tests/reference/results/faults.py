@@ -1,0 +1,183 @@
+"""Tables on crashes, broken peers and recovery."""
+
+from tests.reference.results.table import Rows, Source, matching, read, table, verdict
+
+_SCHEDULES = {
+    "schedules": "rounds due after steps",
+    "schedules-200": "the same, other seeds",
+    "schedules-waiting": "older code without fragments or overlap",
+    "clocked": "rounds due after seconds",
+    "anyrules": "any due rule and quorum, secure sums, rollbacks",
+    "anyrules-rest": "the same, other seeds",
+    "adaptive": "adaptive outer momentum",
+    "upgraded": "stored states of releases 0.8 and 0.9",
+    "threads": "worker threads that are late at random",
+}
+
+
+@table("Random faults", "Simulated")
+def schedules() -> Rows:
+    """Each schedule runs the real protocol code in virtual time and injects random faults, such as kills, partitions
+    and slow links. Recovery ends when every live peer has taken part in a round again, and a schedule fails if it
+    breaks an invariant or does not recover in time. When rounds follow each other without a pause, a late peer on a
+    distant link catches up slowly.
+    """
+    yield "setting", "schedules", "rounds", "failed", "median recovery, s", "longest, s"
+    for stem, setting in _SCHEDULES.items():
+        run = read(name := f"faults/{stem}.json")
+        recovery = f"{run['recovery_s']['middle']:.1f}", f"{run['recovery_s']['most']:.0f}"
+        yield setting, f"{run['seeds']:,}", f"{run['rounds']:,}", len(run["failed"]), *recovery
+        yield Source(name)
+
+
+@table("Killed processes", "Measured")
+def kills() -> Rows:
+    """While real peers train, one of their processes is killed with SIGKILL every few seconds. The test checks
+    that no round ever has two results, and times how long the affected peer takes to return.
+    """
+    yield "kills", "rounds", "failures", "median return, s", "longest, s"
+    for name in matching("faults/sigkills*.json"):
+        run = read(name)
+        returns = f"{run['median_return_s']:.0f}", f"{run['longest_return_s']:.0f}"
+        yield run["kills"], f"{run['rounds']:,}", run["failed"] or "none", *returns
+        yield Source(name)
+
+
+@table("Churn", "Simulated")
+def churn() -> Rows:
+    """Peers in four regions commit rounds by majority while 5 % of them leave every minute. Unlike in the simulation of
+    home PCs, transfers do not compete for a link.
+    """
+    run = read(name := "faults/simulate.json")
+    yield "peers", "rounds", "updates counted", "MB sent by the leader per round", "checks"
+    sent_mb = run["over_rounds"]["MB sent by the leader"]["middle"]
+    yield run["peers"], run["rounds"], f"{run['counted_percent']:.1f} %", f"{sent_mb:,.0f}", verdict(not run["failed"])
+    yield Source(name)
+
+
+@table("Damage and rollback", "Measured")
+def steering() -> Rows:
+    """A real server and three real volunteers train 0.9 million parameters on German text. One peer negates the means
+    that it computes, and later the learning rate is raised about a hundredfold. The founder repairs the run with the
+    commands that the screens suggest, `run ban` and `run rollback`, and ends it with `run finish`.
+    """
+    name = "home/steering.json"
+    run = read(name)
+    loss, back = run["unseen_loss"], run["rollback"]["round"]
+    yield "step", "round", "loss on unseen text"
+    yield "the rate begins to rise", run["fault_from_round"], ""
+    yield (
+        "the alarm names this base; the founder exports a little later",
+        run["jump"]["round"],
+        f"{loss['damaged']:.2f}",
+    )
+    yield "the rollback restores", back, f"{loss['restored']:.2f}"
+    yield "the run finishes", run["last_round"], f"{loss['final']:.2f}"
+    yield f"{sum(run['bars'].values())} of {len(run['bars'])} checks hold."
+    yield Source(name)
+
+
+@table("Rolling back a public run", "Simulated")
+def rollback() -> Rows:
+    """After a rollback of the [public run](network.md#a-run-of-home-pcs), every PC must download the old weights and
+    momentum. Here only one server, with 1 Gbit/s, has kept them. All figures are in minutes.
+    """
+    name = "home/rollback.json"
+    run = read(name)
+    yield "minutes until the rollback is on record", "the first PC counts again", "half of them", "all"
+    yield run["record_min"], run["first_min"], run["half_min"], run["all_min"]
+    yield f"{run['back']} of {run['peers']} PCs came back."
+    yield Source(name)
+
+
+@table("Guards", "Simulated")
+def guards() -> Rows:
+    """Guards must exclude a broken peer without excluding an honest one that merely trains on another language. Real
+    updates in German, Russian, Chinese and English pass through them in int8 and int2, from pythia-14m with AdamW and
+    from a small new model with Muon. Each row sums up several groups of three to six peers. A `loud` update is a
+    hundred times too large, and is scaled down rather than excluded. A peer that starts honestly and then sends noise
+    keeps counting for many rounds.
+    """
+    yield (
+        "updates",
+        "fault",
+        "rounds",
+        "chunks that lost an honest peer",
+        "chunks that exclude the broken peer at the end",
+    )
+    for optimizer, name in (("AdamW", "faults/guards-languages.json"), ("Muon", "faults/guards-muon.json")):
+        rows = read(name)["rows"]
+        for fault in dict.fromkeys(row["fault"] for row in rows):
+            groups = [row for row in rows if row["fault"] == fault]
+            percents = sorted(round(100 * row["without_broken"][-1] / row["chunks"]) for row in groups)
+            excluded = " to ".join(map(str, sorted({percents[0], percents[-1]}))) + " %" if fault else ""
+            lost = sum(sum(row["without_honest"]) for row in groups)
+            yield optimizer, fault or "none", len(groups[0]["error"]), lost, excluded
+        yield Source(name)
+
+
+@table("Limits on means", "Simulated")
+def lengths() -> Rows:
+    """Peers refuse a chunk's mean if its norm is implausibly large, and this limit must never stop an honest run. Here
+    real nodes average the real updates of a tiny transformer in virtual time, while the peers and the learning rate
+    change abruptly. The last column is the factor by which a typical mean would have to be too large before it is
+    refused.
+    """
+    name = "faults/lengths.json"
+    made = read(name)["models"][0]
+    yield (
+        "phase",
+        "rounds",
+        "failed attempts",
+        "refused",
+        "scaled down",
+        "longest mean / limit",
+        "a fault is refused from",
+    )
+    for one in made["phases"]:
+        counts = (one["rounds"], one["failed_attempts"], one["refused"], f"{one['scaled']} of {one['means']}")
+        yield one["name"], *counts, f"{one['longest']:.2f}", f"x {one['refused_from']}"
+    yield f"{made['parameters'] / 1e6:.1f} M parameters, {made['steps']:,} inner steps."
+    yield Source(name)
+
+
+@table("Wrong means", "Simulated")
+def agreements() -> Rows:
+    """Receivers also check that a mean agrees with the updates that went into it, using inner products that the chunk's
+    owner signs. For every honest mean of two training runs, the benchmark makes several wrong ones and checks them too.
+    An exact mean has an agreement of 1. The last two rows show that a moderate amount of noise goes undetected.
+    """
+    models = read(name := "faults/lengths.json")["models"]
+    yield "mean", *(f"{one['parameters'] / 1e6:.1f} M: {what}" for one in models for what in ("agreement", "refused"))
+    for fault in models[0]["faults"]:
+        cells = "{range[0]:.2f} to {range[1]:.2f}", "{refused:,} of {means:,}"
+        yield fault, *(cell.format_map(one["faults"][fault]) for one in models for cell in cells)
+    yield Source(name)
+
+
+@table("Audits", "Measured")
+def audit_power() -> Rows:
+    """An audit tests whether an update really came from the sequences that its sender claims. The table gives the t
+    statistic of one audit of an honest update and of a copied one, each with a standard error of about 1. The statistic
+    falls as an update covers more sequences, and below about 2 a broken peer may never be identified. An update of the
+    public run has 1,000 to 10,000 sequences, and no model of that size has been audited.
+    """
+    yield "model", "parameters", "sequences in the updates", "t", "t of a copy"
+    for row in read(name := "faults/audit-power.json")["rows"]:
+        lists = ("; ".join(f"{each:,}" for each in row[field]) for field in ("sequences", "t"))
+        yield row["model"], f"{row['parameters'] / 1e6:.1f} M", *lists, row["t_of_a_copy"]
+    yield Source(name)
+
+
+@table("The cost of audits", "Measured")
+def audit_costs() -> Rows:
+    """A server and four real CPU trainers train a tiny model until the first verdict, and the table gives the audits'
+    share of traffic and time. A server's first two audits are outside its budget, which matters only in a run as short
+    as this one.
+    """
+    run = read(name := "faults/audits.json")
+    first = run["first_two_audits_s"] / run["trainers_s"]
+    yield "rounds", "audits", "trainers checked", "bytes", "time", "time with the first two audits"
+    shares = (f"{100 * share:.1f} %" for share in (run["bytes_share"], run["time_share"], run["time_share"] + first))
+    yield run["rounds"], len(run["t"]), run["checked_on_the_page"], *shares
+    yield Source(name)

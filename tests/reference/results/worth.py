@@ -1,0 +1,131 @@
+"""Tables on the speed-up of a swarm over one GPU."""
+
+import msgspec
+
+from benchmarks.scaling import continued_report
+from benchmarks.scaling import report as scaling_report
+from tests.reference.results.table import Rows, Source, read, table, verdict
+
+
+def read_scaling(name: str) -> scaling_report.Document:
+    return msgspec.convert(read(name), scaling_report.Document, str_keys=True)
+
+
+def _worths(name: str, besides: str = "") -> Rows:
+    """Rows and bars that are also in the document `besides` are left out."""
+    document = read_scaling(name)
+    shown_already = (*read_scaling(besides).results, *read_scaling(besides).bars) if besides else ()
+    yield scaling_report.HEADER
+    yield from (scaling_report.cells(row) for row in document.results if row not in shown_already)
+    yield from (f"{bar.text}: {verdict(bar.is_met)}, {bar.figure}" for bar in document.bars if bar not in shown_already)
+    yield scaling_report.setting_text(document)
+    yield Source(name)
+
+
+def _baselines(name: str) -> Rows:
+    yield scaling_report.BASELINE_HEADER
+    yield from map(scaling_report.baseline_cells, read_scaling(name).baselines)
+    yield Source(name)
+
+
+@table("What a swarm is worth", "Simulated")
+def worths() -> Rows:
+    """The *worth* of a swarm is its speed-up over one GPU: the tokens that tuned data-parallel training needs to reach
+    the swarm's held-out loss, divided by the tokens of one peer. The benchmark trains tiny models in one process with
+    Tapestry's own optimizers, codecs, guards and outer step. To plan a run on home links, use the row
+    `public run's rounds`, because it synchronises about as rarely as a billion parameters allow at 20 Mbit/s. Brackets
+    give the range over the seeds, and a target is met only if every seed meets it. One per cent of loss changes the
+    worth by about a fifth, so small differences mean little.
+
+    ![Held-out loss against tokens, and worth against peers](RESULTS/scaling.png)
+
+    - `defaults` is the recipe that `found` writes for a billion parameters, with the learning rate of the tiny model
+      and shorter rounds. We estimate that it has one critical batch between syncs, and the public run three.
+    - `0.9` is the recipe of that release, which has no outer momentum.
+    - `averaged in every step` takes the exact mean without delay, which home links cannot carry. It was tuned only
+      coarsely, so the true ceiling may be higher.
+    - Results arrive late by 0.19 of the time between syncs on average. With 32 peers that is less than one step, which
+      only a scale model can achieve.
+    - Every training warms up over the first tenth of its tokens and decays over the last fifth. The recipe was chosen
+      on another text and seed.
+    """
+    return _worths("scaling.json")
+
+
+@table("Tuned baselines", "Simulated")
+def worth_baselines() -> Rows:
+    """These are the data-parallel runs against which the worth is calculated. Each has its own hyperparameters, which
+    were halved and doubled on the first seed until no change gained 0.2 %. The better of AdamW and Muon was chosen at
+    an eighth of the tokens. Between two baselines, the worth is interpolated in the logarithm of the tokens.
+    """
+    return _baselines("scaling.json")
+
+
+@table("Unequal and absent peers", "Simulated")
+def worths_rough() -> Rows:
+    """This table repeats the benchmark under harder conditions. With `a third missing`, a new random third of the peers
+    is away for every four rounds and loses the steps that it has not yet sent. The total speed is the equivalent number
+    of equal peers that are always present. `contiguous fragments` is the layout that runs with clusters use.
+    """
+    return _worths("rough/scaling.json", besides="scaling.json")
+
+
+@table("A very short run", "Simulated")
+def worths_short() -> Rows:
+    """With only 30 outer steps, outer momentum has little time to help. Every peer makes the same number of steps in
+    each swarm, and the baselines are tuned only in their learning rate. The held-out text is of a different kind from
+    the training text. The rows `0.8` and `0.9` use the recipes of those releases.
+    """
+    return _worths("short/scaling.json")
+
+
+@table("Larger models", "Simulated")
+def worths_large() -> Rows:
+    """This model has ten times the parameters of the first benchmark and trains on the same tokens. Both recipes are
+    worth more here, and the lead over release 0.9 is smaller. The worth of training a still larger model from scratch
+    has not been measured.
+    """
+    return _worths("long-large/scaling.json")
+
+
+@table("Baselines of the larger model", "Simulated")
+def worth_baselines_large() -> Rows:
+    """To save CPU time, the two longest baselines reuse the hyperparameters of the one before them. A full search might
+    improve them, so the worth of the larger model may be somewhat overstated.
+    """
+    return _baselines("long-large/scaling.json")
+
+
+@table("Continued pre-training", "Measured")
+def continued() -> Rows:
+    """Two real peers continue SmolLM2-135M-Instruct on Debian's German fortunes, with English fortunes as replay text.
+    They train for 16 rounds of eight steps, or 65,536 tokens, which is far too little to teach a language. Plain
+    `transformers` then scores the bfloat16 export on 20,000 unseen tokens of each text. Python's manual resembles
+    nothing in the run, so its row shows how much the model forgets.
+    """
+    name = "continued/smollm2-135m.json"
+    document = read(name)
+    texts = {"german": "German fortunes", "english": "English fortunes", "english_manual": "Python's manual"}
+    yield "loss, nats a token", "original", "export", "change"
+    for key, text in texts.items():
+        losses = (f"{document[when]['loss'][key]:.3f}" for when in ("before", "after"))
+        yield text, *losses, f"{document['change_percent'][key]:+.1f} %"
+    yield Source(name)
+
+
+@table("The worth of peers that continue a model", "Simulated")
+def continued_worths() -> Rows:
+    """Here a swarm continues an open model on Indonesian text, with the rounds of the public run. A higher learning
+    rate both learns and forgets more, so each data-parallel baseline gets the best rate at which it forgets no more
+    than the swarm. The worth is the number of such replicas that learn as much. The old text is Python's manual, which
+    no peer sees, and the recipe of release 0.8 damages it too much to be given a worth.
+
+    Do not carry these figures over to larger models. The run is short, its batches are tiny, only the most frequent
+    tokens are trained and scored, and this model forgets much more easily than SmolLM2.
+    """
+    name = "continued/scaling.json"
+    document = msgspec.convert(read(name), continued_report.Document)
+    yield continued_report.HEADER
+    yield from continued_report.rows(document, document.results + document.baselines)
+    yield continued_report.setting_text(document)
+    yield Source(name)
