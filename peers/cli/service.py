@@ -48,7 +48,7 @@ def install(**typed: Any) -> None:
     if options.invited is None or options.fingerprint is not None or options.member_key:
         raise UsageError("give the run's invite, without --fingerprint and --member-key")
     if options.trainer or options.cluster or options.sink:
-        raise UsageError("--trainer, --cluster and --sink need a unit of your own (docs/systems.md)")
+        raise UsageError("--trainer, --cluster and --sink need a unit of your own (docs/guides/installing.md)")
     state, before = options.folder.absolute(), manager.state()
     command = [sys.executable, "-P", "-m", "peers", "service", "run", *_words(options)]
     environment = {name: value for name, value in os.environ.items() if _INHERITED.fullmatch(name)}

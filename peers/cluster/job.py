@@ -1,4 +1,4 @@
-"""Lets a PyTorch job of any mesh train in a Tapestry run, by obeying a gateway's orders in a folder (docs/clusters.md).
+"""Lets a PyTorch job of any mesh train in a Tapestry run, by obeying a gateway's orders (docs/guides/clusters.md).
 
     with Gateway(folder, Engine(model, optimizer, token_losses=...)) as gateway:  # on every rank
         while gateway.next_step():

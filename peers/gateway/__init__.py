@@ -1,1 +1,1 @@
-"""The gateway: a peer's trainer whose steps a job on a cluster makes (docs/clusters.md). Begin with `rounds.py`."""
+"""The gateway: a peer's trainer whose steps a cluster makes (docs/guides/clusters.md). Begin with `rounds.py`."""

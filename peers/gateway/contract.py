@@ -1,4 +1,40 @@
-"""Reads and writes the files of the folder's contract (docs/clusters.md). A job's files are checked like a stranger's.
+"""Reads and writes the files of the folder's contract. A job's files are checked like a stranger's.
+
+This is version 1, which any framework can implement. JSON is written under another name and then renamed, readers
+ignore unknown fields, and neither side reads the other's clock. The gateway removes the folders of ended jobs.
+
+    gateway.json        gateway  version, run, sequence_length, batch_size, recipe; `ended` once no job may start
+    model/              gateway  config.json and the tokenizer, if the run has them
+    position-RUN.json   gateway  the position of the last update in the run with that id
+    jobs/NAME/          job      one for each start, with a new NAME
+      status.json       job      a `Status`, rewritten four times a second with a higher `beat`, even during a step
+      N.json            gateway  order number N, counted from 0: a `verb` and its fields
+      N/*.safetensors   either   the order's tensors, in a folder that the gateway makes
+      N.done.json       job      an `Answer`, once all ranks have finished, with the counts at the time of the order
+
+A status names the `run` that the job found at its start, and the narrowest `precision` of its forward pass. Tokens are
+the whole job's, each counted once. Before each step, the job obeys all waiting orders by their numbers. If it cannot,
+it answers with an `error`, drops its rates and waits.
+
+    check    shapes, fixed, position  fail unless it has these tensors and trains, in float32, only those not `fixed`
+    set      rows, files              load these rows
+    add      rows, files              add these rows to its own
+    give     rows                     save these rows; answer with `files` and, optionally, a `position`
+    train    first_step, rates,       replace all rates: use `rates[steps - first_step]`, or wait if there is none;
+             weight_decay_share,      multiply its own weight decay by the share;
+             most_lag                 unless null, lower its momentum so that it lags by at most so many steps
+    reset                             forget the optimizer's state
+    stash, restore                    put a copy of its tensors aside; take it back
+    score    tokens                   answer with `losses` in nats: of each token after the first, or, for null, of
+                                      each piece of its held-out text
+    stop     error                    answer and exit: with that message, or, for null, because the run is over
+
+`rows` maps a tensor's name in the Hugging Face checkpoint to [start, stop] along its first dimension, and the files
+hold just those rows under that name. A tied tensor has one name, and a scalar is one row. `files` maps file names to
+sizes in bytes, which the reader waits for because a network file system may show them late. Each of a job's files may
+hold one box of a tensor, with its `saved_offsets` within the rows in the metadata `DCP_SHARDING_INFO`, as written by
+`torch.distributed.checkpoint`. Boxes must cover every element exactly once. `check` returns the last `position`, or an
+empty list, and the job must skip all text before it.
 
 safetensors' own writer needs all tensors in memory at once, and its reader an open file for each rank.
 """

@@ -204,7 +204,7 @@ def enter(
     if charter.model.named_tensors and not (options.no_trainer or options.trainer or options.cluster):
         raise UsageError(
             f"the run {charter.run.name} trains a model of its founder's own: ask for the script, which calls "
-            "swarm.join(INVITE) (docs/loops.md)"
+            "swarm.join(INVITE) (docs/start/own-loop.md)"
         )
     if options.takes_corpora and not charter.data.corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")

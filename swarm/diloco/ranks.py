@@ -166,7 +166,7 @@ def ranks_here() -> Ranks:
     if len(set(ranks.gather(_pid_namespace().encode()))) > 1:
         raise UsageError(
             "a peer is one machine or container: start the loop in each with `torchrun --standalone`. A job on several "
-            "hosts takes part through a gateway, `tapestry join INVITE --cluster DIR` (docs/clusters.md)"
+            "hosts takes part through a gateway, `tapestry join INVITE --cluster DIR` (docs/guides/clusters.md)"
         )
     return ranks
 

@@ -130,16 +130,16 @@ class Peer(Running):
         *words: object,
         command: Sequence[str] = COMMAND,
         terminal_fd: int | None = None,
-        by: str = "peer",
+        by: str | None = "peer",
         environment: Mapping[str, str] | None = None,
     ) -> None:
+        """With `by=None` the command is complete, and `state` is the folder that it takes by default."""
         self.state = state
         self._events = state / "events.jsonl"
         self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
         self._seen: list[events.AnyEvent] = []
-        super().__init__(
-            by, "--state", state, *words, command=command, terminal_fd=terminal_fd, environment=environment
-        )
+        first = (by, "--state", state) if by else ()
+        super().__init__(*first, *words, command=command, terminal_fd=terminal_fd, environment=environment)
 
     def happened(self, kind: type[events.Event]) -> list:
         """Events of a kind since this process was started, in order."""

@@ -6,7 +6,6 @@ import signal
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
@@ -19,9 +18,11 @@ from swarm.charter import files, passport, signing
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
+from tests.pages import START
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
-from tests.processes.processes import LIMIT_S, Peer, Running, done, entrance_of, in_process, wait_for
+from tests.processes.processes import LIMIT_S, Running, done, in_process, wait_for
+from tests.processes.reader import Reader
 
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "plain_pytorch.py")
 FSDP_EXAMPLE = str(Path(__file__).parents[2] / "examples" / "fsdp.py")
@@ -82,32 +83,22 @@ def test_two_loops_end_with_the_same_shared_base(tmp_path: Path, mode: str, othe
 
 
 def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None:
-    example, untrained = runpy.run_path(VISION), tmp_path / "net.safetensors"
-    with patch("sys.argv", [VISION, "--save-model", str(untrained)]):
-        example["main"]()
-    made = done("found", tmp_path / "run", "--name", "x", "--open", "--adopt", untrained, "--round-seconds", 0.5)
-    with ExitStack() as stack:
-        server = Peer(tmp_path / "server", "--charter", made["charter"], "--json", "--listen", LOOPBACK, by="bootstrap")
-        stack.callback(server.kill)
-        invite = entrance_of(server)["invite"]
-        founder = (invite, "--identity", made["identity"])
-
-        def friend(name: str) -> Running:
-            words = (invite, "--listen", LOOPBACK, "--out", tmp_path / f"{name}.safetensors")
-            home = {"XDG_STATE_HOME": str(tmp_path / name)}
-            loop = Running(*words, command=(sys.executable, VISION), environment=home)
-            stack.callback(loop.process.kill)
-            return loop
+    """The lines of docs/start/own-loop.md, with a rollback and a new rate between them."""
+    example, folder = runpy.run_path(VISION), tmp_path / "out/loop"
+    with Reader(START / "own-loop.md", tmp_path) as reader:
+        reader.run("tapestry found", "--round-seconds", 0.5)
+        server = reader.bootstrap()
+        founder = (reader.values["INVITE"], "--identity", "stripes-founder.key")
 
         def has_learnt() -> bool:
             losses = re.findall(r"loss (\S+)", ada.stdout[seen:])
             return len(losses) > 3 and float(losses[-1]) < 0.05
 
-        ada, bo = friend("ada"), friend("bo")
+        ada, bo = (reader.start("python vision.py INVITE", "--listen", LOOPBACK) for _ in range(2))
         server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
         assert bo.end(signal.SIGINT) == 0, bo.stderr
         assert "left the run; saved: the Shared Base" in bo.stderr and "Shared Base of round" in bo.stdout
-        bo = friend("bo")
+        bo = reader.restart(bo)
 
         assert done("run", "rollback", *founder, "--round", 0)["lost_rounds"] > 0
         wait_for("the rollback", lambda: "back to round 0" in ada.stderr)
@@ -116,16 +107,15 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
         wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (ada, bo)))
         seen = len(ada.stdout)
         wait_for("a low loss", has_learnt)
-        done("export", invite, "--out", tmp_path / "meanwhile")
-        done("run", "finish", *founder, "--rounds", 3)
+        reader.run("tapestry run finish")
         for each in (ada, bo, server):
             assert each.end() == 0, each.stderr
 
     final, model = load_file(server.state / "final-model/model.safetensors"), example["make_model"]()
-    first, *held = (load_file(tmp_path / f"{name}.safetensors") for name in ("net", "ada", "bo"))
+    first, *held = (load_file(folder / f"{name}.safetensors") for name in ("net", "ada", "bo"))
     for name in (name for name in first if first[name].is_floating_point()):
         assert all(final[name].equal(each[name]) for each in held) and not final[name].equal(first[name]), name
-    model.load_state_dict(load_file(tmp_path / "meanwhile/model.safetensors"))
+    model.load_state_dict(load_file(folder / "model/model.safetensors"))
     model.load_state_dict(final)
     assert example["accuracy"](model) > 0.95
     model.load_state_dict(final | {name: each for name, each in first.items() if "running" in name})

@@ -38,7 +38,7 @@ _PRIVACY = 'privacy = "dp"\n[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_gra
 
 
 class Consortium:
-    """The run of docs/tutorial.md with a tiny model, in the current folder. Every member has a region of its own."""
+    """The run of docs/start/consortium.md with a tiny model, in the current folder. Each member is its own region."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack

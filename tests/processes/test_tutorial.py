@@ -1,4 +1,4 @@
-"""The lines of docs/tutorial.md, on one machine."""
+"""The lines of docs/start/consortium.md, on one machine."""
 
 import re
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Reads the commands of docs/tutorial.md, and types them in the current folder."""
+"""Reads the commands of docs/start/consortium.md, and types them in the current folder."""
 
 import os
 import re
@@ -9,10 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.pages import START, runnable
+from tests.paths import ROOT
 from tests.processes.processes import ENVIRONMENT, Peer, done, entrance_of, wait_for
 
-ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs/tutorial.md"
+PAGE = START / "consortium.md"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 _LIMIT_S = 7200.0
@@ -25,11 +26,11 @@ class Tutorial:
     """The page's lines in four parts. `changed` gives options other values, such as another model to `--adopt`."""
 
     def __init__(self, changed: Mapping[str, object]) -> None:
-        text = "".join(re.findall(r"```console\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)).replace("\\\n", "")
+        text = "\n".join(runnable(PAGE))
         for option, value in changed.items():
             text, count = re.subn(rf"(?<={option} )\S+", shlex.quote(str(value)), text)
             assert count, f"the tutorial has no {option}"
-        lines = [" ".join(line.split()[1:]) for line in text.splitlines() if line.startswith("$ ")]
+        lines = text.splitlines()
         node, export, audit = (
             next(at for at, line in enumerate(lines) if line.startswith(f"tapestry {command} "))
             for command in ("bootstrap", "export", "audit")

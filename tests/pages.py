@@ -1,0 +1,42 @@
+"""Reads the command lines of the README and of the getting-started pages, and lists those that CI cannot run."""
+
+import re
+from pathlib import Path
+
+from tests.paths import ROOT
+
+START = ROOT / "docs/start"
+RUN_BY = {
+    "volunteer.md": "tests/processes/test_first_run.py",
+    "founder.md": "tests/processes/test_first_run.py",
+    "consortium.md": "tests/processes/test_tutorial.py",
+    "cluster.md": "tests/processes/test_cluster.py",
+    "own-loop.md": "tests/processes/test_library.py",
+}
+"""Each of these tests fails unless it has run all of its page's `runnable` lines."""
+COVERED_ELSEWHERE = {
+    "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+URL": "tests/lab/service",
+    "tapestry service install INVITE": "tests/lab/service",
+    "tapestry service remove": "tests/lab/service",
+    "torchrun ... -m cluster.titan shared/ --module llama3 --config llama3_70b --training.steps 1000000000": (
+        "tests/lab/titan"  # with tiny models
+    ),
+    "make setup && . .venv/bin/activate": ".ci/run",
+    "make test": ".ci/run",
+    "make demo": "tests/lab/pilot",
+}
+"""Lines that need an installer, systemd, torchtitan or make itself, each with the lab or script that covers it."""
+
+
+def blocks(page: Path, language: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", page.read_text("utf-8"), re.DOTALL)
+
+
+def commands(page: Path) -> list[str]:
+    """All lines behind a `$ ` prompt, with their continuations and without comments."""
+    lines = re.findall(r"^ *\$ (.*)", page.read_text("utf-8").replace("\\\n", ""), re.MULTILINE)
+    return [" ".join(line.partition("  # ")[0].split()) for line in lines]
+
+
+def runnable(page: Path) -> list[str]:
+    return [line for line in commands(page) if line not in COVERED_ELSEWHERE]
