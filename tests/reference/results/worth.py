@@ -39,6 +39,7 @@ def worths() -> Rows:
 
     ![Held-out loss against tokens, and worth against peers](RESULTS/scaling.png)
 
+    - The [public run](network.md#a-run-of-home-pcs) is our reference scenario, in which home PCs train a large model.
     - `defaults` is the recipe that `found` writes for a billion parameters, with the learning rate of the tiny model
       and shorter rounds. We estimate that it has one critical batch between syncs, and the public run three.
     - `0.9` is the recipe of that release, which has no outer momentum.
