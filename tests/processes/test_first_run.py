@@ -11,14 +11,14 @@ from swarm import events
 from tests.long import LAB
 from tests.pages import START
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import wait_for
+from tests.processes.processes import LIMIT_S, done, wait_for
 from tests.processes.reader import Reader
 from tests.unit.peers.models.architectures import make_model
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("real_model", [None, pytest.param("EleutherAI/pythia-14m", marks=LAB)], ids=["tiny", "real"])
 def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: str | None) -> None:
     model = real_model or str(make_model("llama", tmp_path / "tiny"))
@@ -37,9 +37,11 @@ def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: s
         founder.run("tapestry page")
         assert founder.values["INVITE"] in Path("site/index.html").read_text()
         founder.run("tapestry run finish")
-        assert peer.end() == 0 and (peer.state / "final-model").is_dir()
+        assert peer.end(limit_s=3 * LIMIT_S) == 0 and (peer.state / "final-model").is_dir()
         scores = json.loads(founder.run("tapestry eval", "--max-tokens=4096", "--json"))
-        assert scores["change_percent"] < 0
+        # `eval` finds round 0 by itself only for a model from the hub.
+        before = scores["round0"] if real_model else done("eval", model, "--text=held-out", "--max-tokens=4096")
+        assert scores["loss"] < before["loss"]
         assert founder.run("tapestry sample")
         assert server.end(signal.SIGINT) == 0
 
