@@ -61,6 +61,7 @@ nav:
       - reference/commands.md
       - reference/charter.md
       - reference/policy.md
+      - reference/recipe.md
       - reference/events.md
       - reference/python.md
       - Results:

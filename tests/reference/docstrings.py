@@ -35,7 +35,12 @@ def of_assignments(scope: Definition) -> dict[str, str]:
 
 
 def of_fields(cls: type) -> dict[str, str]:
-    return of_assignments(definition(cls.__module__, cls.__name__))
+    """The docstrings of a class's own and inherited fields."""
+    found = {}
+    for base in reversed(cls.__mro__):
+        if base.__module__.startswith(("swarm.", "peers.")):
+            found |= of_assignments(definition(base.__module__, base.__name__))
+    return found
 
 
 def values(enum: type[StrEnum]) -> str:

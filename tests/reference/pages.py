@@ -42,6 +42,7 @@ def generated() -> dict[Path, str]:
         "commands": commands.page(),
         "charter": settings.charter_page(),
         "policy": settings.policy_page(),
+        "recipe": settings.recipe_page(),
         "events": events.page(),
         "python": python.page(),
         "results/training": _results("training", worth, race, recipe),

@@ -1,7 +1,8 @@
-"""Generates the pages on `charter.toml` and `policy.toml` from the structs that decode them."""
+"""Generates the pages on charters, policies and build recipes from the structs that decode them."""
 
 from msgspec import inspect as types
 
+from peers.tools.build.recipe import _RecipeFile
 from swarm.charter.manifest import Charter
 from swarm.sandbox.levels import LEVELS
 from swarm.sovereignty.labels import Label
@@ -22,6 +23,9 @@ _POLICY = """\
 The file `policy.toml` in a data folder labels each data set and states what it may be used for.
 [The guide to data](../guides/data.md) shows how to write one. When a peer refuses a policy or a use of the data, its
 message ends in a [reason code](events.md#reason-codes)."""
+_RECIPE = """\
+A recipe is a TOML file that lists the stages of [a build](../guides/builds.md) in order, and the checks that their
+results must pass. Each stage's `data` names data sets of your [policy](policy.md)."""
 
 
 def _structs(kind: types.Type) -> list[types.StructType]:
@@ -36,8 +40,9 @@ def _keys(struct: types.StructType, meanings: dict[str, str], prefix: str = "") 
     """The plain keys of a table, and then a section for each table inside it."""
     rows = []
     for field in (field for field in struct.fields if not _structs(field.type)):
-        default = "required" if field.required else literal(field.default)
-        rows.append((f"`{field.encode_name}`", described(field.type), default, meanings.get(field.name, "")))
+        default = "required" if field.required else "unset" if field.default is None else literal(field.default)
+        kind = described(field.type).removesuffix(" or null")  # TOML has no null
+        rows.append((f"`{field.encode_name}`", kind, default, meanings.get(field.name, "")))
     yield grid(("key", "type", "default", "meaning"), rows)
     for field in (field for field in struct.fields if _structs(field.type)):
         name = prefix + field.encode_name
@@ -53,6 +58,11 @@ def _keys(struct: types.StructType, meanings: dict[str, str], prefix: str = "") 
 def charter_page() -> Blocks:
     yield from ("# Charter fields", _CHARTER, "## Top-level keys")
     yield from _keys(types.type_info(Charter), docstrings.of_fields(Charter))
+
+
+def recipe_page() -> Blocks:
+    yield from ("# Build recipe fields", _RECIPE, "## Top-level keys")
+    yield from _keys(types.type_info(_RecipeFile), docstrings.of_fields(_RecipeFile))
 
 
 def policy_page() -> Blocks:

@@ -73,7 +73,7 @@ def new(
 @app.command("run")
 def run(
     build: Build,
-    recipe: Annotated[Path, typer.Option(help="The stages in order, as TOML (docs/builds.md).")],
+    recipe: Annotated[Path, typer.Option(help="The stages in order, as TOML (docs/reference/recipe.md).")],
     identity: Annotated[
         Path | None, typer.Option(help="Key file: sign where the model comes from (`tapestry lineage sign`).")
     ] = None,
