@@ -11,12 +11,12 @@ _ALPHABET = string.ascii_letters + string.digits + "+/_-"
 _IS_OF_ALPHABET = bytes(chr(code) in _ALPHABET for code in range(256))
 _LEAST_LINE, _LEAST_BARE = 40, 256
 _MOST_HELD = 2**21
-_SIGN, _BREAK = "[A-Za-z0-9+/_-]", r"(?:\r?\n[ \t>]{0,16}|\\n)"
+_SIGN, _BREAK = "[A-Za-z0-9+/_-]", r"(?:\s[\s>]{0,16}+|\\n)"
 _RUN = re.compile(
     rf"""(?: (?P<uri> data:[\w/+.;=-]{{0,100}};base64,\ ? (?:{_SIGN}{{0,{_LEAST_LINE}}}+{_BREAK})? ) | (?<!{_SIGN}) )
     {_SIGN}{{{_LEAST_LINE},}}+ (?:%(?:2[BF]|3D|0A){_SIGN}*+)*+
     (?: (?:{_BREAK}{_SIGN}{{{_LEAST_LINE},}}+)++  # a shorter last line must not be the next word of the text
-        (?:{_BREAK}(?:{_SIGN}{{4}})*+(?:{_SIGN}{{2,3}}(?==)|(?<={_SIGN})(?=[\r\n)"'<]|\Z)))? )?
+        (?:{_BREAK}(?:{_SIGN}{{4}})*+(?:{_SIGN}{{2,3}}(?==)|(?<={_SIGN})(?=[\r\n)\]"'<]|\Z)))? )?
     ={{0,2}}""",
     re.VERBOSE,
 )

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import BinaryIO
 
-from peers.data.documents.limits import MOST_BYTES, RefusedError
+from peers.data.documents.limits import Budget, RefusedError
 from peers.data.formats.compressed import PackedError, chunks
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError, TapestryError
@@ -51,11 +51,9 @@ def _texts(file: BinaryIO, form: Format, encoding: str, counts: Counter[Remark])
         yield from (mail.mail_text(each, encoding, counts) for each in mail.mails(chunks(file, form.packed)))
         return
     if form.packed or form.kind in (Kind.HTML, Kind.MAIL):  # the others are read in place
-        packed, file = file, io.BytesIO()
+        packed, budget, file = file, Budget(file), io.BytesIO()
         for chunk in chunks(packed, form.packed):
-            file.write(chunk)
-            if file.tell() > MOST_BYTES:
-                raise RefusedError(f"it has more than {MOST_BYTES:,} bytes: split it")
+            budget.spend(file.write(chunk))
         file.seek(0)
     match form.kind:
         case Kind.PDF:

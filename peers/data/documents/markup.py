@@ -19,6 +19,7 @@ from swarm.written import is_encoding, mark_of, other_than_text
 _GUESSED = Remark("texts in an unknown encoding are read as cp1252", "name the right `encoding` in the policy")
 _INSERTED = Remark("files that are embedded in a DOCX are left out", "save it again with Word")
 _MOST_DEPTH = 1000
+_TAG_BYTES = 16
 _MOST_LIST_BYTES = 2**22
 """Of an archive's lists of parts, which are the only trees."""
 _DECLARED = re.compile(rb"""<(?:meta|\?xml)[^<>]*?(?:charset|encoding)\s*=\s*["']?([\w.:-]+)""", re.IGNORECASE)
@@ -52,7 +53,7 @@ class _Html:
         if len(self.hidden) > _MOST_DEPTH:
             raise RefusedError(f"its elements are nested more than {_MOST_DEPTH:,} deep")
         name = tag.rpartition("}")[2]
-        is_hidden = "hidden" in attributes or "display:none" in dict(attributes).get("style", "").replace(" ", "")
+        is_hidden = "hidden" in attributes or "display:none" in attributes.get("style", "").replace(" ", "")
         self.hidden.append(self.hidden[-1] or is_hidden or name in self._unseen)
         self._pass(name, 1)
 
@@ -137,7 +138,9 @@ class _Archive:
             raise ValueError("zipfile unpacks other methods without a limit")
         self._budget.spend(entry.file_size)
         with self._zip.open(entry) as part:
-            return part.read(entry.file_size)  # the stated size may be a lie
+            data = part.read(entry.file_size)  # the stated size may be a lie
+        self._budget.spend(max(0, _TAG_BYTES * data.count(b"<") - len(data)))  # tags take the time, however short
+        return data
 
     def listed(self, name: str, tag: str) -> list[Mapping[str, str]]:
         """The attributes of a part's elements with this tag; none if there is no such part."""
