@@ -208,6 +208,7 @@ frozen: setup #: an 8 B llama's adapter by the memory tracker, and real peaks at
 packing: setup #: `corpus pack` beside the tokenizer's own batch speed, and its peak memory at 100 MB and 1 GB (a quarter of an hour)
 	$(BIN)/python -m tests.lab.packing --out benchmarks/results/packing.json
 	$(BIN)/python -m tests.lab.packing.conversations --out benchmarks/results/adapters/conversations.json
+	$(BIN)/python -m tests.lab.packing.growth --out benchmarks/results/packing-growth.json
 
 canaries: setup #: secrets planted in the text are looked for in all that leaves and all that is kept, and in the model
 	$(BIN)/python -m tests.lab.canaries

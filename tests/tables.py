@@ -29,7 +29,10 @@ from tests.lab.sizes.rows import FRAGMENTS, LENGTH, MODELS, ROWS
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
-PAGES = (ROOT / "README.md", *(ROOT / f"docs/{name}.md" for name in ("performance", "reasons", "adapters", "clusters")))
+PAGES = (
+    ROOT / "README.md",
+    *(ROOT / f"docs/{name}.md" for name in ("performance", "reasons", "adapters", "clusters", "corpora")),
+)
 _LOSS_BAR_PERCENT = 1.5
 _COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
 _STEPS_BAR = 1.5
@@ -855,6 +858,20 @@ def nodes() -> Rows:
         f"{min(seconds):.0f} to {max(seconds):.0f} s. {_origin(names[0])}"
     )
     yield f"- In rounds of {many['chunks']:,} chunks the longest stall was {stall_s:.2f} s. {_origin(names[1])}"
+
+
+def packing_growth() -> Rows:
+    found = _read(name := "packing-growth.json")
+    bars = found["bars"]
+    yield "", "CPU seconds", f"times; bar {bars['cpu_s']}", "peak memory, MB", f"times; bar {bars['peak_bytes']}"
+    for kind, (small, large) in found["runs"].items():
+        cells = [f"{small['count']:,} and {large['count']:,} {kind}"]
+        for key, unit in (("cpu_s", 1), ("peak_bytes", 1e6)):
+            times = large[key] / small[key]
+            cells.append(f"{small[key] / unit:.0f} and {large[key] / unit:.0f}")
+            cells.append(f"{times:.2f}, {_verdict(times <= bars[key])}")
+        yield cells
+    yield f"Source: {_origin(name)}."
 
 
 def _markdown(given: Rows) -> str:

@@ -1,0 +1,71 @@
+"""Packs conversations and documents at a usual size and at ten times that size.
+
+python -m tests.lab.packing.growth --out benchmarks/results/packing-growth.json
+"""
+
+import argparse
+import json
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from benchmarks.harness import fingerprint
+from peers.models.locate import resolve
+from tests.lab.packing.__main__ import MODEL, _packed
+from tests.lab.packing.texts import _rows
+from tests.summary import write_summary
+from tests.unit.peers.data.made_documents import docx, epub, mail, paragraph, pdf
+
+BARS = {"cpu_s": 11, "peak_bytes": 1.25}
+"""The most that ten times the data may take, as multiples."""
+
+
+def _lines(number: int, count: int, width: int) -> list[str]:
+    """Every tenth text is a duplicate."""
+    number -= number % 10 == 9
+    rows = _rows(True, 10**7)
+    text = " ".join([str(number), *(rows[(7 * number + at) % len(rows)] for at in range(7))])
+    return [text[at * width : (at + 1) * width] for at in range(count)]
+
+
+def conversations(folder: Path, count: int) -> None:
+    with (folder / "chats.jsonl").open("w") as file:
+        for number in range(count):
+            turns = zip(("user", "assistant") * 2, _lines(number, 4, 250), strict=True)
+            print(json.dumps({"messages": [{"role": role, "content": text} for role, text in turns]}), file=file)
+
+
+def documents(folder: Path, count: int) -> None:
+    for number in range(count):
+        lines, ending = _lines(number, 100, 100), ("pdf", "docx", "html", "epub", "eml")[number // 10 % 5]
+        html = "".join(f"<p>{line}</p>" for line in lines)
+        match ending:
+            case "pdf":
+                data = pdf("\n".join(lines[:50]), "\n".join(lines[50:]))
+            case "docx":
+                data = docx("".join(map(paragraph, lines)))
+            case "eml":
+                data = mail("Report", "\n".join(lines))
+            case _:
+                data = epub(html) if ending == "epub" else html.encode()
+        (folder / f"{number}.{ending}").write_bytes(data)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.packing.growth", description=__doc__)
+    parser.add_argument("--out", type=Path, help="a JSON file for the result")
+    given, machine, tokenizer = parser.parse_args(), fingerprint(), resolve(MODEL, weights=False).folder
+    runs: dict[str, list[dict[str, Any]]] = {}
+    for write, usual in ((conversations, 2000), (documents, 500)):
+        for count in (usual, 10 * usual):
+            with tempfile.TemporaryDirectory() as place:
+                (folder := Path(place, "text")).mkdir()
+                write(folder, count)
+                runs.setdefault(write.__name__, []).append({"count": count, **_packed(folder, tokenizer)})
+    write_summary(given.out, machine, parser.prog, {"tokenizer": MODEL, "bars": BARS, "runs": runs})
+    return int(any(large[key] > bar * small[key] for small, large in runs.values() for key, bar in BARS.items()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
