@@ -12,6 +12,7 @@ from peers.data.gather import DataFile
 from peers.machine.accelerator import Kind, Precision
 from peers.privacy.extraction import Canary
 from peers.tools.build.record import Evaluation, Method, Settings, StageName, TaskLimits
+from swarm.sovereignty.policy import Quoting
 
 STOP = b"stop\n"
 """The parent's request to write a checkpoint and end."""
@@ -31,6 +32,7 @@ class GateTask(msgspec.Struct, frozen=True, kw_only=True):
     splits: dict[str, tuple[str, ...]]
     """These three as in `peers.tools.eval_tasks.task_files.OwnTask`."""
     encoding: str
+    quoting: Quoting = "auto"
     is_open: bool
 
 

@@ -295,6 +295,7 @@ def _allowed(limits: TaskLimits, record: BuildRecord, ground: Ground, names: Seq
         described_in=tuple(map(str, task.described_in)),
         splits={split: tuple(map(str, paths)) for split, paths in task.splits.items()},
         encoding=labelled[task.files[0]].encoding,
+        quoting=labelled[task.files[0]].quoting,
         is_open=all(labelled[path].label is Label.OPEN for path in task.files),
     )
 

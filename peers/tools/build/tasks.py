@@ -1,6 +1,7 @@
 """Scores models on the gate's tasks, inside the sandboxed worker. A result that is not finite is left out."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -81,7 +82,7 @@ def _loaded(task: GateTask, out: Path) -> Loaded:
     splits = {split: tuple(map(Path, paths)) for split, paths in task.splits.items()}
     own = OwnTask(Path(task.limits.task), task.name, splits, tuple(map(Path, task.described_in)))
     try:
-        return load_own(own, out, task.encoding)
+        return load_own(replace(own, encoding=task.encoding, quoting=task.quoting), out)
     except CodeError as error:
         raise DataError(f"{error}, and the gate runs no such code: take a metric that the harness has itself") from None
 

@@ -97,6 +97,11 @@ def _failure(task: str, error: Exception, *, is_private: bool) -> DataError:
             return CodeError(f"{task} takes the code of a metric from the hub")
         return DataError(f"{task} needs another package: {first_line(error)}")
     frames = [each for each in traceback.extract_tb(error.__traceback__) if "lm_eval" in Path(each.filename).parts]
+    if isinstance(error, AssertionError) and frames and "<= self.max_length" in (frames[-1].line or ""):
+        remedy = "shorten it, or raise the --sequence-length of `eval` if the model allows more"
+        return DataError(f"{task} has a choice or an answer that is longer than the context: {remedy}")
+    if isinstance(error, TypeError) and "NoneType" in str(error):
+        return DataError(f"{task} lacks a value ({first_line(error)}): look for an empty cell, a null or a missing key")
     place = f" in {frames[-1].name}" if frames else ""
     is_harmless = not is_private or isinstance(error, TemplateError | TypeError | OSError)
     cause = f"{type(error).__name__}{place}{f': {first_line(error)}' if is_harmless else ''}"

@@ -1,30 +1,32 @@
 """Lets the harness load tasks with their data: its own by name, and a member's from files."""
 
 import difflib
+import json
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from string import ascii_uppercase
 from typing import Any
 from unittest.mock import patch
 
 import datasets
 import datasets.config
+import lm_eval.utils
 from datasets.exceptions import DatasetNotFoundError, DatasetsError
 from huggingface_hub import constants, get_session
+from jinja2 import meta
 from lm_eval.api.registry import metric_registry
 from lm_eval.tasks import TaskManager
 from lm_eval.tasks._yaml_loader import load_yaml
 
-from peers.data.formats.rows import rows
+from peers.data.formats.cells import json_types, structure
+from peers.data.formats.remarks import Remarks
 from peers.models.hub_download import HTTP_ERROR
 from peers.tools.eval_tasks.confined import CodeError, confined
+from peers.tools.eval_tasks.questions import read_questions, task_rows
 from peers.tools.eval_tasks.task_files import OwnTask
 from swarm.errors import DataError, UsageError
 
-MAX_QUESTIONS = 100_000
-_FIELDS = ("question", "choices", "answer")
 AS_TASK: Mapping[str, Any] = {
     "output_type": "multiple_choice",
     "test_split": "test",
@@ -37,38 +39,6 @@ AS_TASK: Mapping[str, Any] = {
 HUB_ANSWER_S = 5.0
 
 
-def read_questions(path: Path, encoding: str = "") -> list[dict[str, Any]]:
-    """The rows of a file, each with its answer as a number from 0. Raises DataError or OSError."""
-    found: list[dict[str, Any]] = []
-    with path.open("rb") as file:
-        for where, row in rows(file, str(path), _FIELDS, encoding=encoding):
-            if len(found) == MAX_QUESTIONS:
-                raise DataError(f"{path} has more than {MAX_QUESTIONS:,} questions: split it")
-            found.append(_question(row, where))
-    if not found:
-        raise DataError(f"{path} has no questions")
-    return found
-
-
-def _question(row: Mapping[str, Any], where: str) -> dict[str, Any]:
-    question, choices, answer = map(row.get, _FIELDS)
-    if not _is_text(question):
-        example = '{"question": "...", "choices": ["...", "..."], "answer": 0}'
-        raise DataError(f'{where}: no text in "question". Write rows like {example}, or give a YAML task')
-    if not isinstance(choices, list) or len(choices) < 2 or not all(map(_is_text, choices)):
-        raise DataError(f'{where}: "choices" must be a list of two or more texts')
-    if isinstance(answer, str):
-        names = choices if answer in choices else list(ascii_uppercase)
-        answer = names.index(answer) if answer in names else None
-    if type(answer) is not int or not 0 <= answer < len(choices):
-        raise DataError(f'{where}: "answer" must be one of the choices, its letter from A, or its number from 0')
-    return {"question": question, "choices": choices, "answer": answer}
-
-
-def _is_text(value: object) -> bool:
-    return isinstance(value, str) and bool(value.strip())
-
-
 @dataclass(frozen=True)
 class Loaded:
     """One task, or the tasks of one of the harness's groups, ready for any number of models."""
@@ -78,13 +48,12 @@ class Loaded:
     groups: Mapping[str, Any]
     allows_code: bool
     is_private: bool
+    remarks: Sequence[str] = ()
+    """On its files."""
 
 
-def load_own(task: OwnTask, scratch: Path, encoding: str = "", *, allows_code: bool = False) -> Loaded:
+def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> Loaded:
     """A member's task. Local data needs no network, and its only copy lies below `scratch`.
-
-    Args:
-        encoding: the code page of a file of questions.
 
     Raises:
         CodeError: the task needs code that is not allowed.
@@ -92,17 +61,18 @@ def load_own(task: OwnTask, scratch: Path, encoding: str = "", *, allows_code: b
     """
     if task.has_code and not allows_code:
         raise CodeError(f"{task.path} names Python functions (`!function`)")
+    remarks = Remarks()
     with confined(str(task.path), allows_code=allows_code, is_private=True):
         if not task.described_in:
-            data = {"test": datasets.Dataset.from_list(read_questions(task.path, encoding))}
+            data = {"test": datasets.Dataset.from_list(read_questions(task, remarks))}
             config = {**AS_TASK, "task": task.name, "custom_dataset": _giving(data)}
         else:
             config = load_yaml(task.path, resolve_func=allows_code)
             if task.splits:
-                config["custom_dataset"] = _giving(_local_data(task, config, scratch))
+                config["custom_dataset"] = _giving(_local_data(task, config, scratch, remarks))
         with _hub(task.name, is_reached=not task.splits and _is_hub_reached()):
             found = TaskManager(include_defaults=False).load([config])
-    return _checked(Loaded(task.name, found["tasks"], {}, allows_code, is_private=True))
+    return _checked(Loaded(task.name, found["tasks"], {}, allows_code, is_private=True, remarks=remarks.lines))
 
 
 def load_named(names: Sequence[str], say: Callable[[str], None], *, allows_code: bool = False) -> list[Loaded]:
@@ -144,10 +114,15 @@ def _giving(data: Any) -> Callable[..., Any]:
     return dataset
 
 
-def _local_data(task: OwnTask, config: dict[str, Any], scratch: Path) -> Any:
+def _local_data(task: OwnTask, config: dict[str, Any], scratch: Path, remarks: Remarks) -> Any:
     used = [config.get(f"{kind}_split") for kind in ("test", "validation", "training", "fewshot")]
     if not any(used[:2]) or not {*filter(None, used)} <= task.splits.keys():
         raise DataError(f"{task.path}: `test_split` and the other splits must be among {', '.join(task.splits)}")
+    if config["dataset_path"] == "csv":
+        if not task.has_code and config["dataset_kwargs"].keys() == {"data_files"}:
+            return {split: _table(task, paths, config, remarks) for split, paths in task.splits.items()}
+        # The task's options and code are written for `datasets`, to which a choice such as "None" is a missing value.
+        config["dataset_kwargs"] = {"keep_default_na": False, "na_values": [""]} | config["dataset_kwargs"]
     files = {split: [str(path) for path in paths] for split, paths in task.splits.items()}
     options: dict[str, Any] = {**config["dataset_kwargs"], "data_files": files, "cache_dir": str(scratch / "datasets")}
     try:
@@ -155,10 +130,28 @@ def _local_data(task: OwnTask, config: dict[str, Any], scratch: Path) -> Any:
             return datasets.load_dataset(config["dataset_path"], **options)
     except (DatasetsError, ValueError):
         for path in task.files if config["dataset_path"] == "json" else ():
-            with path.open("rb") as file:
-                for _ in rows(file, str(path), ()):
-                    pass  # our reader names the line, and quotes nothing
-        raise DataError(f"{task.path}: its data cannot be read; give each field one type in all rows") from None
+            for _ in task_rows(task, path, (), remarks):
+                pass  # our reader names the line, and quotes nothing
+        remedy = "give each field one type in all rows, and check `dataset_kwargs`, such as a table's `delimiter`"
+        raise DataError(f"{task.path}: its data cannot be read; {remedy}") from None
+
+
+def _table(task: OwnTask, paths: Sequence[Path], config: dict[str, Any], remarks: Remarks) -> Any:
+    """CSV files with the types that a task expects of `datasets`. Choices stay texts."""
+    used = [str(config.get(f"doc_to_{key}") or "") for key in ("text", "target", "choice")]
+    names = [meta.find_undeclared_variables(lm_eval.utils.env.parse(each)) if "{" in each else {each} for each in used]
+    found = [row for path in paths for _, row in task_rows(task, path, set[str]().union(*names) - {""}, remarks)]
+    if not found:
+        raise DataError(f"{paths[0]} has no rows")
+    columns: dict[str, list[Any]] = {}
+    for name in dict.fromkeys(name for row in found for name in row):
+        columns[name] = cells = [str(row.get(name, "")) or None for row in found]
+        lower = [cell and cell.lower() for cell in cells]  # JSON's spelling of True and False
+        if name == used[2]:
+            columns[name] = [structure(cell, str(paths[0])) for cell in cells]
+        elif name not in names[2] and json_types(lower) in ({int}, {float}, {int, float}, {bool}):
+            columns[name] = [cell and json.loads(cell) for cell in lower]
+    return datasets.Dataset.from_dict(columns)
 
 
 def _is_hub_reached() -> bool:

@@ -54,7 +54,7 @@ def score_tasks(
     """The results, a group's before those of its tasks; and remarks on the examples. Raises DataError."""
     for loaded in tasks:
         prepare(loaded, asking)
-    results, remarks = list[Result](), list[str]()
+    results, remarks = list[Result](), [line for loaded in tasks for line in loaded.remarks]
     for loaded in tasks:
         with confined(loaded.name, allows_code=loaded.allows_code, is_private=loaded.is_private) as counts:
             asked = cast("Any", HFLM)(model, backend="causal", tokenizer=tokenizer, max_length=asking.context)

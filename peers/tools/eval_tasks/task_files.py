@@ -1,6 +1,6 @@
 """Finds a member's own tasks and their data files. Reads no data, and runs no code of a task.
 
-A task is a YAML file of the harness, or a file of questions (`loading.py`).
+A task is a YAML file of the harness, or a file of questions (`questions.py`).
 """
 
 import glob
@@ -13,6 +13,7 @@ import yaml
 
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.files.formats import format_of
+from swarm.sovereignty.policy import Quoting
 from swarm.storage.disk import read_file
 
 MAX_YAML_BYTES = 1 << 20
@@ -34,6 +35,9 @@ class OwnTask:
     """Its YAML file, and those that it includes."""
     has_code: bool = False
     """Whether the file names Python functions."""
+    encoding: str = ""
+    quoting: Quoting = "auto"
+    """Both as the policy of its data says."""
 
     @property
     def files(self) -> tuple[Path, ...]:
@@ -69,12 +73,13 @@ def tasks_at(path: Path) -> list[OwnTask]:
     if described:
         found = [task for task in map(_described, described) if task is not None]
     else:
-        with_rows = [each for each in files if (form := format_of(each.name)) and form.has_rows]
-        found = [OwnTask(each, each.name.partition(".")[0], {"test": (each,)}) for each in with_rows]
+        forms = {each: form for each in files if (form := format_of(each.name)) and form.has_rows}
+        names = {each: Path(each.stem if form.packed else each).stem for each, form in forms.items()}
+        found = [OwnTask(each, name, {"test": (each,)}) for each, name in names.items()]
     if not found:
         raise UsageError(
-            f"{path} holds no task: give a YAML file whose `task` is a name, a JSON-lines file of questions, or a "
-            "folder of such files. For a group, give the folder of its tasks"
+            f"{path} holds no task: give a YAML file whose `task` is a name, questions in JSON, CSV, Parquet or "
+            "Arrow, or a folder of such files. For a group, give the folder of its tasks"
         )
     return found
 

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -146,8 +146,7 @@ def _joined(parts: Iterator[str], most_characters: int) -> str:
 class TaskSelection:
     """The tasks of `--tasks`."""
 
-    own: tuple[tuple[OwnTask, str], ...]
-    """Each with the code page that its policy names."""
+    own: tuple[OwnTask, ...]
     names: tuple[str, ...]
     """Of the harness's tasks."""
 
@@ -159,15 +158,17 @@ def find_tasks(typed: Sequence[str], jurisdiction: str | None, warn: Callable[[s
     words = list(dict.fromkeys(filter(None, split)))
     if not words:
         raise UsageError("--tasks: give names of the harness's tasks, or files of your own")
+    found = {task.path: task for word in words if is_path(word) for task in tasks_at(Path(word).expanduser())}
     own: dict[str, OwnTask] = {}
-    for task in (task for word in words if is_path(word) for task in tasks_at(Path(word).expanduser())):
-        if own.setdefault(task.name, task) != task:
-            raise UsageError(f"{own[task.name].path} and {task.path} are both the task {task.name}: rename one")
-    encodings = {
-        path: find_text(path, None, jurisdiction, warn)[0][0].encoding for t in own.values() for path in t.files
-    }
-    with_encodings = tuple((task, encodings.get(task.path, "")) for task in own.values())
-    return TaskSelection(with_encodings, tuple(word for word in words if not is_path(word)))
+    for path, task in found.items():
+        name, namesakes = task.name, [each.path for each in found.values() if each.name == task.name]
+        if len(namesakes) > 1 and not task.described_in:  # such as de/exam.csv and fr/exam.csv
+            name = str(path.relative_to(os.path.commonpath(namesakes)))
+        if name in own:
+            raise UsageError(f"{own[name].path} and {path} are both the task {name}: rename one")
+        allowed = [find_text(each, None, jurisdiction, warn)[0][0] for each in task.files] or [TextFile(path, "")]
+        own[name] = replace(task, name=name, encoding=allowed[0].encoding, quoting=allowed[0].quoting)
+    return TaskSelection(tuple(own.values()), tuple(word for word in words if not is_path(word)))
 
 
 def load_tasks(
@@ -179,7 +180,7 @@ def load_tasks(
     from peers.tools.eval_tasks.loading import load_named, load_own
 
     try:
-        own = [load_own(task, scratch, encoding, allows_code=allows_code) for task, encoding in wanted.own]
+        own = [load_own(task, scratch, allows_code=allows_code) for task in wanted.own]
         return own + (load_named(wanted.names, say, allows_code=allows_code) if wanted.names else [])
     except CodeError as error:
         raise UsageError(f"{error}: if you trust that code with your rights here, give --allow-code") from None

@@ -214,3 +214,36 @@ def test_a_named_group_is_scored_with_its_tasks(of_bytes: Path, exam: Path, monk
         "stderr": pytest.approx(task["stderr"]),
         "round0": pytest.approx(task["round0"]),
     }
+
+
+def test_exams_in_several_languages_are_several_tasks(of_bytes: Path, exam: Path) -> None:
+    for name in ("exam.de.jsonl", "exam.fr.jsonl", "日本/test.jsonl", "sw/test.jsonl"):
+        (exam.parent / name).parent.mkdir(exist_ok=True)
+        write_rows(exam.parent / name, [ROWS[0] | {"hint": SECRET * ("fr" in name)}])
+    found = told("eval", of_bytes, "--tasks", exam.parent, "--limit", 1)
+    names = {each["task"] for each in found["tasks"]}
+    assert names == {"exam", "exam.de", "exam.fr", "日本/test.jsonl", "sw/test.jsonl"}
+    assert found["warnings"] == ["exam.fr.jsonl: fields that are not read: 'hint' in 1 row"]
+
+
+@pytest.mark.parametrize(
+    ("options", "choices"), [("", "choices"), ("", "'{{[A, B, C]}}'"), (", sep: ';'", "'{{[A, B, C|string]}}'")]
+)
+def test_the_table_of_a_yaml_task_keeps_its_cells(options: str, choices: str, exam: Path, tmp_path: Path) -> None:
+    from peers.tools.eval_tasks.loading import load_own
+    from peers.tools.eval_tasks.task_files import tasks_at
+
+    exam.with_name("a.csv").write_text("question;A;B;C;choices;answer\nWell, which?;NA;None;7;['NA', 'None', '7'];1\n")
+    more = f"dataset_path: csv\ndataset_kwargs: {{data_files: {{test: a.csv}}{options}}}\ndoc_to_choice: {choices}\n"
+    task = load_own(tasks_at(described(exam, more))[0], tmp_path).tasks["quiz"]
+    (row,) = task.eval_docs
+    assert task.doc_to_choice(row) == ["NA", "None", "7"]
+    assert (task.doc_to_text(row), task.doc_to_target(row)) == ("Well, which?", 1)
+
+
+def test_a_long_choice_and_a_missing_one_are_named(of_bytes: Path, exam: Path) -> None:
+    write_rows(exam, [ROWS[0] | {"choices": ["a", SECRET * 50]}])
+    assert "longer than the context: shorten it" in tapestry("eval", of_bytes, "--tasks", exam, code=1)
+    for place in (0, 1):
+        write_rows(exam, [*ROWS[:place], ROWS[0] | {"choices": ["a", None]}])
+        assert "an empty cell" in tapestry("eval", of_bytes, "--tasks", described(exam), code=1)
