@@ -124,7 +124,10 @@ def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path,
     words = ("eval", of_bytes, "--tasks", exam.parent, "--limit", 4, "--num-fewshot")
     found = told(*words, 5, "--text", exam, "--field", "question")
     assert [(each["examples"], each["fewshot"]) for each in found["tasks"]] == [(4, 5)] * 2 and found["loss"] > 0
-    assert found["warnings"] == ["exam: 12 prompts are longer than the context, and lose their beginnings"]
+    assert found["warnings"] == [
+        "exam: 12 prompts are longer than the context, and lose their beginnings",
+        "exam.jsonl: fields that are not read: 'choices' in 6 rows, 'answer' in 6 rows",
+    ]
     assert "5 examples to show" in tapestry(*words, 6, code=1)
     heading, first = tapestry(*words, 0).splitlines()[1:3]
     assert heading.split()[-5:] == ["round", "0", "round", "2", "change"] and first.count("±") == 2
