@@ -113,7 +113,7 @@ def test_the_guard_sees_each_way_to_write_a_command(source: str) -> None:
 
 
 def pasted(words: str) -> list[str]:
-    """What a program gets from bash."""
+    """The arguments that a program gets from bash."""
     done = subprocess.run(["bash", "-c", f"printf '%s\\0' {words}"], capture_output=True, check=True)
     return os.fsdecode(done.stdout).split("\0")[:-1]
 
