@@ -160,7 +160,9 @@ def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] |
     found = _made(marked, form, fields, where, noted)
     # Many data sets repeat a turn in a field of its own.
     said = [turn["content"] for turn, _ in marked]
-    noted += unread({key: each for key, each in fields.items() if each not in said}, field.lower() if is_named else "")
+    spelt = {name.strip().lower(): name for name in row}
+    left = {key if key in row else spelt.get(key, key): each for key, each in fields.items() if each not in said}
+    noted += unread(left, field if is_named else "")
     return found
 
 

@@ -91,9 +91,10 @@ class Tokens:
 
 def take(fields: dict[str, Any], *keys: str) -> Any:
     """Removes and returns the first of these fields that is neither null nor an empty text; else None."""
-    return next(
-        (fields.pop(key) for key in keys if key in fields and not is_null(fields[key]) and fields[key] != ""), None
-    )
+    for key in keys:
+        if key in fields and not is_null(fields[key]) and fields[key] != "":
+            return fields.pop(key)
+    return None
 
 
 def take_text(fields: dict[str, Any], *keys: str) -> str:
@@ -143,7 +144,11 @@ def tools_in(value: object, where: str) -> list[Row]:
 
 def turns_of(value: object, where: str, noted: list[Remark]) -> Marked:
     """One turn. Results of tools among its parts become turns before it. Raises DataError."""
-    fields: dict[str, Any] = fields_of(value, where)
+    match value:  # most turns are this plain, and the rest takes ten times as long
+        case {"role": "user" | "assistant" as plain, "content": str(text), **more} if not more:
+            return [({"role": plain, "content": text}, plain == "assistant" and bool(text.strip()))]
+        case _:
+            fields: dict[str, Any] = fields_of(value, where)
     if not fields:
         raise DataError(f"{where}: a turn is an object with role and content, or with from and value")
     names, said = list(fields), take(fields, *_ROLE_KEYS)

@@ -8,7 +8,7 @@ import ast
 import json
 import re
 import warnings
-from typing import Any, cast
+from typing import Any
 
 from swarm.errors import DataError
 
@@ -17,6 +17,7 @@ MOST_DEPTH = 100
 TOO_DEEP = f"nested too deeply: the limit is {MOST_DEPTH} levels"
 MOST_PRINTED_VALUES = 2**18
 """In a cell in Python's spelling, which is slow to parse."""
+_NESTING = frozenset({dict, list})
 _HALF = re.compile(r"\\u[dD][89a-fA-F]")
 _BEGINS = re.compile(r"\s*[\[{]")
 _TOKEN = re.compile(
@@ -44,11 +45,13 @@ def structure(value: object, where: str) -> Any:
 
 def checked(value: Any, where: str, source: str = "") -> Any:
     """A value within the limit of depth, or DataError. Half characters that its `source` spells are replaced."""
-    level: list[Any] = [[value]]
+    level: list[Any] = [value]
     for _ in range(MOST_DEPTH + 1):
-        within = (cast(Any, each).values() if isinstance(each, dict) else each for each in level)
-        if not (level := [each for values in within for each in values if isinstance(each, (dict, list))]):
-            return _whole(value) if _HALF.search(source) else value
+        if _NESTING.isdisjoint(map(type, level)):
+            return _whole(value) if source and _HALF.search(source) else value
+        above, level = level, []
+        for each in above:
+            level += each.values() if type(each) is dict else each if type(each) is list else ()
     raise DataError(f"{where}: {TOO_DEEP}")
 
 

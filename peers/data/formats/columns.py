@@ -102,6 +102,8 @@ def _cells(column: Any, is_needed: bool, where: str) -> Iterator[Any]:
     if is_needed:
         if len(column) == 1 and not hasattr(column, "dictionary") and column.nbytes > MAX_CHARACTERS:
             raise DataError(f"{where}: a cell longer than {MAX_CHARACTERS:,} bytes")
+        if str(column.type) in ("string", "large_string"):
+            return iter(column.to_pylist())
         return (_as_json(cell, column.type, where) for cell in column.to_pylist())
     try:
         return iter(column.to_pylist())

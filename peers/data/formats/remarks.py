@@ -44,17 +44,17 @@ class Remarks:
 
     def counter(self, name: str) -> Callable[[Iterable[Remark]], None]:
         """For one reading of a file from its beginning. Call it once for each row, with that row's remarks."""
-        so_far = Counter[Remark]()
+        so_far: dict[Remark, int] = {}
 
         def count_row(found: Iterable[Remark]) -> None:
-            known: dict[Remark, None] = {}
+            seen: set[Remark] = set()
             for remark in found:
-                has_room = remark in so_far or not remark.field or len(so_far) < _MOST_FIELDS
-                known[remark := remark if has_room else remark._replace(field="...")] = None
-                so_far.setdefault(remark, 0)
-            for remark in known:
-                so_far[remark] += 1
-                self.count(name, remark, so_far[remark])
+                if len(so_far) >= _MOST_FIELDS and remark.field and remark not in so_far:
+                    remark = remark._replace(field="...")
+                if remark not in seen:
+                    seen.add(remark)
+                    count = so_far[remark] = so_far.get(remark, 0) + 1
+                    self.count(name, remark, count)
 
         return count_row
 

@@ -181,6 +181,9 @@ def rows(
     outer = {field.partition(".")[0] for field in wanted if "." in field}
     spelt = {field.lower(): field for field in (*outer, *wanted)}
     for where, stored in _stored_rows(file, name, wanted, encoding, quoting, remarks or Remarks()):
+        if not outer and all(map(stored.__contains__, wanted)):
+            yield where, stored
+            continue
         row: dict[str, object] = {}
         for key, value in stored.items():
             field = spelt.get(key.strip().lower(), key)

@@ -178,7 +178,7 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
     model, data, state = chat_tokenizer(tmp_path / "model", CHATML), tmp_path / "data", tmp_path / "state"
     data.mkdir()
     (data / "policy.toml").write_text(POLICY.replace("*.txt", "*.jsonl"))
-    chats = [{"messages": [*turns(each), A | {"thinking": "r"}], "ward": 7} for each in "abc"]
+    chats = [{"messages": [*turns(each), A | {"thinking": "r"}], "Ward": 7} for each in "abc"]
     texts = [{"text": f"<|im_start|>{each}", "messages": [Q, A]} for each in "abc"]
     for name, rows in (("a.jsonl", chats), ("b.jsonl", texts)):
         (data / name).write_bytes(written(rows, name).getvalue())
@@ -186,12 +186,12 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
     place = own.place_for(state, data)
     own.packed_text(given(data, state), place, encoding, "a", lambda _: None, warned.append, model, told.extend)
     assert sorted(line.partition(";")[0] for line in told) == [
-        "a.jsonl: fields that are not read: 'ward' in 3 rows",
+        "a.jsonl: fields that are not read: 'Ward' in 3 rows",
         "b.jsonl: the field 'text' is read, and not the conversation beside it: 'messages' in 3 rows",
         "conversations whose reasoning the chat template leaves out: 3 in a.jsonl",
         "rows that spell the model's special tokens, which are learnt as letters: 3 in b.jsonl",
     ]
-    assert warned and not any("jsonl" in line or "ward" in line for line in warned)
+    assert warned and not any("jsonl" in line or "Ward" in line for line in warned)
     for command in (["data", "show"], ["corpus", "pack", "--out", str(tmp_path / "out")]):
         done = CliRunner().invoke(app, [*command, str(data), "--tokenizer", str(model), "--json"])
         assert sorted(json.loads(done.stdout)["warnings"]) == sorted(told)
