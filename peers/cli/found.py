@@ -97,7 +97,7 @@ def found(
     tokens: Annotated[
         str | None, _recipe("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
     ] = None,
-    days: Annotated[int, _recipe("N", "Days of the run; a plan for --peers gets a tenth to spare.", 1, 36_500)] = 90,
+    days: Annotated[int, _recipe("N", "Days of the run; a plan for --peers gets up to 15 % more.", 1, 36_500)] = 90,
     sequence_length: Annotated[int | None, _recipe("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_BYTES)] = None,
     batch_size: Annotated[int | None, _recipe("N", "Sequences a step and peer.", 1, rules.MAX_BATCH_SEQUENCES)] = None,
     inner_optimizer: Annotated[

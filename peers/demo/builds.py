@@ -24,6 +24,7 @@ from peers.demo.result import LineageStage, Model, OwnLineage, OwnScore, OwnStag
 from peers.demo.settings import Settings
 from peers.tools.build.record import BuildRecord, Stage
 from swarm.errors import TapestryError, UsageError
+from swarm.installing import install_extra
 from swarm.sovereignty.labels import strictest
 
 _OFFLINE = ("unshare", "--user", "--map-root-user", "--net")
@@ -35,7 +36,7 @@ def require_libraries() -> None:
     """Raises UsageError if a library that trains stages is missing. Called before the pilot starts anything."""
     lacking = [name for name in ("trl", "peft", "datasets") if find_spec(name) is None]
     if lacking:
-        raise UsageError(f'own models need {" and ".join(lacking)}: pip install "tapestry-swarm[build]"')
+        raise UsageError(f"own models need {' and '.join(lacking)}: {install_extra('build')}")
 
 
 def has_namespaces() -> bool:

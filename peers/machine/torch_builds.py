@@ -4,12 +4,11 @@ Reads torch's files and imports no torch, which takes seconds.
 """
 
 import re
-import sys
 from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
 
-from swarm.printable import shell_word
+from swarm.installing import pip
 
 TORCH = "2.13.0"
 """The version in constraints.txt. Other versions come in other builds."""
@@ -33,11 +32,7 @@ def installed() -> dict[str, str]:
 
 def command(build: str) -> str:
     """The shell command that puts this build in place of the installed one, in this Python's environment."""
-    python = shell_word(sys.executable)
-    if find_spec("pip") is None:  # uv makes environments without pip
-        install, uninstall = f"uv pip install --python {python}", f"uv pip uninstall --python {python}"
-    else:
-        install, uninstall = f"{python} -m pip install", f"{python} -m pip uninstall --yes"
+    install, uninstall = pip("install"), pip("uninstall")
     # Without the build in the version, pip would be satisfied by any installed build.
     line = f"{install} torch=={TORCH}+{build} --index-url {_INDEX}/{build}"
     # The build's libraries that an earlier build has left. Pip takes them for whole, and would not restore them.

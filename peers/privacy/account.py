@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 
 from swarm import growing
 from swarm.errors import PolicyError, StateError, UsageError
+from swarm.installing import install_extra
 from swarm.sovereignty.policy import Unit
 from swarm.storage.disk import disk_errors, read_file, remove_half_written, replace_file
 
@@ -70,7 +71,7 @@ def require_opacus() -> str:
     try:
         from opacus import __version__
     except ModuleNotFoundError:
-        raise UsageError('training with privacy = "dp" needs Opacus: pip install "tapestry-swarm[privacy]"') from None
+        raise UsageError(f'training with privacy = "dp" needs Opacus: {install_extra("privacy")}') from None
     return __version__
 
 

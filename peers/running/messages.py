@@ -336,7 +336,7 @@ def activity(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bo
         case events.StateProgress():
             total_mb = event.bytes_total / 1e6
             done = f"{total_mb * event.pieces / max(1, event.pieces_total):,.1f} of {total_mb:,.1f} MB"
-            rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {event.donors} peers"
+            rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {counted(event.donors, 'peer')}"
             return f"downloading the Shared Base of round {event.round}: {done}, {rate}"
         case events.StateReady():
             return f"has the Shared Base of round {event.round}; {f'the {who} starts' if has_trainer else work}"

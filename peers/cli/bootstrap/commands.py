@@ -97,7 +97,7 @@ def bootstrap(
 ) -> None:
     """Run a bootstrap node: the way into a run's DHT. It serves the charter, the corpora and the model.
 
-    In a run of `tapestry found` it is an auxiliary peer: it averages, votes, and keeps the model while all others rest.
+    In a single founder's run it is an auxiliary peer: it averages, votes, and keeps the model while all others rest.
     Prints its multiaddr, and the line with which others join. Then serves until Ctrl+C.
 
     With `--join INVITE` in place of `--charter` it is a second server, which copies the run's text and checkpoints.

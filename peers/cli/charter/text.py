@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from peers.terminal.figures import in_date_and_time
+from peers.terminal.figures import counted, in_date_and_time
 from peers.terminal.wrapping import print_line
 from swarm.charter import countries
 from swarm.charter.epochs import Rules
@@ -176,7 +176,7 @@ def _recipe(charter: Charter) -> list[tuple[str, str]]:
     if decay.tokens and not decay.from_round:
         falls = f"falls in the last fifth of {decay.tokens:,} tokens"
     whose = " of all peers" if charter.training.due == "seconds" else ""
-    rate = f"the rate rises in {recipe.warmup_steps:,} steps{whose} and {falls}"
+    rate = f"the rate rises in {counted(recipe.warmup_steps, 'step')}{whose} and {falls}"
     return [("inner steps", f"{first}, betas {recipe.beta1:g} {recipe.beta2:g}{clipped}; {rate}")]
 
 

@@ -11,6 +11,7 @@ from peers.data.formats.compressed import ALWAYS_BYTES, MOST_TIMES, PackedError,
 from peers.data.formats.fields import Row
 from peers.data.formats.lines import MAX_CHARACTERS
 from swarm.errors import DataError
+from swarm.installing import install_extra
 from swarm.sovereignty.files.formats import Format, Kind, Packed
 from swarm.written import other_than_text
 
@@ -70,7 +71,7 @@ def column_rows(file: BinaryIO, name: str, form: Format, wanted: Collection[str]
     try:
         import pyarrow
     except ImportError:
-        raise DataError(f"{name}: {kind} needs pip install 'tapestry-swarm[build]' (pyarrow)") from None
+        raise DataError(f"{name}: {kind} needs pyarrow: {install_extra('build')}") from None
     number = 0
     try:
         for batch in _parquet_batches(source, name, wanted) if kind is Kind.PARQUET else _arrow_batches(source):

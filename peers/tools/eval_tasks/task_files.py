@@ -12,6 +12,7 @@ from typing import Any
 import yaml
 
 from swarm.errors import DataError, UsageError
+from swarm.installing import install_extra
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import Quoting
 from swarm.storage.disk import read_file
@@ -47,7 +48,7 @@ class OwnTask:
 def require_harness() -> None:
     """Raises UsageError if the extra is not installed."""
     if find_spec("lm_eval") is None:
-        raise UsageError('tasks need lm-evaluation-harness: pip install "tapestry-swarm[tasks]"')
+        raise UsageError(f"tasks need lm-evaluation-harness: {install_extra('tasks')}")
 
 
 def is_path(word: str) -> bool:

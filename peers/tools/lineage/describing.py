@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from peers.provenance.statement import DataSource, Lineage, Measure, Parent, Span, Stage, Statement
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
+from swarm.installing import install_extra
 from swarm.printable import printable
 
 NOT_KNOWN = "not known"
@@ -75,7 +76,7 @@ def source_name(source: DataSource) -> str:
 
 def needs(package: str) -> UsageError:
     """The error for a library that is not installed."""
-    return UsageError(f'this needs {package}: pip install "tapestry-swarm[provenance]"')
+    return UsageError(f"this needs {package}: {install_extra('provenance')}")
 
 
 def spdx_expression(text: str) -> str | None:

@@ -156,7 +156,7 @@ def headline(view: Overview, name: str) -> Text:
     if totals.refused:
         parts.append(f"{totals.refused} frames refused")
     if totals.lost:
-        parts.append(f"peers lost {totals.lost} times")
+        parts.append(f"peers lost: {totals.lost}")
     if totals.denied:
         parts.append(f"{totals.denied} updates kept back")
     if totals.epsilon is not None:

@@ -10,6 +10,7 @@ from importlib.util import find_spec
 from pathlib import PurePath
 from typing import Literal
 
+from swarm.installing import install_extra
 from swarm.sovereignty.files.patterns import alike
 
 
@@ -85,7 +86,7 @@ class Format:
     def missing_extra(self) -> str:
         """A sentence if this installation cannot extract the text; else empty."""
         is_missing = self.is_document and not (find_spec("pypdf") and find_spec("lxml"))
-        return 'to extract its text, pip install "tapestry-swarm[documents]"' if is_missing else ""
+        return f"to extract its text, run `{install_extra('documents')}`" if is_missing else ""
 
 
 def format_of(name: str) -> Format | None:

@@ -162,5 +162,5 @@ def test_what_is_no_decision_is_not_read_as_one(line: str) -> None:
 
 
 def test_every_code_is_explained() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "data.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/events.md").read_text()
     assert [code for code in Reason if f"`{code}`" not in page] == []

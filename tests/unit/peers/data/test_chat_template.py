@@ -11,6 +11,7 @@ from tokenizers import Tokenizer, normalizers
 
 from peers.data.chat import Cause, ChatTemplate, Conversation, Tally, Tokens, conversation_of
 from peers.data.chat.template import MOST_ANSWERS
+from peers.founding.turn_end import tokenizer_with
 from swarm.errors import ModelError
 from tests.long import example_count
 from tests.unit.peers.data.test_chat_rows import CALL, turns
@@ -196,9 +197,9 @@ def test_a_template_beyond_its_limits_is_named(tmp_path: Path, template: str, ca
         Model(chat_tokenizer(tmp_path, template)).encode(turns("a", "b"))
 
 
-def test_the_manuals_template_for_any_model_begins_with_bos(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[4] / "docs/data.md").read_text()
-    template = ChatTemplate(chat_tokenizer(tmp_path, manual.split("```jinja\n")[1].split("```")[0], bos=True))
+def test_the_plain_template_begins_with_bos(tmp_path: Path) -> None:
+    with tokenizer_with(chat_tokenizer(tmp_path, "", bos=True), Path("plain")) as folder:
+        template = ChatTemplate(folder)
     turns = ({"role": "user", "content": "what"}, {"role": "assistant", "content": "here"})
     tokens = template.encode(Conversation(turns, (1,)), 99)
     assert tokens is not None and tokens.ids[0] == template.prompt(turns[:1])[0] == 1

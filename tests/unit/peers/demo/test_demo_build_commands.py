@@ -205,5 +205,5 @@ def test_without_namespaces_the_commands_have_the_network_and_it_is_said(
 def test_lacking_libraries_are_named_before_anything_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     require_libraries()
     monkeypatch.setattr(builds, "find_spec", lambda name: None if name == "trl" else object())
-    with pytest.raises(UsageError, match=r'own models need trl: pip install "tapestry-swarm\[build\]"'):
+    with pytest.raises(UsageError, match=r'own models need trl: .* -m pip install "tapestry-swarm\[build\]"'):
         require_libraries()
