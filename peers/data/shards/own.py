@@ -115,7 +115,8 @@ def erase(state: Path, dataset: str) -> tuple[Path, ...]:
     erased: list[Path] = []
     for place in places_of(state):
         corpus = _corpus_in(place / _FOLDER_NAME)
-        if corpus is None or dataset not in {source.name for source in corpus.sources}:
+        # Shards without a manifest, as after interrupted packing, may be of any data set.
+        if not (any(place.rglob("shard-*")) if corpus is None else dataset in {each.name for each in corpus.sources}):
             continue
         try:
             shutil.rmtree(place)

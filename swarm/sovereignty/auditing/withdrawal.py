@@ -119,4 +119,5 @@ def _is_affected(dataset: str, trail: Trail, round_: Round) -> bool:
         session = max(begun, key=lambda session: session.entry, default=None)
         if session is None or session.uses(dataset):  # an update outside every session may be of any data
             return True
-    return False
+    # So may a counted update of which the ledger has lost every trace.
+    return trail.peer is not None and all(decision.round != round_.number for _, decision in trail.updates)

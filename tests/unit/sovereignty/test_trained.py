@@ -170,11 +170,14 @@ def test_in_doubt_the_report_says_too_much() -> None:
     assert [each.round for each in impact("b", [replace(TRAIL, peer=None)], nobody, ZERO).contributions] == [3, 4]
     forgotten = replace(TRAIL, sessions=TRAIL.sessions[1:])
     assert [each.round for each in impact("b", [forgotten], chain(6), ZERO).contributions] == [1, 2, 3, 4]
+    shortened = replace(TRAIL, updates=TRAIL.updates[:-1])
+    assert [each.round for each in impact("b", [shortened], chain(6), ZERO).contributions] == [3, 4, 6]
 
 
 def test_several_peers_of_a_member_are_one_report() -> None:
     other = Trail("there", OTHER, (session(0, "b"),), ((1, permitted(2)),))
-    found = impact("b", [TRAIL, other], chain(6), ZERO)
+    rounds = [each if each.number == 2 else replace(each, counted=frozenset({ME})) for each in chain(6)]
+    found = impact("b", [TRAIL, other], rounds, ZERO)
     assert [(each.round, each.peer) for each in found.contributions] == [(2, OTHER), (3, ME), (4, ME)]
     assert found.last_clean.round == 1
 

@@ -184,3 +184,10 @@ def test_a_copy_of_an_earlier_release_is_made_anew(data: Path, tmp_path: Path, m
         patch.setattr(own, "_FORM", 1)  # special strings became special tokens there
         packed(data, tmp_path / "state")
     assert packed(data, tmp_path / "state")[1] > 0
+
+
+def test_a_withdrawal_erases_shards_whose_packing_was_interrupted(tmp_path: Path) -> None:
+    (unfinished := tmp_path / "state.packed/.text.new").mkdir(parents=True)
+    assert own.erase(tmp_path / "state", "letters") == ()
+    (unfinished / "shard-0-00000.tokens.bin").write_bytes(b"a letter")
+    assert own.erase(tmp_path / "state", "letters") == (unfinished.parent,) and not unfinished.exists()
