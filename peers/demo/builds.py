@@ -9,7 +9,6 @@ not the pilot: the region's model is then the last accepted stage.
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from importlib.util import find_spec
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -23,20 +22,12 @@ from peers.demo.peer import Peer
 from peers.demo.result import LineageStage, Model, OwnLineage, OwnScore, OwnStage
 from peers.demo.settings import Settings
 from peers.tools.build.record import BuildRecord, Stage
-from swarm.errors import TapestryError, UsageError
-from swarm.installing import install_extra
+from swarm.errors import TapestryError
 from swarm.sovereignty.labels import strictest
 
 _OFFLINE = ("unshare", "--user", "--map-root-user", "--net")
 """Put before a command, these words start it in an empty network namespace."""
 _AT_ONCE = 2
-
-
-def require_libraries() -> None:
-    """Raises UsageError if a library that trains stages is missing. Called before the pilot starts anything."""
-    lacking = [name for name in ("trl", "peft", "datasets") if find_spec(name) is None]
-    if lacking:
-        raise UsageError(f"own models need {' and '.join(lacking)}: {install_extra('build')}")
 
 
 def has_namespaces() -> bool:

@@ -21,6 +21,7 @@ from peers.demo.result import LanguageScore, PrivacyOfRun, Result, RoundRecord, 
 from peers.demo.screen import Screen
 from peers.demo.settings import Settings
 from peers.demo.training import PilotError, SharedRounds
+from peers.tools.build.console import require_libraries
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
@@ -40,7 +41,7 @@ def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
     """
     began_s = process_s()
     if settings.build:
-        builds.require_libraries()
+        require_libraries()
     _clear(settings.out)
     ground = lay_out(settings, screen.say)
     with Commands() as commands:

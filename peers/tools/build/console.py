@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
 
@@ -27,6 +28,8 @@ from peers.tools.build.recipe import Asked
 from peers.tools.build.record import BuildRecord, Evaluation, LanguageScore, Stage, TaskScore, read_record, trained
 from peers.tools.build.sources import accounting_for
 from peers.tools.build.stages import run_stage
+from swarm.errors import UsageError
+from swarm.installing import install_extra
 from swarm.printable import printable
 from swarm.sovereignty.policy import read_policy
 
@@ -161,10 +164,18 @@ def choose(
     return chosen, found
 
 
+def require_libraries() -> None:
+    """Raises UsageError if a library for the stages `sft` and `dpo` is missing."""
+    if lacking := [name for name in ("trl", "datasets") if find_spec(name) is None]:
+        raise UsageError(f"own models need {' and '.join(lacking)}: {install_extra('build')}")
+
+
 def run_stages(
     build: Path, asked: Sequence[Asked], *, as_json: bool, in_order: bool, chosen: tuple[SandboxChoice, Device]
 ) -> tuple[dict[str, Any], str]:
     """Runs the stages. Returns the build's record, as a document and as text."""
+    if any(each.name != "cpt" for each in asked):
+        require_libraries()
     console = Console(stderr=True)
     record = read_record(build)
     account_once = cache(partial(accounted, record))

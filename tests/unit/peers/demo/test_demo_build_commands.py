@@ -9,9 +9,10 @@ import msgspec
 import pytest
 
 from peers.demo import builds
-from peers.demo.builds import make_models, require_libraries
+from peers.demo.builds import make_models
 from peers.demo.result import Model
 from peers.demo.settings import Settings as PilotSettings
+from peers.tools.build.console import require_libraries
 from peers.tools.build.record import (
     Base,
     BuildRecord,
@@ -204,6 +205,6 @@ def test_without_namespaces_the_commands_have_the_network_and_it_is_said(
 
 def test_lacking_libraries_are_named_before_anything_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     require_libraries()
-    monkeypatch.setattr(builds, "find_spec", lambda name: None if name == "trl" else object())
+    monkeypatch.setattr("peers.tools.build.console.find_spec", lambda name: None if name == "trl" else object())
     with pytest.raises(UsageError, match=r'own models need trl: .* -m pip install "tapestry-swarm\[build\]"'):
         require_libraries()
