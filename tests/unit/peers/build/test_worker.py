@@ -241,8 +241,8 @@ def test_a_result_that_is_no_number_is_missing(base: Path, member: Member, tmp_p
 
 
 def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: Member, tmp_path: Path) -> None:
-    rows = member.add_rows("rows", "rows.jsonl", [{"text": "a text", "body": 7}])
-    with pytest.raises(DataError, match=r"rows\.jsonl, line 1: 'body' is a number, not text"):
+    rows = member.add_rows("rows", "rows.jsonl", [{"text": "a text", "body": [7]}])
+    with pytest.raises(DataError, match=r"rows\.jsonl, line 1: 'body' is a list, not text"):
         told(job(base, member, tmp_path / "out", files=(DataFile(path=bytes(rows), field="body"),)))
     with pytest.raises(DataError, match="bytes; a training sequence needs 64"):
         told(job(base, member, tmp_path / "out", files=(file(rows),)))
