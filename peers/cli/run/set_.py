@@ -158,7 +158,7 @@ def set_(
     ] = None,
     corpus: Annotated[
         list[Path] | None,
-        typer.Option(metavar="DIR[=SHARE]", help="More text, packed with the run's tokenizer. It goes to the server."),
+        typer.Option(metavar="DIR[=SHARE]", help="More text, packed with the run's tokenizer. Not repeatable."),
     ] = None,
     tokens: Annotated[
         str | None, typer.Option(metavar="N", help="Planned tokens of the whole run, such as 30B.")
