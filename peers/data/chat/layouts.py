@@ -65,6 +65,7 @@ _MAIN = (*TURN_FIELDS, *_MAY_BE_TURNS, *QUESTION_FIELDS, *ANSWER_FIELDS)
 COLUMNS = frozenset((*_MAIN, *_CONTEXTS, *_SYSTEMS, *_HISTORIES, *_TOOLS, *REASONING_KEYS, *MARK_KEYS))
 """All fields that a layout reads."""
 _SKIPPING = Remark("fields for which rows are skipped", "rename a field that means something else")
+_BASE64 = Remark("conversations with a `data:` address in base64, which is kept", "take pictures out of their turns")
 _BEHIND = Remark("conversations whose turns behind the last answer to learn are left out")
 
 
@@ -272,6 +273,7 @@ def _made(marked: Marked, form: Form, fields: dict[str, Any], where: str, noted:
         return Cause.NO_ANSWER
     turns = tuple(turn for turn, _ in marked[: answers[-1] + 1])
     noted += [_BEHIND] if len(turns) < len(marked) else []
+    noted += [_BASE64] if any(";base64," in turn["content"] for turn in turns) else []
     prompt = turns[: answers[0]]
     if prompt and not any(turn["content"].strip() for turn in prompt):
         return Cause.EMPTY

@@ -43,6 +43,8 @@ SHARD_TOKENS = 2**25
 """Tokens of a full shard: 64 MiB if a token takes two bytes."""
 _BATCH_BYTES = 2**21
 """Text that is encoded together. The tokenizer needs up to 150 times as much memory."""
+_CHAT_BATCH_BYTES = 2**18
+"""Rendering takes most of a conversation's time, so larger batches would only take more memory."""
 _BYTES_A_PIECE = 16
 """Added to each piece's size, since even the shortest row takes memory."""
 _AT_ONCE = 2
@@ -210,7 +212,7 @@ def _batches(packing: Packing, mark: Mark, progress: Told, duplicates: Duplicate
             pieces.append(piece)
             files_P.append(place)
             size += _bytes_of(piece) + _BYTES_A_PIECE
-            if size >= most_bytes:
+            if size >= (most_bytes if is_text else min(most_bytes, _CHAT_BATCH_BYTES)):
                 yield _Batch(pieces, source, kind, files_P, read)
                 pieces, files_P, size = [], [], 0
     if pieces:

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data.chat import Cause, Conversation, ModelCheck, conversation_of
+from peers.data.chat.layouts import conversation_of
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import documents
 from peers.data.shards import own
@@ -195,3 +196,9 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
     for command in (["data", "show"], ["corpus", "pack", "--out", str(tmp_path / "out")]):
         done = CliRunner().invoke(app, [*command, str(data), "--tokenizer", str(model), "--json"])
         assert sorted(json.loads(done.stdout)["warnings"]) == sorted(told)
+
+
+def test_a_picture_in_base64_within_a_conversation_is_named() -> None:
+    row = {"instruction": "Draw a loom.", "output": "![a loom](data:image/png;base64,QSBsb29t)"}
+    conversation_of(row, "a row", noted=(noted := []))
+    assert ["base64" in each.what for each in noted] == [True]
