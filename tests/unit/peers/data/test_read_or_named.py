@@ -9,7 +9,6 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data.chat import Cause, Conversation, ModelCheck, conversation_of
-from peers.data.chat.layouts import conversation_of
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import documents
 from peers.data.shards import own
