@@ -47,9 +47,9 @@ def consortium() -> Rows:
 def factors() -> Rows:
     """A LoRA adapter is the product of two factors, and Tapestry averages the factors, which is not the same as
     averaging their products. To find out whether that matters, three members with different languages adapt pythia-14m
-    and average every ten steps, without quantisation or delay. The error is relative to the change of the products in
-    one round. The recipe's learning rate is too high for pooled text on this small model, so the last two rows lower
-    it, but no lower rate was tried for the members.
+    and average every ten steps (or 50, where stated), without quantisation or delay. The error is relative to the
+    change of the products in one round. The recipe's learning rate is too high for pooled text on this small model, so
+    the last two rows lower it, but no lower rate was tried for the members.
     """
     name = "adapters/factors.json"
     made = read(name)
@@ -160,8 +160,9 @@ def adapter_peaks() -> Rows:
 
 @table("Merging", "Measured")
 def merge_memory() -> Rows:
-    """An adapter of rank 16 is merged into shallow models with the width and vocabulary of Llama 3 8B. A merge holds
-    only one output shard and one tensor at a time, so its peak memory barely grows with the number of layers.
+    """An adapter of rank 16 is merged into shallow models with the width and vocabulary of Llama 3 8B, whose weights
+    are all zero. A merge holds only one output shard and one tensor at a time, so its peak memory barely grows with the
+    number of layers.
     """
     yield "layers", "parameters", "weights in bf16", "peak memory"
     for each in read("adapters/merging.json")["peaks"]:

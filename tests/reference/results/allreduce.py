@@ -15,6 +15,8 @@ def _source(name: str) -> Source:
     ours, *others = read(name)["results"]
     options = "".join(f" --baseline {one['engine']}".replace("baseline tapestry-", "variant ") for one in others)
     sizes = f"--peers {ours['peers']} --mb {ours['mb']} --rounds {ours['rounds']}"
+    if "chunk_elements" not in ours:  # measured before the default grew with the vector
+        sizes += " --chunk-elements 262144"
     return Source(name, f"tapestry bench allreduce {sizes}{options}")
 
 
@@ -107,24 +109,29 @@ def codecs() -> Rows:
     yield Source("quantise.json", "tapestry bench quantise")
 
 
+def _rest(scenario: Any) -> str:
+    """Files without `rest_s` are older than the option, and had no pause."""
+    return "" if scenario.get("rest_s") else " --rest 0"
+
+
 @table("Slow and distant links", "Measured")
 def wan() -> Rows:
     """Real peers average in int8 over shaped links between network namespaces, using TCP BBR. The ideal is the transfer
     time that the links would allow if headers cost nothing, and the target for `even-100` is 90 % of it. By default the
-    links are idle for 12 seconds before each round, as they are while peers train.
+    links are idle for 12 seconds before each round, as they are while peers train. `regions-flat` is compared with the
+    ideal of `regions`.
     """
     yield "scenario", "links", "MB", "forming, s", "data, s", "of the ideal", "whole round, s"
     names = matching("wan/*.json")
     for one in (one for name in names for one in read(name)["scenarios"]):
-        setup = f"`{one['name']}{' --rest 0' * (one.get('rest_s') == 0)}`", one["about"], one["mb"]
+        setup = f"`{one['name']}{_rest(one)}`", one["about"], one["mb"]
         share = f"{100 * one['efficiency']:.0f} %{', CPUs saturated' * one['saturated']}"
         whole_s = one["form_s"] + one["seconds"] + one["commit_s"]
         yield *setup, f"{one['form_s']:.2f}", _spread(one, "seconds"), share, f"{whole_s:.2f}"
     for name in names:
-        options = (
-            f"--scenario {one['name']}{' --rest 0' * (one.get('rest_s') == 0)}" for one in read(name)["scenarios"]
-        )
-        yield Source(name, f"tapestry bench wan {' '.join(options)}")
+        scenarios = read(name)["scenarios"]
+        options = " ".join(f"--scenario {one['name']}" for one in scenarios)
+        yield Source(name, f"tapestry bench wan {options} --rounds {scenarios[0]['rounds']}{_rest(scenarios[0])}")
 
 
 @table("Lossy links", "Measured")

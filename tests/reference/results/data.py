@@ -86,4 +86,4 @@ def conversations() -> Rows:
         f"A trainer's index of {index['conversations']:,} such conversations keeps {index['kept_bytes'] / 1e6:.0f} MB. "
         f"Making it takes {index['peak_bytes'] / 1e6:.0f} MB and {index['cpu_s']:.1f} CPU seconds."
     )
-    yield Source(name)
+    yield Source(name, "python -m tests.lab.packing.conversations --out conversations.json")

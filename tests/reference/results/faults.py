@@ -171,9 +171,9 @@ def audit_power() -> Rows:
 
 @table("The cost of audits", "Measured")
 def audit_costs() -> Rows:
-    """A server and four real CPU trainers train a tiny model until the first verdict, and the table gives the audits'
-    share of traffic and time. A server's first two audits are outside its budget, which matters only in a run as short
-    as this one.
+    """A server and four real CPU trainers train a tiny model until there have been four audits and a verdict. The table
+    compares the audits' bytes with those of updates and results, and their time with that of all trainers. A server's
+    first two audits are outside its budget, which matters only in a run as short as this one.
     """
     run = read(name := "faults/audits.json")
     first = run["first_two_audits_s"] / run["trainers_s"]

@@ -38,7 +38,8 @@ def home() -> Rows:
     `tapestry found --open`, using the real protocol code in virtual time. Each PC has 20 Mbit/s up and 100 down, 40 are
     behind NAT, and 40 are on only at night, while the server has 1 Gbit/s. During the day newcomers arrive, PCs lose
     power, and the server is twice down for an hour. The column `rules-0.8` uses the charter that release 0.8 wrote.
-    Each column's title links to its plot, and `benchmarks/home/figures.py` defines the figures.
+    Each column's title links to its plot, and `benchmarks/home/figures.py` defines the figures. The decay meets its
+    target if it begins between days 72 and 90.
 
     The simulation rests on these assumptions, which no real home network has confirmed:
 
@@ -92,8 +93,8 @@ def straggler() -> Rows:
 def decay() -> Rows:
     """`found` plans a run's tokens from `--peers` and `--tflops`, so that the learning rate starts to decay in the last
     fifth of the planned 90 days. Here it is given the true values, and the simulated progress is extrapolated.
-    Downloads and outages delay the decay a little. A wrong estimate matters much more, since twice the expected swarm
-    reaches the decay in half the time.
+    Downloads and outages delay the decay, here by up to nine days. The 200 PCs start with the weights and stay on all
+    day. A wrong estimate matters much more, since twice the expected swarm reaches the decay in half the time.
     """
     names = sorted(matching("home/decay-*.json"), key=lambda name: read(name)["setup"]["peers"])
     yield "PCs", "simulated hours", "planned tokens", "the decay begins", "and ends", "target"
@@ -108,9 +109,10 @@ def decay() -> Rows:
 @table("A thousand PCs", "Simulated")
 def thousand() -> Rows:
     """This simulation has the model and links of the public run, with 800 PCs behind NAT and as many servers as `found`
-    asks for. It is simpler than the day of 50 PCs, because all PCs start together with the initial weights and it ends
-    before the first outage. It leaves out the servers' CPU time and the cost of a thousand libp2p connections. The
-    coordination figures exclude the first round, which exceeds the target slightly because every PC starts in it.
+    asks for. It is simpler than the day of 50 PCs, because all PCs start together with the initial weights, none is
+    limited to the night, and it ends before the first outage. It leaves out the servers' CPU time and the cost of a
+    thousand libp2p connections. The coordination figures exclude the first round, which exceeds the target slightly
+    because every PC starts in it.
 
     A server that fails during an all-reduce can cost its PCs that round and the next. This has not been simulated at
     this size.

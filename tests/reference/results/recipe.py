@@ -34,9 +34,9 @@ def codec_losses() -> Rows:
 @table("Loss with broken peers", "Simulated")
 def variant_losses() -> Rows:
     """The first two rows repeat the comparison of codecs at a million parameters, where the cost of int2 is smaller
-    than the spread between seeds. In the other rows, one of eight peers sends an update that is too large, negated or
-    pure noise, and the baseline is the seven healthy peers alone. In the last row, three random peers skip each round,
-    so that run also trains on fewer tokens.
+    than the spread between seeds. In the other rows, guards are on. In three of them, one of eight peers sends an
+    update that is too large, negated or pure noise, and the baseline is the seven healthy peers alone. In the last row,
+    three random peers skip each round, so that run also trains on fewer tokens.
     """
     yield "variant", "bits per byte", "change", "spread", "bytes sent a parameter and round"
     for one in read("curves.json")["variants"]:
@@ -65,6 +65,10 @@ def overlap_losses() -> Rows:
     yield Source("pacing.json")
 
 
+def _outer_source(name: str) -> Source:
+    return Source(name, f"{read(name)['command']} --out out/outer")
+
+
 @table("The outer step from scratch", "Simulated")
 def outer_steps_scratch() -> Rows:
     """This table compares outer steps for a tiny new model on German text, with one seed and equal tokens in every row.
@@ -77,7 +81,7 @@ def outer_steps_scratch() -> Rows:
         shape = one["peers"], one["inner_steps"], one["outer_steps"]
         guards = f"{one['updates_left_out']:,} in {one['guarded_means']:,} means" if one["guarded_means"] else ""
         yield one["name"], *shape, f"{one['losses'][0]:.3f}", guards
-    yield Source(name)
+    yield _outer_source(name)
 
 
 def _outer_steps_of_open_model(name: str) -> Rows:
@@ -86,22 +90,23 @@ def _outer_steps_of_open_model(name: str) -> Rows:
     for one in document["results"]:
         old, _, new = changes_percent(one["losses"], document["before"])
         yield one["name"], f"{one['rate']:g}", f"{new:+.1f} %", f"{old:+.1f} %"
-    yield Source(name)
+    yield _outer_source(name)
 
 
 @table("The outer step for open models", "Simulated")
 def outer_steps_adopted() -> Rows:
     """Four peers continue pythia-14m on German manuals for 80 outer steps, with one seed, and the table gives the
-    changes in held-out loss. The adaptive schedule learns no more than a plain mean that forgets as much. Adopted
-    models therefore use the plain mean, which needs no momentum vector.
+    changes in held-out loss. Here and in the next table, the vocabulary is cut to 1,024 tokens. The adaptive schedule
+    learns no more than a plain mean that forgets as much. Adopted models therefore use the plain mean, which needs no
+    momentum vector.
     """
     return _outer_steps_of_open_model("outer/adopted.json")
 
 
 @table("The outer step for adapters", "Simulated")
 def outer_steps_adapter() -> Rows:
-    """Three members train an adapter of rank 16 on German manuals for 80 outer steps, with one seed. At its best
-    learning rate, the adaptive schedule learns slightly less and forgets slightly less than a constant outer rate, so
-    adapters do not use it.
+    """Three members train an adapter of rank 16 for pythia-14m on German manuals for 80 outer steps, with one seed. At
+    its best learning rate, the adaptive schedule learns slightly less and forgets slightly less than a constant outer
+    rate, so adapters do not use it.
     """
     return _outer_steps_of_open_model("outer/adapter.json")
