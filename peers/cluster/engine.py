@@ -46,7 +46,7 @@ class Engine:
         token_losses: takes L + 1 tokens in a vector on the CPU, and returns the losses of the last L, in nats.
         held_out: returns the mean loss of each piece of the job's held-out text. Both run on all ranks, in evaluation
             mode and without gradients, and rank 0's result counts.
-        precision: the narrowest type of the forward pass.
+        precision: the lowest precision in the forward pass, which sets the tolerance of the gateway's loss check.
     """
 
     def __init__(

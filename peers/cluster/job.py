@@ -73,7 +73,7 @@ def await_gateway(folder: Path) -> dict[str, Any]:
 
 
 class Gateway:
-    """The job's end of the folder. All ranks make the same calls; a single process needs no process group."""
+    """Connects a job to its gateway's folder. All ranks make the same calls; one process needs no process group."""
 
     def __init__(self, folder: Path | str, engine: Engine) -> None:
         self._folder, self._engine = Path(folder), engine
@@ -115,7 +115,7 @@ class Gateway:
         self._publish()
 
     def next_step(self) -> bool:
-        """Obeys all orders, and waits for the next step's rate. False if the run is over. Raises GatewayError."""
+        """Serves the gateway until the next step may begin. Returns False if the run is over. Raises GatewayError."""
         waiting: Iterator[float] | None = None
         while not self._is_stopped:
             if (order := self._broadcast(self._next_order() if self._rank == 0 else None)) is not None:
@@ -132,7 +132,7 @@ class Gateway:
         return False
 
     def count_step(self, tokens: int, loss: float | None, position: Sequence[int] = ()) -> None:
-        """Takes the whole job's step: its tokens, their mean loss, and its end in the text. Rank 0's figures count."""
+        """Reports a step's tokens, mean loss and data position for the whole job. Only rank 0's values are used."""
         steps, tokens = self._counts["steps"] + 1, self._counts["tokens"] + int(tokens)
         self._counts = {"steps": steps, "tokens": tokens, "loss": _finite(loss)}
         self._counts |= {"position": list(position)} if position else {}

@@ -21,22 +21,22 @@ class _Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class RunTable(_Part, frozen=True, kw_only=True):
     name: str
     created: int
-    """Unix seconds. Two charters with the same text but other times are two runs."""
+    """Unix time in seconds. It is part of the run id, so otherwise equal charters start different runs."""
     expires: int
-    """Unix seconds; from then on the charter is refused."""
+    """The Unix time in seconds at which the run ends, unless an amendment extends it."""
     final_rounds: int = 0
-    """Rounds from the record that first carries this key to the run's last record, both included; 0: no end is set. The
-    learning rate falls in them. Only an amendment sets it."""
+    """Set by `tapestry run finish`: the run ends after this many rounds, counted from the one that first records the
+    key, and the learning rate decays during them. With 0, no end is set."""
     scoring_seconds: int = 0
     """If above 0, the last round only scores the final model, and waits this long for a trainer to do so."""
     description: str = ""
     contact: str = ""
     install_from: str = ""
-    """A git URL of Tapestry. Like `description` and `contact`, it is only shown on the run's page."""
+    """The git URL from which the run's page tells volunteers to install Tapestry. Peers never fetch it."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):
-    """How the built-in trainer makes an inner step. Every default is that of the first release."""
+    """The optimizer settings with which the built-in trainer makes its inner steps."""
 
     optimizer: Literal["adamw", "muon"] = "adamw"
     """`muon`: Muon for the matrices between embeddings and head, and AdamW for all else."""
@@ -46,10 +46,10 @@ class Recipe(_Part, frozen=True, kw_only=True):
     decays_vectors: bool = True
     """Whether weight decay also applies to norms, biases and other vectors."""
     max_grad_norm: float = 0.0
-    """A gradient with a larger norm, over all parameters, is scaled down to it; 0: never."""
+    """Gradients are clipped to this global L2 norm. 0 turns clipping off."""
     warmup_steps: int = 0
-    """Inner steps, from the run's first on, in which the learning rate rises to `training.inner_lr`. Where rounds are
-    due after seconds, the steps of all peers count together."""
+    """The inner steps at the start of the run over which the learning rate rises to `training.inner_lr`. If
+    `training.round_seconds` is set, the steps of all peers count together."""
     muon_momentum: float = 0.95
     """Muon's momentum coefficient."""
 
@@ -61,15 +61,15 @@ LEAST_SHARE = 0.01
 
 
 class RateDecay(_Part, frozen=True, kw_only=True):
-    """The end of a run, in which the built-in trainer's learning rate falls in a straight line."""
+    """The linear decay of the built-in trainer's learning rate, by rounds or by tokens. The lower rate applies."""
 
     from_round: int = 0
-    """The first round in which the rate falls; 0: it never falls."""
+    """The round in which the decay begins. With 0, only `tokens` or `tapestry run finish` starts a decay."""
     rounds: int = 1
-    """Rounds in which the rate falls to a hundredth. It stays there."""
+    """The number of rounds over which the rate falls to a hundredth of its peak, where it then stays."""
     tokens: int = 0
-    """Planned tokens of all peers together; 0: no plan. By the tokens on record, warm-up ends after a tenth of them at
-    the latest, and the rate falls to a hundredth in their last fifth."""
+    """The planned tokens of all peers together, or 0 for no plan. The warm-up ends after a tenth of them at the latest,
+    and the rate falls to a hundredth over their last fifth."""
 
     def share(self, now: float, tokens: int) -> float:
         """The share of the rate that is left. `now` is in rounds: 7.5 is half way through the seventh."""
@@ -80,36 +80,36 @@ class RateDecay(_Part, frozen=True, kw_only=True):
 
 class Training(_Part, frozen=True, kw_only=True):
     mode: Literal["diloco", "gradient"] = "diloco"
-    """`diloco`: inner steps, then the pseudo-gradient; `gradient`: accumulated gradients (open data only)."""
+    """With `diloco`, peers average their weight changes. With `gradient`, they average gradients (open data only)."""
     inner_steps: int = 10
-    """Inner steps (or, in `gradient` mode, micro-batches) between two rounds."""
+    """DiLoCo's H. A round has `inner_steps / fragments` steps, unless `round_seconds` or `target_tokens` is set."""
     target_tokens: int = 0
-    """Tokens after which the swarm ends a round: all peers stop at about the same time, fast ones after more inner
-    steps. 0: every peer makes `inner_steps`, however long they take; so does the first round, when no pace is known."""
+    """If above 0, rounds are timed to hold about this many tokens of all peers together, so fast peers make more steps.
+    The first round still follows `inner_steps`, because no speeds are known yet."""
     late: Literal["carry", "drop"] = "carry"
     """Whether an update that came too late for its round goes into the next one or is dropped."""
     batch_size: int = 4
     """Sequences per inner step of the built-in trainer."""
     sequence_length: int = 256
-    """Bytes per sequence of the built-in trainer; tokens, where the charter names a tokenizer."""
+    """Tokens per sequence of the built-in trainer. In a run without a tokenizer, each byte is a token."""
     inner_lr: float = 2e-3
     """Peak learning rate of the built-in trainer, for both AdamW and Muon."""
     inner_weight_decay: float = 0.1
     recipe: Recipe = Recipe()
     fragments: int = 1
-    """Fragments of the model, of which a round averages one. Rounds are as many times more frequent, so each fragment
-    is averaged after `inner_steps`, and a round sends and holds so much less."""
+    """The model is split into this many fragments, and each round averages one of them (Streaming DiLoCo). More
+    fragments reduce the traffic and the memory that a single round needs."""
     waits: bool = True
     """Whether a trainer waits for a round's result. If not, it trains on, and those steps count in the next round."""
     bos: bool = False
     """Whether every document and every sequence begins with the tokenizer's BOS token."""
     router_loss: bool = False
-    """Whether the loss has the load-balancing term that the config of a mixture of experts asks for."""
+    """Whether a mixture of experts adds the load-balancing loss that its config specifies."""
     round_seconds: float = 0.0
-    """The least time from one round of updates to the next; 0: a round is due after its steps or tokens."""
+    """The minimum time between two rounds with updates. With 0, rounds follow `target_tokens` or `inner_steps`."""
     fragment_layout: Literal["strided", "contiguous"] = "strided"
-    """`strided`: a fragment is every P-th chunk. `contiguous`: it has neighbouring chunks, and so touches few tensors,
-    which a cluster's job can hand over by themselves."""
+    """`strided` assigns the chunks to the fragments in turn. `contiguous` keeps neighbouring chunks together, so a
+    cluster's job has to hand over only a few tensors in each round."""
 
     @property
     def due(self) -> Literal["seconds", "tokens", "steps"]:
@@ -128,13 +128,13 @@ class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind
     lr: float = 0.7
     momentum: float = 0.9
     full_lr_peers: int = 0
-    """A mean of so many equal peers takes the rate `lr`. A lone peer's takes 1, and the rate rises in a straight line
-    between them. 0: the rate is always `lr`."""
+    """The number of equally weighted peers at which the outer rate reaches `lr`. The rate is 1 for a single peer and is
+    interpolated linearly in between. 0 turns this scaling off."""
     state_dtype: Literal["float32", "bfloat16"] = "float32"
     """How the momentum is held, stored and sent. The step computes in float32 either way."""
     schedule: Literal["constant", "adaptive"] = "constant"
-    """`adaptive`: `lr` and `momentum` are upper limits. Each round's values, and the trainers' weight decay, follow the
-    peers on record and the run's length, and momentum fades with `lr_decay` (`swarm.chain.schedule`)."""
+    """With `adaptive`, `lr` and `momentum` are upper limits. The actual values, the inner rate and the weight decay
+    depend on the number of peers and the run's length, and momentum fades with `lr_decay`."""
 
 
 class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):
@@ -165,22 +165,22 @@ sum of two, each member sees the other's update."""
 
 class Reduce(_Part, frozen=True, kw_only=True):
     codec: Codec = "int8"
-    """The codec of parts and of regions' sums."""
+    """The format in which peers send their updates, and regions their sums. Masked updates have their own format."""
     block_elements: int = 128
-    """Elements that share one scale in `int8`, `int4`, `int3` and `int2`; good values are in `BLOCK_ELEMENTS`."""
+    """Elements per quantisation scale. `found` uses 128 for `int8` and `int2`, 64 for `int4` and 256 for `int3`."""
     result_codec: Literal["", "float32", "bfloat16", "int8", "int4", "int3", "int2"] = ""
-    """The codec of results, in blocks of `BLOCK_ELEMENTS`; empty: that of parts."""
+    """The format in which the averaged results travel back. If it is empty, they use `codec`."""
     chunk_elements: int = 262_144
-    """Elements that one owner reduces at a time."""
+    """The size of the chunks into which updates are split. Each chunk is averaged by one peer, its owner."""
     levels: Literal[1, 2] = 2
     """2: regions reduce among themselves first, and only their sums cross a border; 1: all peers are one group."""
     max_rms: float = 10.0
-    """The largest root mean square of a part's chunk. An update above it is neither sent nor counted."""
+    """An update is neither sent nor counted if the root mean square of any of its chunks exceeds this limit."""
     min_contributors: int = 3
-    """Members that a sum must hold to cross a border. Over several regions, less than 3 needs
-    `single_update_may_cross`."""
+    """The number of members that must contribute to a sum before it may leave its region. With several regions, a value
+    below 3 requires `single_update_may_cross` or `aggregation.across_regions`."""
     single_update_may_cross: bool = False
-    """Whether sums of fewer members may cross a border too, even single updates. Every screen then says so."""
+    """Whether sums of fewer members may leave their region too, even a single peer's update."""
 
     @property
     def least_members(self) -> int:
@@ -189,27 +189,27 @@ class Reduce(_Part, frozen=True, kw_only=True):
 
 
 class Mean(_Part, frozen=True, kw_only=True, tag="mean", tag_field="kind"):
-    """Owners of chunks read the single updates of their region and average them."""
+    """The owner of each chunk sees the individual updates of its region and averages them."""
 
     guarded: bool = False
-    """Whether owners limit each update to a multiple of the median length, and leave out contradicting ones."""
+    """Whether owners clip updates to a multiple of the median norm, and exclude noise and contradicting updates."""
     checked: bool = False
-    """Whether owners sign the inner product of each update with their mean, and receivers check them. Needs guards."""
+    """Whether receivers check each mean against inner products that its owner signs. It requires `guarded`."""
 
 
 class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="kind"):
-    """Owners of chunks see sums only: updates are masked, 16 bits per element (docs/explanations/protocol.md)."""
+    """Secure aggregation: updates are masked and take 16 bits per element, and owners of chunks see only sums."""
 
     bits: int = 8
     """Bits of a quantised element before it is masked. The sum of all peers has to fit into 16."""
     block_elements: int = 4096
-    """Elements that share one range; a power of two."""
+    """The number of elements that share one quantisation range. It must be a power of two."""
     initial_rms: float = 0.01
     """The root mean square that round 1 expects of every block. Later rounds expect that of the last mean."""
     floor_rms: float = 1e-5
     """The least root mean square that is expected of a block."""
     kappa: float = 8.0
-    """Elements are clipped at so many times the expected value. The clipped rest goes into the next update."""
+    """Elements are clipped at this multiple of the expected root mean square. The excess joins the next update."""
     across_regions: bool = False
     """False: each region masks its own sum, which crosses borders like a mean. True: all members of a round mask
     together, so only masked data crosses a border."""
@@ -222,9 +222,10 @@ class Weights(_Part, frozen=True, kw_only=True):
     policy: Literal["uniform", "tokens"] = "uniform"
     """Whether updates count equally in the mean, or by their tokens."""
     cap_percent: int = 100
-    """The largest share of a round, in per cent, that one member may have. Renormalising never raises it."""
+    """The largest share of a round's total weight, in per cent, that the peers of one member may have."""
     audited: bool = False
-    """Whether volunteers earn more than a newcomer's weight only by audits on the run's text (`swarm.node.audits`)."""
+    """Whether updates are audited against the run's text. A peer that fails gets no credit for its tokens. In rounds
+    with four or more trainers, a volunteer that has not yet passed counts for at most the median."""
 
     @property
     def cap(self) -> Fraction:
@@ -232,16 +233,17 @@ class Weights(_Part, frozen=True, kw_only=True):
 
 
 class Deadlines(_Part, frozen=True, kw_only=True):
-    """A deadline is median + mad_factor x MAD of earlier times, between floor and ceiling."""
+    """A phase of a round times out after the median of its earlier durations plus `mad_factor` times their median
+    absolute deviation. That deadline is kept between `floor_s` and `ceiling_s` seconds."""
 
     floor_s: float = 2.0
     ceiling_s: float = 60.0
     mad_factor: float = 6.0
     slowest_bps: int = 0
-    """Bits a second of the slowest link that rounds wait for. The ceiling then grows with the bytes of the model, and a
-    silent peer is given up before it. 0: the ceiling is the same for every size."""
+    """The slowest link that rounds wait for, in bits per second. The floor and the ceiling then grow with the size of
+    the model, although a silent peer is dropped sooner. With 0, they are the same for every model."""
     fastest_bps: int = 1_000_000_000
-    """Faster links count as this fast, for their share of the chunks and for deadlines: processors limit them."""
+    """Links count as at most this fast when chunks and deadlines are assigned, because CPUs limit faster ones."""
 
 
 MEASURED_DEADLINES = Deadlines(slowest_bps=10_000_000)
@@ -250,13 +252,13 @@ MEASURED_DEADLINES = Deadlines(slowest_bps=10_000_000)
 
 class Quorum(_Part, frozen=True, kw_only=True):
     kind: Literal["majority", "available", "committee"] = "majority"
-    """`majority`: more than half of the electorate commits, and a minority pauses. `available`: the peers that are
-    there go on, and after a partition the chain with more weight wins (runs open to all, with `open` data only).
-    `committee`: three peers of the last roster vote, or one (`swarm.chain.committee`)."""
+    """With `majority`, a round needs more than half of the votes, counted by member, so a minority pauses. With
+    `committee`, only three peers of the last round vote, or one in a small swarm. With `available` (open runs and open
+    data only), any peers that are present continue, and the chain with more contributions wins after a partition."""
     island: bool = True
     """Whether a peer without a quorum trains on locally until it is back. `training.late` decides about those steps."""
     spread: bool = False
-    """Whether a committee's voters are spread over IP addresses, and large rosters have five."""
+    """Whether a committee prefers voters at different IP addresses. With ten or more peers, it can then have five."""
 
 
 class NoFloor(_Part, frozen=True, kw_only=True, tag="none", tag_field="kind"):
@@ -268,7 +270,7 @@ class QualityVotes(_Part, frozen=True, kw_only=True, tag="votes", tag_field="kin
     reject it, the round leaves the base as it was."""
 
     tolerance_percent: float = 1.0
-    """Per cent by which the candidate's loss may exceed the current base's before a member rejects it."""
+    """A member rejects a candidate whose loss exceeds the current base's by more than this, beyond sampling noise."""
     silence: Literal["accept", "reject"] = "accept"
     """How a member without a vote is counted."""
 
@@ -284,21 +286,21 @@ class Admission(_Part, frozen=True, kw_only=True):
 
 class Governance(_Part, frozen=True, kw_only=True):
     amend_threshold: int = 0
-    """Members that must sign an amendment, or the revocation of a key that is not their own; 0: more than two thirds of
-    those in force."""
+    """The number of members that must sign an amendment, or the revocation of somebody else's key. 0 means more than
+    two thirds of the current members."""
 
 
 class Privacy(_Part, frozen=True, kw_only=True):
     delta: float = 1e-6
     """The delta of (epsilon, delta)-differential privacy. Keep it well below 1 / a member's number of records."""
     epsilon: float = 0.0
-    """Every peer trains with differential privacy, and spends at most this; 0 leaves that to each member."""
+    """If above 0, every peer must train with differential privacy within this budget. With 0, each member decides."""
     noise_multiplier: float = 0.0
     """The noise that members use under `epsilon` if their policy has no `[dp]` table."""
 
 
 class Corpus(_Part, frozen=True, kw_only=True):
-    """Open text that the run itself provides as token shards. Peers pass them on to each other."""
+    """A corpus is open text, packed as token shards, which peers pass on to each other."""
 
     name: str
     digest: str
@@ -309,22 +311,22 @@ class Corpus(_Part, frozen=True, kw_only=True):
     licences: tuple[str, ...]
     """The licences of the corpus's data sets, as their policy wrote them."""
     share: float = 0.0
-    """The corpus's weight in every peer's sequences. 0 for all corpora: their shards are dealt as one set."""
+    """The share of every peer's sequences that comes from this corpus. If all are 0, the shards are pooled."""
     conversations: int = 0
-    """Its documents that are conversations. The field keeps out releases that cannot read their shards."""
+    """The number of documents in the corpus that are conversations."""
 
 
 class Data(_Part, frozen=True, kw_only=True):
     licences: tuple[str, ...] = ()
-    """Licences of data that may train the Shared Base, as policies write them; empty: any."""
+    """The licences under which data may train the Shared Base, spelt as in policies. An empty list allows all."""
     corpora: tuple[Corpus, ...] = ()
-    """Text for peers without data of their own. All corpora have the tokens of `model.tokenizer_digest`."""
+    """Peers without data of their own train on these corpora, which must all use the run's tokenizer."""
 
 
 class Region(_Part, frozen=True, kw_only=True):
     name: str
     jurisdictions: tuple[str, ...]
-    """ISO 3166 alpha-2 codes."""
+    """The countries between which individual updates may travel, as ISO 3166 alpha-2 codes."""
 
 
 class Member(_Part, frozen=True, kw_only=True):
@@ -342,12 +344,12 @@ class Founders(_Part, frozen=True, kw_only=True):
 
 class Genesis(_Part, frozen=True, kw_only=True):
     peers: tuple[PeerId, ...]
-    """The electorate of round 1."""
+    """The ids of the peers that vote on round 1."""
     witnesses: tuple[PeerId, ...] = ()
-    """Peers that vote and never reduce."""
+    """The ids of peers that vote but take no part in averaging."""
     members: tuple[str, ...] = ()
-    """The member of each of `peers`, in their order, since votes count by member. A peer with "" or without an entry is
-    a member of its own in round 1. From then on passports name its member."""
+    """The member to which each of `peers` belongs, in the same order, because votes are counted by member. A peer with
+    "" or without an entry has a whole vote in round 1. In later rounds, its passport names its member."""
 
 
 class Charter(_Part, frozen=True, kw_only=True):
@@ -355,7 +357,7 @@ class Charter(_Part, frozen=True, kw_only=True):
 
     version: Literal[1] = 1
     needs: str = ""
-    """The oldest release whose peers can read this charter, such as "0.2"; empty: the first release."""
+    """The oldest release that can read this charter, such as "0.2". If it is empty, every release can."""
     run: RunTable
     model: Model
     training: Training = Training()

@@ -25,16 +25,16 @@ _TARGET = re.compile(r"\w{1,64}", re.ASCII)
 
 
 class Adapter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A LoRA adapter on frozen weights. The flat vector is then the adapter alone."""
+    """A LoRA adapter on frozen weights. Peers then train and exchange only the adapter."""
 
     rank: int = 0
-    """0: the run has no adapter, and trains all weights."""
+    """The LoRA rank. With 0, the run has no adapter and trains all weights."""
     alpha: int = 0
     """The product of a layer's factors is scaled by alpha / rank."""
     targets: tuple[str, ...] = ()
-    """The linear layers that get factors, by the last part of their names."""
+    """The linear layers to adapt, by the last part of their names, such as `q_proj`."""
     frozen_digest: str = ""
-    """Names the frozen model's config and weights, which peers pass on (`swarm.corpora.frozen`)."""
+    """The digest of the frozen model's config and weights, with which peers verify their download."""
     frozen_parameters: int = 0
     frozen_bytes: int = 0
     """The total size of the frozen model's files."""
@@ -42,21 +42,19 @@ class Adapter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     config_json: str = ""
-    """A `transformers` causal LM config as JSON; empty when members bring the model themselves (library use).
-    """
+    """The `transformers` config of a causal LM, as JSON. It is empty if members bring their own model code."""
     parameters: int
-    """Elements of the flat float32 vector."""
+    """The number of values that peers average, which together form one flat float32 vector."""
     schema_digest: str
     """Hex SHA-256 over the sorted (name, shape) pairs of the parameters."""
     state_digest: str
-    """Hex digest of state 0: the untrained base and the zeroed outer-optimiser state."""
+    """Hex digest of state 0, which holds the initial weights (new or adopted) and a zeroed outer optimizer state."""
     checkpoint_digest: str = ""
-    """Hex BLAKE3 over the files of the checkpoint folder that state 0 was taken from; empty if it was made anew."""
+    """Hex BLAKE3 over the files of the adopted checkpoint. It is empty for a model that is trained from scratch."""
     tokenizer_digest: str = ""
-    """The same for the folder's tokenizer, which the built-in trainer then uses. Empty: its tokens are bytes."""
+    """Hex BLAKE3 of the tokenizer, from the adopted model or the corpus. If it is empty, tokens are bytes."""
     files_digest: str = ""
-    """Names an adopted model's tokenizer, chat template, generation settings, buffers and licence, which peers pass on
-    (`swarm.corpora.model_files`)."""
+    """The digest of an adopted model's tokenizer, chat template, generation settings, buffers and licence."""
     origin: str = ""
     """The adopted model: `owner/name@commit` on the Hugging Face Hub, or the name of a folder."""
     licence: str = ""
@@ -65,8 +63,8 @@ class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The precision of the adopted weights, and therefore of exports. The Shared Base is always float32."""
     adapter: Adapter = Adapter()
     named_tensors: bool = False
-    """Whether the model's files list the tensors of the members' own model (`swarm.diloco.layout`). The vector may then
-    hold buffers, and exports have the tensors' names."""
+    """Whether the run's files list the names and shapes of the tensors in the members' own model. Peers can then
+    average buffers too, and exports keep the tensors' names."""
     statistics: int = 0
     """Elements at the front of the vector that are running statistics, such as BatchNorm's. Peers measure them anew in
     every round, so they get no error feedback, and guards do not compare their directions."""

@@ -105,7 +105,7 @@ def log_event(event: AnyEvent) -> None:
 
 
 class Swarm:
-    """This process's place in a run; `close` (or leaving a `with` block) leaves the swarm cleanly."""
+    """This process's connection to a run. Call `close` or use a `with` block to leave the swarm cleanly."""
 
     def __init__(
         self,
@@ -131,7 +131,7 @@ class Swarm:
 
     @property
     def round(self) -> int:
-        """The round that the loop trains for; after the end the last round, before `wrap` 0."""
+        """The round that the loop is training for. It is 0 before `wrap`, and the last round after the end."""
         if self._optimizer is None:
             return 0
         return self._optimizer.final_round if self._optimizer.is_finished else self._optimizer.round

@@ -68,8 +68,8 @@ def join(
 ) -> Swarm:
     """Starts the node process and waits until it has verified the run's charter.
 
-    If `tapestry peer --trainer` has started this script, the node runs already. The peer's own settings then count, and
-    all arguments are ignored. Of several ranks, the first one starts the node, and its arguments count.
+    If `tapestry peer --trainer` has started this script, the node is already running with that command's settings, so
+    all arguments are ignored. With several ranks, rank 0 starts the node, and only its arguments are used.
 
     Args:
         invite: as `tapestry bootstrap` prints it. If the run needs a passport and this peer has none, the call logs
@@ -79,18 +79,18 @@ def join(
         policy: policy file that labels the data this loop trains on; `policy.toml` beside the charter if there is one.
             Without either the data of an open run counts as open, with a warning; a members' run is refused.
         identity: key file; made in the state folder if left out.
-        passport: passport file; needed unless the run is open or `invite` is given.
+        passport: passport file; needed unless the run admits volunteers or `invite` is given.
         jurisdiction: a country's name or ISO 3166 code, for a volunteer in an open run.
         state: state folder; if left out, that of `tapestry join INVITE`, or else `$XDG_STATE_HOME/tapestry/default`.
         listen: multiaddrs to listen on.
-        run_id: the run to insist on.
+        run_id: the expected run id. Any other run is refused.
         max_rounds: stop when the Shared Base has reached this round.
-        memory_gb: the most memory for the node's vectors; half of what is free if left out. The rest lie in files.
+        memory_gb: the memory limit for the node's vectors, by default half of what is free. The rest go to disk.
 
     Raises:
         UsageError: nothing to join through, a damaged invite, or a file that does not exist.
-        UnlabelledDataError: a members' run, and nothing says what the data may be used for.
-        PolicyError: the policy demands a trainer that is isolated.
+        UnlabelledDataError: the run is not open and no policy was found, or the policy lists no data sets.
+        PolicyError: the policy is invalid, or demands a sandbox, which needs `tapestry peer --trainer`.
         NetworkError: the node could not come up; the message is its cause.
     """
     ranks = ranks_here()

@@ -91,20 +91,20 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """Whether the node wants the update after the current step."""
         self._pace = StepPace(training, ranks)
         self.least_tokens: int | None = None
-        """Tokens of the smallest step the loop can make, if it fits its last one into `tokens_left`."""
+        """Set this to the tokens of your smallest step if your loop shortens its last step to `tokens_left`."""
         self.receipt: Callable[[int], Receipt] | None = None
-        """Makes the receipt for an update of so many steps, in a loop under differential privacy."""
+        """Under differential privacy, a function that returns the privacy accounting for an update's step count."""
         self.score_with: Callable[[nn.Module], float] | None = None
-        """The model's loss on held-out data, for runs in which members vote on new bases; None to give no verdict."""
+        """A function that returns the model's held-out loss, for votes on new bases. With None, the peer abstains."""
         self.score_pieces_with: Callable[[nn.Module], Sequence[float]] | None = None
-        """Used instead of `score_with`: losses of pieces of that data, which tell how sure a difference is.
+        """Replaces `score_with`, and returns a loss for each piece of the data so that votes can allow for noise.
 
-        Without any piece the peer gives no verdict.
+        If it returns no losses, the peer abstains.
         """
         self.before_update: Callable[[], None] | None = None
         """Called before an update leaves. Save the data loader's position here, so that no restart repeats it."""
         self.handed_over: Callable[[], None] | None = None
-        """Called when an update is handed over, before the wait for the next base: the inner optimizer rests then."""
+        """Called after an update is handed over and before any wait for the next base, between two inner steps."""
         self.at_final_base: Callable[[], None] = lambda: None
         """Called with the run's final model as the base, while the last record waits for its score."""
         self.is_finished = False
@@ -116,7 +116,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.inner_lr = training.inner_lr
         """The peak rate, by the rules in force. An adaptive outer schedule raises it in a large swarm."""
         self.outer_step: OuterStep | None = None
-        """The last one on record under an adaptive schedule. Weight decay and momentum follow it."""
+        """The settings of the last adaptive outer step, which adjust the inner weight decay and momentum."""
         self.is_interrupted = False
         """Whether a person has asked the loop to end."""
         # An inner optimizer without any setting is a stand-in: the real one has stepped before `step` is called.
@@ -168,7 +168,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def of_base(self, look: Callable[[nn.Module], T]) -> T | None:
         """Calls `look` with the newest Shared Base in the model, without the steps on top of it.
 
-        In a run with fragments, only one base of each pass over them is looked at: the others give None.
+        In a run with fragments, this happens for only one round of each pass over them. Other rounds return None.
         """
         count, scored_round = self._fragments.count, self._scored_round
         if self._round > scored_round and (self._round - 1) // count == (scored_round - 1) // count:
@@ -188,7 +188,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         Every rank reports its own tokens, and the first one's loss is shown.
 
         Args:
-            loss: a number, or a tensor with one: a device is waited for only when the loss is shown.
+            loss: a number or a scalar tensor. A tensor synchronises with its device only when the loss is shown.
         """
         self._pace.report(tokens, loss)
 
@@ -198,7 +198,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         Raises:
             ModelError: something else has changed the weights since the optimizer was made.
             NetworkError: the node process has ended.
-            KeyboardInterrupt: a person has ended the run with Ctrl+C, and the loop goes on all the same.
+            KeyboardInterrupt: Ctrl+C has stopped this peer, but the loop has ignored `is_finished`.
         """
         if self.is_finished and self.is_interrupted:
             raise KeyboardInterrupt
@@ -214,7 +214,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         return loss
 
     def count_step(self) -> None:
-        """The rest of `step`, for a loop that steps the inner optimizer itself and loads no weights of its own.
+        """Call this instead of `step` if your loop steps the inner optimizer itself. It does not check the weights.
 
         Raises:
             NetworkError: the node process has ended.
@@ -231,9 +231,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._hand_over_if_due()
 
     def idle(self, seconds: float) -> bool:
-        """Follows the node for at most so long, in a loop that cannot step at present. Returns False at the run's end.
+        """Waits up to `seconds` for the node while your loop cannot train. Returns False once the node has stopped.
 
-        Steps that were made before go into an update when it is due. Without any, rounds go on as without a slow peer.
+        Earlier steps are still handed over when an update is due. If there are none, rounds go on without this peer.
 
         Raises:
             NetworkError: the node process has ended.

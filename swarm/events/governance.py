@@ -4,7 +4,7 @@ from swarm.events.base import Event
 
 
 class DocumentTaken(Event, frozen=True, kw_only=True):
-    """A valid amendment or revocation that is new here. It counts from the next group on, or from its round."""
+    """This peer has received a new, valid amendment or revocation. `RulesInForce` follows when it takes effect."""
 
     kind: str
     """`amendment` or `revocation`."""
@@ -22,7 +22,7 @@ class DocumentRefused(Event, frozen=True, kw_only=True):
 
 
 class MembersEquivocated(Event, frozen=True, kw_only=True):
-    """A second valid amendment of one epoch: members that signed both contradict themselves. The first one stands."""
+    """Members have signed two different amendments with the same number (`epoch`). This peer keeps the first."""
 
     epoch: int
     signers: tuple[str, ...]
@@ -36,6 +36,7 @@ class RulesInForce(Event, frozen=True, kw_only=True):
     round: int
     """The first round that they govern here."""
     epoch: int
+    """The number of amendments in force."""
     revocations: int
 
 
@@ -48,7 +49,7 @@ class RunFinishing(Event, frozen=True, kw_only=True):
 
 
 class RunEnded(Event, frozen=True, kw_only=True):
-    """This peer ends because the run has."""
+    """This peer is stopping because the run has ended."""
 
     round: int
     is_final: bool
@@ -62,7 +63,8 @@ class MembersAwaited(Event, frozen=True, kw_only=True):
     absent: tuple[str, ...]
     """Members without a running peer."""
     invited: tuple[str, ...]
+    """A sentence on each open invitation."""
     proposals: tuple[str, ...]
-    """A sentence on each open invitation, and on each open proposal."""
+    """A sentence on each open proposal."""
     pauses: bool
     """Whether too few members are there for a secure sum."""

@@ -8,12 +8,14 @@ from swarm.events.base import Event
 
 
 class NodeStarted(Event, frozen=True, kw_only=True):
+    """The node has started. `electors` and `witnesses` count the charter's voters of round 1."""
+
     peer: str
     run_id: str
     region: str
     member: str
     address: str
-    """For other peers' `--join`."""
+    """The address that other peers can pass to `--join`."""
     min_contributors: int
     electors: int
     witnesses: int
@@ -40,9 +42,9 @@ class Reachable(Event, frozen=True, kw_only=True):
     host: str
     """This peer's host as others see it; empty while unknown."""
     relays: tuple[str, ...]
-    """Relays that join streams to this peer, if it cannot be dialled."""
+    """The peers that relay connections to this one, if it cannot be dialled."""
     asked: int
-    """Peers that tried."""
+    """The number of peers that tried to dial this one."""
     port: int = 0
     """The TCP port that this peer listens on."""
     proxy: str = ""
@@ -79,7 +81,7 @@ class ShardReady(Event, frozen=True, kw_only=True):
 
 
 class TextSupply(Event, frozen=True, kw_only=True):
-    """The trainer has read its shards of a corpus and repeats them; or, without a cause, fresh ones come again."""
+    """The trainer is repeating its shards of a corpus. If `cause` is empty, new shards are arriving again."""
 
     corpus: str
     cause: str
@@ -95,9 +97,10 @@ class StateProgress(Event, frozen=True, kw_only=True):
     pieces_total: int
     bytes_total: int
     bytes_received: int
-    """Of this download: without pieces kept from an earlier one, with pieces that came twice."""
+    """Bytes received in this download, including duplicates but not the pieces kept from an earlier download."""
     bytes_per_s: float
     donors: int
+    """The number of peers that are supplying pieces."""
 
 
 class CaughtUp(Event, frozen=True, kw_only=True):
@@ -112,20 +115,20 @@ class ClockWrong(Event, frozen=True, kw_only=True):
     """This machine's clock differs from those of other peers."""
 
     ahead_s: float
-    """Ahead of the median of their clocks; negative: behind."""
+    """Seconds by which this clock is ahead of the median of theirs. It is negative if this clock is behind."""
     peers: int
     """Peers that were asked and answered."""
 
 
 class CheckpointSaved(Event, frozen=True, kw_only=True):
-    """A checkpoint was written, beside the inner steps. A restart begins from it."""
+    """A checkpoint was written in the background. The peer resumes from it after a restart."""
 
     round: int
     seconds: float
 
 
 class CheckpointFailed(Event, frozen=True, kw_only=True):
-    """The disk refused a checkpoint. Rounds go on as long as it takes votes and results."""
+    """A checkpoint could not be written. Rounds continue as long as votes and results can still be saved."""
 
     round: int
     reason: str
@@ -134,7 +137,7 @@ class CheckpointFailed(Event, frozen=True, kw_only=True):
 
 
 class CheckpointBudget(Event, frozen=True, kw_only=True):
-    """An auxiliary peer's room for older checkpoints, at its start."""
+    """At its start, an auxiliary peer has `bytes` of disk space for older checkpoints of `checkpoint_bytes` each."""
 
     bytes: int
     checkpoint_bytes: int
@@ -142,7 +145,7 @@ class CheckpointBudget(Event, frozen=True, kw_only=True):
     hours: int
     """Hourly checkpoints reach at least this far back."""
     days: int
-    """Daily ones likewise."""
+    """Daily checkpoints reach at least this far back."""
 
 
 class CheckpointsGivenUp(Event, frozen=True, kw_only=True):
@@ -154,15 +157,15 @@ class CheckpointsGivenUp(Event, frozen=True, kw_only=True):
 
 
 class IslandBegan(Event, frozen=True, kw_only=True):
-    """Too few electors answer this peer to commit anything: it is cut off, or they are gone."""
+    """Too few voters answer to commit a round, because either they or this peer have lost their connection."""
 
     round: int
     present: float
-    """Voices that answer: members', not peers'."""
+    """The votes that are present. Each member has one vote, which is split evenly among its peers."""
     needed: float
-    """Half of all voices: a quorum needs more."""
+    """Half of all votes. A quorum needs more than this."""
     missing: tuple[str, ...]
-    """Electors that do not answer or cannot be dialled. Enough of them must come back."""
+    """The voting peers that do not answer or cannot be dialled. Enough of them must come back."""
     trains: bool
     """Whether the charter lets this peer train on locally meanwhile."""
 
@@ -176,13 +179,14 @@ class IslandEnded(Event, frozen=True, kw_only=True):
 
 
 class Restarted(Event, frozen=True, kw_only=True):
-    """A founders' restart is in force here: another electorate decides the open round."""
+    """The founders have restarted the run with new voters. `term` rises with each restart or rollback."""
 
     term: int
     round: int
     """The last round that counts."""
     voters: int
     is_elector: bool
+    """Whether this peer is one of the new voters."""
 
 
 class RolledBack(Event, frozen=True, kw_only=True):
@@ -191,12 +195,12 @@ class RolledBack(Event, frozen=True, kw_only=True):
     term: int
     round: int
     undone: int
-    """Later rounds that the founders knew of."""
+    """The number of later rounds that were discarded, as far as the founders knew of them."""
     founders: tuple[str, ...]
 
 
 class RestartRefused(Event, frozen=True, kw_only=True):
-    """A founders' restart that a peer before release 0.10 cannot follow. Later peers wait for its chain."""
+    """This peer could not follow a founders' restart. Only logs of releases before 0.10 contain this event."""
 
     term: int
     reason: str
@@ -217,12 +221,12 @@ class ChainSwitched(Event, frozen=True, kw_only=True):
 
 
 class ChainsApart(Event, frozen=True, kw_only=True):
-    """A better chain parted from this one many rounds ago. This peer goes over, and sets its own rounds aside."""
+    """A better chain forked from this peer's many rounds ago. The peer switches to it, and sets its rounds aside."""
 
     peer: str
     """A peer on the better chain."""
     rounds: int
-    """The least number of this peer's rounds since the two parted."""
+    """A lower bound on the number of rounds that this peer has committed since the fork."""
     reason: str
 
 
@@ -252,14 +256,14 @@ class SentTo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BytesOut(Event, frozen=True, kw_only=True):
-    """Ledger totals since the node started."""
+    """The bytes that this node has sent since it started, according to its ledger."""
 
     round: int
     by_kind: dict[str, int]
     peers: int
     """Peers with an entry in the DHT, this one included."""
     sent_to: tuple[SentTo, ...] = ()
-    """By recipient, the most bytes first. Bytes to the DHT are left out."""
+    """The 64 recipients that got the most bytes, in descending order. Bytes to the DHT are left out."""
     inside_bytes: int = 0
     """To peers of this peer's region."""
     across_bytes: int = 0
@@ -293,23 +297,23 @@ class FirstCounted(Event, frozen=True, kw_only=True):
     round_s: float
     """Until the commit that counted an update of this peer."""
     trainer_imports_s: float
-    """Seconds of the built-in trainer's imports, beside most of the above; 0 for a script of the user's own."""
+    """The built-in trainer's import time, which overlaps the other parts. It is 0 for your own script."""
 
 
 class Note(Event, frozen=True, kw_only=True, omit_defaults=True):
-    """A text for people. No decision depends on it."""
+    """A message for the user. Scripts should not depend on its wording."""
 
     text: str
     is_warning: bool = False
-    """Whether the peer cannot go on until somebody acts."""
+    """Whether the message needs the user's attention. The peer may still be training."""
     holds_up: Literal["", "peer", "trainer", "files"] = ""
-    """The wait whose cause this text gives: that of the peer, of its trainer, or for the files that it trains on."""
+    """If the message explains a delay, what is delayed: the peer, its trainer, or the files that it trains on."""
     done: float = 0.0
     """The finished share of the trainer's first step."""
 
 
 class HandOverBegan(Event, frozen=True, kw_only=True):
-    """This peer is stopping, and votes on until a record has replaced it."""
+    """This peer is stopping, but keeps voting for up to `limit_s` seconds until another peer has replaced it."""
 
     limit_s: float
 
@@ -321,12 +325,14 @@ class HandOverEnded(Event, frozen=True, kw_only=True):
 
 
 class LastSaveBegan(Event, frozen=True, kw_only=True):
-    """This peer has left, and still writes its checkpoint and its residual."""
+    """This peer has left the run, and takes up to `limit_s` seconds to save its checkpoint and error feedback."""
 
     limit_s: float
 
 
 class NodeStopped(Event, frozen=True, kw_only=True):
+    """The node has shut down. `round` is the last committed round that it holds."""
+
     round: int
     saved: str
-    """The saved state and its place, in words."""
+    """A description of what was saved, and where."""

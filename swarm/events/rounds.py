@@ -6,6 +6,8 @@ from swarm.events.base import Event
 
 
 class TrainerReady(Event, frozen=True, kw_only=True):
+    """The trainer has built its model and connected to the node. `detail` describes its sandbox in words."""
+
     isolation: str
     """The level of the trainer's sandbox (`swarm.sandbox.levels`)."""
     detail: str
@@ -16,6 +18,8 @@ UNKNOWN_LOSS = float("nan")
 
 
 class TrainingProgress(Event, frozen=True, kw_only=True, omit_defaults=True):
+    """The trainer's periodic report. `step` and `tokens` count from its last update."""
+
     round: int
     step: int
     loss: float = UNKNOWN_LOSS
@@ -24,6 +28,8 @@ class TrainingProgress(Event, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class UpdateReady(Event, frozen=True, kw_only=True, omit_defaults=True):
+    """The trainer has handed over its update for a round. `loss` is the last training loss that it reported."""
+
     round: int
     tokens: int
     loss: float = UNKNOWN_LOSS
@@ -31,7 +37,7 @@ class UpdateReady(Event, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class LossJumped(Event, frozen=True, kw_only=True):
-    """By the commit records, the base of `round` has a far higher held-out loss than that of `good_round`."""
+    """The recorded held-out loss of `round` is far higher than that of `good_round`."""
 
     round: int
     loss: float
@@ -40,7 +46,7 @@ class LossJumped(Event, frozen=True, kw_only=True):
 
 
 class LossStalled(Event, frozen=True, kw_only=True):
-    """By the commit records, the held-out loss has stood still or crept upward from `good_round` to `round`."""
+    """The recorded held-out loss has stayed flat or crept upward from `good_round` to `round`."""
 
     round: int
     loss: float
@@ -60,7 +66,7 @@ class FinalLoss(Event, frozen=True, kw_only=True):
 
 
 class LossRecovered(Event, frozen=True, kw_only=True):
-    """A jump or stall of the held-out loss is over: the run went back, or the loss has fallen."""
+    """A jump or stall of the held-out loss is over, because the run was rolled back or the loss has fallen."""
 
     round: int
 
@@ -99,11 +105,11 @@ class PrivacyBudgetSpent(Event, frozen=True, kw_only=True):
 
 
 class UpdateDenied(Event, frozen=True, kw_only=True):
-    """The gate denied this round's update, so it does not leave the peer."""
+    """The policy or the charter forbids this round's update, so it does not leave the peer."""
 
     round: int
     code: str
-    """One of `swarm.sovereignty.reasons`. A code never changes its meaning."""
+    """A reason code from the table "Policies and outgoing data". A code never changes its meaning."""
     reason: str
     policy: str = ""
     """Hex digest of the policy that denied it."""
@@ -142,7 +148,7 @@ class RoundPlanned(Event, frozen=True, kw_only=True):
 
 
 class TrainerSetUp(Event, frozen=True, kw_only=True):
-    """The device and settings of the built-in trainer. Comes again with smaller micro-batches or a lower rung."""
+    """The built-in trainer's device and settings. It is repeated if the micro-batch or the rung is lowered."""
 
     device: str
     """"cpu", or as torch calls the accelerator: "cuda" (ROCm as well), "mps" or "xpu"."""
@@ -159,7 +165,7 @@ class TrainerSetUp(Event, frozen=True, kw_only=True):
 
 
 class StepsSkipped(Event, frozen=True, kw_only=True):
-    """Inner steps were left out, since their loss or gradient was not finite. Reported ever more rarely."""
+    """Inner steps were skipped because their loss or gradient was not finite. Repeats are reported less often."""
 
     round: int
     steps: int
@@ -169,25 +175,30 @@ class StepsSkipped(Event, frozen=True, kw_only=True):
 
 
 class AttemptStarted(Event, frozen=True, kw_only=True):
+    """This peer has begun an attempt to commit a round. If it fails, another attempt follows."""
+
     round: int
     attempt: int
     leader: str
 
 
 class QuorumMissing(Event, frozen=True, kw_only=True):
-    """Too few electors answer. Nothing can be committed until more come back."""
+    """Too few voters answer, so nothing can be committed until more come back."""
 
     round: int
     present: float
-    """Voices: members', not peers'."""
+    """The votes that are present. Each member has one vote, which is split evenly among its peers."""
     needed: float
-    """Half of all voices: a quorum needs more."""
+    """Half of all votes. A quorum needs more than this."""
     electors: int
+    """The total number of votes, which can be lower than the number of voting peers."""
     missing: tuple[str, ...]
-    """Electors that are missing. Enough of them must come back."""
+    """The voting peers that do not answer. Enough of them must come back."""
 
 
 class RosterReady(Event, frozen=True, kw_only=True):
+    """The leader has fixed the list of peers in this attempt. Forming that group took `form_s` seconds."""
+
     round: int
     attempt: int
     leader: str
@@ -198,7 +209,7 @@ class RosterReady(Event, frozen=True, kw_only=True):
 
 
 class PeerLost(Event, frozen=True, kw_only=True):
-    """A peer stopped answering during a round; `role` is its role towards this peer."""
+    """A peer stopped answering during a round or a download. `role` is what it was to this peer, such as "donor"."""
 
     round: int
     peer: str
@@ -207,7 +218,7 @@ class PeerLost(Event, frozen=True, kw_only=True):
 
 
 class ChunkTakenOver(Event, frozen=True, kw_only=True):
-    """An owner failed, and one heir reduces `chunks` of its chunks. `chunk` is the first of them."""
+    """A peer has failed, and `owner` now averages `chunks` of its chunks, of which `chunk` is the first."""
 
     round: int
     chunk: int
@@ -216,6 +227,8 @@ class ChunkTakenOver(Event, frozen=True, kw_only=True):
 
 
 class Reduced(Event, frozen=True, kw_only=True):
+    """This peer has finished the all-reduce of an attempt in `reduce_s` seconds. The vote is still to come."""
+
     round: int
     attempt: int
     chunks: int
@@ -228,13 +241,15 @@ class SecureSumEnded(Event, frozen=True, kw_only=True):
     round: int
     attempt: int
     code: str
-    """One of `swarm.reduce.secure.phases.Code`. A code never changes its meaning."""
+    """A reason code from the table "Failed secure sums". A code never changes its meaning."""
     reason: str
     is_spent: bool
-    """Whether this peer had revealed its self-mask. Then its update is lost, and training starts over."""
+    """Whether this peer had revealed its self-mask. If so, it discards the update and trains on from the base."""
 
 
 class RoundCommitted(Event, frozen=True, kw_only=True):
+    """A quorum has committed the round, and this peer holds the new Shared Base."""
+
     round: int
     attempt: int
     peers: tuple[str, ...]
@@ -244,7 +259,7 @@ class RoundCommitted(Event, frozen=True, kw_only=True):
     """Peers that vote on the next round, witnesses included."""
     state_digest: str
     seconds: float
-    """From this peer's update to its new base."""
+    """The time from this peer's first attempt at the round until it had the new base."""
     crossed: Literal["", "members", "few", "single", "masked"] = ""
     """How the regions' sums crossed borders. "members": each sum held enough members. "few": some held only two.
     "single": some held one. "masked": members masked them together. Empty: no sum crossed."""
@@ -266,7 +281,7 @@ class RoundRejected(Event, frozen=True, kw_only=True):
     attempt: int
     peers: tuple[str, ...]
     accepting: float
-    """Voices: members', not peers'."""
+    """The votes in favour. Each member has one vote, which is split among those of its peers that voted."""
     rejecting: float
     silent: int
     """Members that gave no vote. The charter says how they are counted."""
@@ -275,13 +290,15 @@ class RoundRejected(Event, frozen=True, kw_only=True):
 
 
 class RoundAborted(Event, frozen=True, kw_only=True):
+    """An attempt has failed before this peer voted, so the round will be tried again."""
+
     round: int
     attempt: int
     reason: str
 
 
 class RoundInDoubt(Event, frozen=True, kw_only=True):
-    """This peer voted and holds no record yet. It keeps its inputs, takes no outer step, and asks others."""
+    """This peer has voted but does not know whether the round was committed, so it asks the other peers."""
 
     round: int
     attempt: int
@@ -312,7 +329,7 @@ class HardwareFault(Event, frozen=True, kw_only=True):
 
 
 class OwnerRefused(Event, frozen=True, kw_only=True):
-    """A peer has signed a mean that no honest owner makes. That peer may be this one."""
+    """A peer, possibly this one, has signed a mean that cannot be correct, so the mean was refused."""
 
     round: int
     peer: str
@@ -320,7 +337,7 @@ class OwnerRefused(Event, frozen=True, kw_only=True):
 
 
 class OwnerBarred(Event, frozen=True, kw_only=True):
-    """By the record of this round, a peer owns no chunks for so many rounds of updates, if another peer can."""
+    """A peer may not average any chunks for the next `rounds` rounds with updates, unless no other peer can."""
 
     round: int
     peer: str
@@ -328,17 +345,18 @@ class OwnerBarred(Event, frozen=True, kw_only=True):
 
 
 class Audited(Event, frozen=True, kw_only=True):
-    """This examiner has had some peers' updates of a round audited. A peer passes with a t statistic above 3."""
+    """At this peer's request, `auditor` has tested whether some updates came from the text that they claim."""
 
     round: int
     auditor: str
     t: dict[str, float]
+    """Each audited peer's t statistic. Above 3 suggests real training, but a verdict takes several audits."""
     seconds: float
-    """Of the auditor's device, by its own word."""
+    """The computing time that the auditor reports for the audit."""
 
 
 class AuditVerdict(Event, frozen=True, kw_only=True):
-    """By the record of this round, a peer has passed its audits, or has failed them."""
+    """This round's commit record states that a peer has passed or failed its audits."""
 
     round: int
     peer: str
@@ -346,7 +364,7 @@ class AuditVerdict(Event, frozen=True, kw_only=True):
 
 
 class TooSlow(Event, frozen=True, kw_only=True):
-    """An inner step takes this machine so long that it is too old for any round."""
+    """An inner step takes `step_s` seconds here, but a step that takes more than `limit_s` is too old to count."""
 
     round: int
     step_s: float

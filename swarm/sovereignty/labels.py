@@ -9,16 +9,16 @@ from enum import StrEnum
 
 
 class Label(StrEnum):
-    """Ordered by declaration: every label forbids at least as much as the labels before it."""
+    """Each label forbids at least as much as the labels before it."""
 
     OPEN = "open"
-    """May go anywhere."""
+    """The data and anything derived from it may go anywhere."""
     CONTROLLED = "controlled"
-    """Only aggregates cross a border."""
+    """A peer's update stays in its region, and only aggregates of several members may leave."""
     SOVEREIGN = "sovereign"
-    """Used inside its jurisdiction only; updates stay in the region, aggregates follow the charter's rule."""
+    """Like `controlled`, but only a peer in the jurisdiction of `residency` may use the data."""
     PRIVATE = "private"
-    """Nothing derived from it leaves, unless the policy names a privacy tier that allows it."""
+    """Like `sovereign`, but no update leaves the peer unless `privacy` is `dp` or `secagg`."""
 
     @property
     def tightness(self) -> int:

@@ -60,16 +60,17 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     licence: str
     """If the charter lists `data.licences`, training the Shared Base requires one of them."""
     language: str
+    """The language of the text, such as "de". Builds score held-out text separately for each language."""
     uses: tuple[Use, ...]
     """Permitted uses; every other use is refused."""
     privacy: Privacy = Privacy.LICENCE
     """The protection that is required before anything derived from the data may leave."""
     votes: bool = False
-    """For private evaluation data: whether votes on candidate bases, one bit each, may leave all the same."""
+    """Whether the peer may send accept or reject votes on candidate bases that it scored on this private data."""
     field: str = "text"
-    """The field that holds the text, in files of rows."""
+    """The field or column that holds the text, in formats with rows such as JSON lines or CSV."""
     encoding: str = ""
-    """Code page of its text, by a name that Python knows; empty for the default."""
+    """The text encoding, such as "cp1252". If it is empty, text must be UTF-8 or have a byte-order mark."""
     quoting: Quoting = "auto"
     """Whether quotation marks in its tables enclose cells ("csv"), or are text ("none")."""
     drop_duplicates: bool = False
@@ -77,18 +78,18 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class DpRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The `[dp]` table: how training on data with `privacy = "dp"` is done, and when it ends."""
+    """The settings of DP-SGD for data sets with `privacy = "dp"`."""
 
     epsilon: float
-    """The budget over all rounds; training stops before it would be passed."""
+    """The privacy budget over all rounds. Training stops before it would be exceeded."""
     noise_multiplier: float
     """Standard deviation of the noise on a sum of clipped gradients, in units of `max_grad_norm`."""
     max_grad_norm: float
     """L2 norm that the gradient of one unit is clipped to."""
     unit: Unit = "sequence"
-    """One record: the unit whose presence the guarantee hides."""
+    """What counts as one record. The privacy guarantee hides whether any single record was in the data."""
     batch_size: int = 0
-    """Records that a step draws on average; 0: as many as the charter's batch has sequences."""
+    """The average number of records that a step samples. 0 uses the charter's `training.batch_size`."""
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -7,18 +7,18 @@ from enum import StrEnum
 
 
 class Use(StrEnum):
-    """A purpose. A data set names every one it may serve; all others are refused."""
+    """A data set lists every purpose that it may serve, and all others are refused."""
 
     SHARED_BASE = "shared-base"
-    """Inner steps whose updates go into rounds."""
+    """Training the run's shared model, so that updates from the data go to other peers."""
     SOVEREIGN_BUILD = "sovereign-build"
-    """A member's own pipeline, whose results stay with it."""
+    """Fine-tuning with `tapestry build`, whose results stay with the member."""
     EVALUATION = "evaluation"
     """Scoring a model, such as the votes on a candidate base."""
 
 
 class Privacy(StrEnum):
-    """Protections for everything derived from the data that leaves. Ordered by tier, 1 to 4."""
+    """The protection that a data set requires for anything derived from it that leaves the peer."""
 
     LICENCE = "licence"
     """Tier 1: licence gates and audit; nothing beyond what every peer does."""

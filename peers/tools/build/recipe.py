@@ -53,6 +53,7 @@ class Asked:
 
 class _StageTable(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     stage: StageName
+    """Continued pre-training (`cpt`), supervised fine-tuning (`sft`) or direct preference optimisation (`dpo`)."""
     data: tuple[str, ...]
     method: Method = "lora"
 

@@ -69,10 +69,11 @@ class Settings(_Part, frozen=True, kw_only=True):
     sequence_length: int = 256
     """Tokens of a sequence; longer examples are cut."""
     learning_rate: float = 5e-4
+    """The peak learning rate, which decays linearly to zero after `warmup_steps`."""
     weight_decay: float = 0.0
     warmup_steps: int = 0
     checkpoint_steps: int = 50
-    """Steps between two checkpoints: a crash costs at most so many steps."""
+    """Steps between two checkpoints, which is the most work that a crash can lose."""
     seed: int = 0
     lora_rank: int = 16
     lora_alpha: int = 32
@@ -81,11 +82,11 @@ class Settings(_Part, frozen=True, kw_only=True):
 
 
 class Canaries(_Part, frozen=True, kw_only=True):
-    """The test for memorisation: random secrets are put among the data, then ranked among others like them."""
+    """To test for memorisation, `count` random secrets are planted in the data and later ranked by likelihood."""
 
     count: int = 2
     insertions: int = 1
-    """How often each secret stands in the data."""
+    """How often each secret occurs in the data."""
     alternatives: int = 1023
     """Random secrets that a canary is ranked with. The highest measurable exposure is log2(alternatives + 1) bits."""
 
@@ -139,28 +140,30 @@ class Evaluation(_Part, frozen=True, kw_only=True):
 
 
 class TaskLimits(_Part, frozen=True, kw_only=True):
-    """A task of the gate: the way it is asked, and the limits of one metric."""
+    """An evaluation task. A stage is refused if its score is below `at_least` or above `at_most`."""
 
     task: str
-    """A YAML file of lm-evaluation-harness, or a file of questions. On record, the path is absolute."""
+    """A YAML file of lm-evaluation-harness, or a file of questions. The path is relative to the recipe."""
     metric: str = ""
-    """Empty: the task's first."""
+    """The metric to which the limits apply. If it is empty, the task's first metric is used."""
     at_least: float | None = None
     at_most: float | None = None
     max_worsening: float | None = None
     """The most by which the metric may be worse than the Shared Base's."""
     limit: int | None = None
-    """The most examples that are asked."""
+    """The maximum number of examples to evaluate."""
     num_fewshot: int | None = None
     chat: bool = False
+    """Whether questions are asked through the model's chat template."""
 
 
 class Limits(_Part, frozen=True, kw_only=True):
-    """The gate's limits. A missing result blocks whatever the limits are."""
+    """The checks that a stage must pass to be accepted. A check without a result counts as failed."""
 
     retention_factor: float = 1.25
-    """Limit in languages that the build does not train on: so many times the Shared Base's bits per byte."""
+    """In languages that the build does not train on, the loss may be at most this multiple of the Shared Base's."""
     max_exposure_bits: float = 9.0
+    """The limit on any canary's exposure, log2(alternatives + 1) - log2(rank), which measures memorisation."""
     tasks: tuple[TaskLimits, ...] = ()
 
 
