@@ -103,7 +103,7 @@ class RunOptions:
     mode: Annotated[
         Literal["diloco", "gradient"], _inner("MODE", "Average pseudo-gradients (diloco) or gradients (gradient).")
     ] = "diloco"
-    inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps a round.", min=1)] = None
+    inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps until a weight is averaged.", min=1)] = None
     target_tokens: Annotated[int, _inner("N", "End rounds by tokens.", min=0)] = 0
     round_seconds: Annotated[float | None, _inner("S", "Rounds are due after S seconds.", min=0)] = None
     batch_size: Annotated[int | None, _inner("N", "Sequences per inner step.", min=1)] = None
@@ -131,7 +131,7 @@ class RunOptions:
     ] = "carry"
     weights: Annotated[
         Literal["uniform", "tokens"] | None,
-        _rounds("RULE", "What a peer's share in a round follows: uniform or tokens."),
+        _rounds("RULE", "Weights of updates: uniform, or tokens, which unmasked timed rounds take if left out."),
     ] = None
     codec: Annotated[
         Codec | None,

@@ -31,7 +31,7 @@ def finish(
     rounds: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=1, max=_MOST_ROUNDS, help="Rounds of decay; a tenth of those so far if left out."
+            metavar="N", min=1, max=_MOST_ROUNDS, help="Rounds of decay; by default about a tenth of those so far."
         ),
     ] = None,
     now: Annotated[bool, typer.Option("--now", help="End with the next round, without a decay.")] = False,
