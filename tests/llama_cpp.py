@@ -6,11 +6,11 @@ The programs come from PATH. Otherwise micromamba installs conda-forge's CPU bui
 import fcntl
 import json
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import httpx2
@@ -37,18 +37,16 @@ def chat(gguf: Path, message: str, count: int) -> tuple[list[int], str]:
     """The prompt's tokens in the file's chat template, and the answer of at most `count` tokens, from llama-server."""
     program = shutil.which("llama-server") or _installed() / "llama-server"
     with tempfile.TemporaryDirectory() as folder:
-        socket = f"{folder}/llama.sock"
-        words = [program, "--model", gguf, "--host", socket, *_EXACT]
+        path = f"{folder}/llama.sock"
+        words = [program, "--model", gguf, "--host", path, *_EXACT]
         with (
             subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server,
-            httpx2.Client(
-                transport=httpx2.HTTPTransport(uds=socket), base_url="http://localhost", timeout=60
-            ) as client,
+            httpx2.Client(transport=httpx2.HTTPTransport(uds=path), base_url="http://localhost", timeout=60) as client,
         ):
             try:
                 while server.poll() is None:
-                    with suppress(httpx2.ConnectError):
-                        if client.get("/health").is_success:
+                    with socket.socket(socket.AF_UNIX) as probe:  # httpx leaves its socket open if it cannot connect
+                        if probe.connect_ex(path) == 0 and client.get("/health").is_success:
                             break
                     time.sleep(0.05)
                 asked = {"messages": [{"role": "user", "content": message}], "max_tokens": count}
