@@ -144,11 +144,13 @@ class _Enrolment:
         """Writes the rules behind a summary. Returns the command that shows them."""
         path = self._options.folder / _SHOWN_NAME
         files.write(path, charter)
-        line, folder = f"tapestry charter show {shell_word(path)}", path.with_suffix("")
+        folder = path.with_suffix("")
         for data in documents:
             folder.mkdir(exist_ok=True)
             write_document(folder / f"{digest_of(data)}.json", data, CharterError)
-        return f"{line} --documents {shell_word(folder)}" if documents else line
+        if documents:
+            return f"tapestry charter show {shell_word(path)} --documents {shell_word(folder)}"
+        return f"tapestry charter show {shell_word(path)}"
 
     def _check_usable(self, charter: Charter, bound: Restrictions) -> None:
         """After the last signature, the others could no longer go on without a member that cannot train."""

@@ -51,9 +51,8 @@ class ModelCheck:
         if self._folder is None:
             return re.compile(r"\A(?!)"), "", ""
         words, end = read_vocabulary(self._folder)
-        added = {
-            token: each.content for token, each in words.tokenizer.get_added_tokens_decoder().items() if each.special
-        }
+        known = words.tokenizer.get_added_tokens_decoder()
+        added = {token: each.content for token, each in known.items() if each.special or token == end}
         strings = [text for token, text in added.items() if token != words.unknown and text.strip()]
         return pattern_of(strings), "" if words.bos is None else added.get(words.bos, ""), added.get(end, "")
 

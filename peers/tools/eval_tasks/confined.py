@@ -98,7 +98,7 @@ def _failure(task: str, error: Exception, *, is_private: bool) -> DataError:
         return DataError(f"{task} needs another package: {first_line(error)}")
     frames = [each for each in traceback.extract_tb(error.__traceback__) if "lm_eval" in Path(each.filename).parts]
     if isinstance(error, AssertionError) and frames and "<= self.max_length" in (frames[-1].line or ""):
-        remedy = "shorten it, or raise the --sequence-length of `eval` if the model allows more"
+        remedy = "shorten it, or raise `tapestry eval --sequence-length` if the model allows more"
         return DataError(f"{task} has a choice or an answer that is longer than the context: {remedy}")
     if isinstance(error, TypeError) and "NoneType" in str(error):
         return DataError(f"{task} lacks a value ({first_line(error)}): look for an empty cell, a null or a missing key")
