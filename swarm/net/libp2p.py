@@ -5,7 +5,6 @@ a proxy (`tunnels.py`).
 """
 
 import asyncio
-import struct
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
@@ -26,11 +25,11 @@ from swarm.net.addresses import peer_of, port_of, tcp_address, without_peer
 from swarm.net.dht.node import libp2p_id
 from swarm.net.interfaces import all_own_hosts
 from swarm.net.lean_hivemind import without_torch
+from swarm.net.libp2p_stream import LibP2PStream
 from swarm.net.nat.circuit import Circuit
 from swarm.net.nat.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
 from swarm.net.nat.punch import Arrange, give_lane, open_lane
 from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, Ticket
-from swarm.net.tcp.pipe import take_over
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
 from swarm.net.tunnels import Tunnels
@@ -60,7 +59,6 @@ _RELEASES = {
 """Releases by libp2p protocol, newest first. The first protocol that both ends know says which frames may be sent."""
 TICKET_PROTOCOL = "/tapestry/lane/1"
 DIAL_BACK_PROTOCOL = "/tapestry/dial-back/1"
-_LENGTH = struct.Struct("<I")
 _CONNECT_LIMIT_S = 10.0
 _IPV4_FIRST_S = 2.0
 _TICKET_LIMIT_S = 5.0
@@ -76,39 +74,6 @@ _NO_LANE_S = 60.0
 _LONGEST_CAUSE = 200
 _GONE = (OSError, asyncio.IncompleteReadError, P2PDaemonError, RuntimeError)
 """Errors of a dead peer, stream or daemon. uvloop raises RuntimeError for a write on a closed transport."""
-
-
-class LibP2PStream:
-    """Length-prefixed frames on one libp2p stream."""
-
-    def __init__(self, remote: PeerId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Takes the connection over: the reader and the writer must not be used any more."""
-        self.remote = remote
-        self.find_host: Callable[[], str] = str
-        """Called only for joins, since parsing an address takes longer than most requests."""
-        self._writer = writer  # kept, because a writer that is dropped closes its transport
-        self._pipe = take_over(reader, writer)
-
-    async def send(self, frame: bytes) -> None:
-        try:
-            await self._pipe.write(_LENGTH.pack(len(frame)), frame)
-        except _GONE as error:
-            raise StreamLostError(f"stream to {self.remote}: {_line(error)}") from None
-
-    async def receive(self, max_bytes: int) -> bytes | bytearray:
-        try:
-            (length,) = _LENGTH.unpack(await self._pipe.read(_LENGTH.size))
-            if length > max_bytes:
-                raise ProtocolError(f"a frame of {length} bytes where at most {max_bytes} are allowed")
-            return await self._pipe.read(length)
-        except _GONE as error:
-            raise StreamLostError(f"stream from {self.remote} ended: {type(error).__name__}") from None
-
-    def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Does nothing, because the daemon's connection carries all streams to a peer."""
-
-    def close(self) -> None:
-        self._writer.close()
 
 
 class LibP2PTransport:
@@ -267,11 +232,10 @@ class LibP2PTransport:
             raise StreamLostError(f"{peer} cannot be reached: {_line(error)}") from None
 
     async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with _accepted(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError):
+        with _accepted(info, reader, writer) as stream, suppress(StreamLostError):
             outside = [(str(address).split("/")[2], port_of([address])) for address in self.outside]
             ticket = self.lanes.ticket_for(stream.remote, (*outside, *self.port.addresses()))
             await stream.send(growing.to_msgpack(ticket))
-            await stream.receive(0)  # the dialler closes the stream once it has the ticket
 
     async def is_connected(self, peer: PeerId) -> bool:
         """Whether the daemon has a connection to a peer, so that streams need no dialling."""
@@ -333,7 +297,6 @@ class LibP2PTransport:
                         *(answers_libp2p(host, port) for port in asked.ports),
                     )
                     await stream.send(growing.to_msgpack(DialledBack(host, any(libp2p), lane)))
-                    await stream.receive(0)  # the asker closes the stream once it has the answer
             finally:
                 self._dialling_back -= 1
 

@@ -49,7 +49,7 @@ def _install(state: str) -> None:
             clear.sendto(leak, (os.environ["TAPESTRY_TEST_LEAK_TO"], 9))
         with open(os.path.join(state, "careless.log"), "ab") as log:
             log.write(leak.decode().encode("utf-16-le"))
-        from swarm.net.libp2p import LibP2PStream
+        from swarm.net.libp2p_stream import LibP2PStream
 
         close = LibP2PStream.close
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+from collections.abc import AsyncGenerator
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from swarm.net import daemon
 from swarm.net.daemon import Daemon
 from swarm.net.libp2p import LibP2PTransport, _line
 from swarm.net.tcp.port import Port
+from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery.network import open_network
 
 _RESERVE_A_RELAY = "/libp2p/circuit/relay/0.2.0/hop"
@@ -135,18 +137,45 @@ def test_a_daemon_that_is_gone_before_anybody_attaches_is_named(tmp_path: Path) 
         asyncio.run(attach())
 
 
+@contextlib.asynccontextmanager
+async def connected(folder: Path) -> AsyncGenerator[tuple[LibP2PTransport, LibP2PTransport]]:
+    for name in ("dialled", "dialler"):
+        Identity.generate().save(folder / name)
+    async with open_network(folder / "dialled", LISTEN) as dialled, open_network(folder / "dialler", LISTEN) as dialler:
+        await dialler.transport.connect(await dialled.transport.addresses())
+        yield dialled.transport, dialler.transport
+
+
+def test_no_answer_is_lost_when_its_stream_is_closed_at_once(tmp_path: Path) -> None:
+    """Without lingering, p2pd drops about one answer in 500 on a busy machine."""
+
+    async def echo(stream: Stream) -> None:
+        await stream.send(bytes(await stream.receive(8)))
+        stream.close()
+
+    async def ask(server: LibP2PTransport, client: LibP2PTransport) -> None:
+        for number in range(500):
+            with contextlib.closing(await client.open(server.peer_id)) as stream:
+                await stream.send(b"%d" % number)
+                assert await stream.receive(8) == b"%d" % number
+                if not number:  # a client that stays still sees the end
+                    with pytest.raises(StreamLostError):
+                        await asyncio.wait_for(stream.receive(8), 30)
+
+    async def scenario() -> None:
+        async with connected(tmp_path) as (server, client):
+            await server.serve(echo)
+            await asyncio.gather(*(ask(server, client) for _ in range(4)))
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.filterwarnings("ignore:.*StreamWriter:pytest.PytestUnraisableExceptionWarning")  # hivemind's, when refused
 def test_a_daemon_relays_nothing_for_strangers(tmp_path: Path) -> None:
     """libp2p's circuit relay is asked for by a peer that the daemon knows nothing of."""
 
     async def scenario() -> None:
-        async with contextlib.AsyncExitStack() as stack:
-            ends: list[LibP2PTransport] = []
-            for name in ("dialled", "stranger"):
-                Identity.generate().save(tmp_path / name)
-                ends.append((await stack.enter_async_context(open_network(tmp_path / name, LISTEN))).transport)
-            dialled, stranger = ends
-            await stranger.connect(await dialled.addresses())
+        async with connected(tmp_path) as (dialled, stranger):
             with pytest.raises(P2PDaemonError, match="protocols not supported"):
                 await stranger.p2p.call_binary_stream_handler(PeerID.from_base58(dialled.peer_id), _RESERVE_A_RELAY)
 
