@@ -103,7 +103,7 @@ class RunOptions:
     mode: Annotated[
         Literal["diloco", "gradient"], _inner("MODE", "Average pseudo-gradients (diloco) or gradients (gradient).")
     ] = "diloco"
-    inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps until a weight is averaged.", min=1)] = None
+    inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps between averages.", min=1)] = None
     target_tokens: Annotated[int, _inner("N", "End rounds by tokens.", min=0)] = 0
     round_seconds: Annotated[float | None, _inner("S", "Rounds are due after S seconds.", min=0)] = None
     batch_size: Annotated[int | None, _inner("N", "Sequences per inner step.", min=1)] = None
@@ -131,11 +131,11 @@ class RunOptions:
     ] = "carry"
     weights: Annotated[
         Literal["uniform", "tokens"] | None,
-        _rounds("RULE", "Weights of updates: uniform, or tokens, which unmasked timed rounds take if left out."),
+        _rounds("RULE", "uniform or tokens; unmasked timed rounds prefer tokens."),
     ] = None
     codec: Annotated[
         Codec | None,
-        _rounds("CODEC", f"{', '.join(get_args(Codec))}: of pseudo-gradients; as links need, if left out."),
+        _rounds("CODEC", f"{', '.join(get_args(Codec))}: of updates; slow links lower the default."),
     ] = None
     result_codec: Annotated[Codec | None, _rounds("CODEC", "Of means; follows --codec.")] = None
     levels: Annotated[
