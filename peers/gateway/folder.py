@@ -34,6 +34,8 @@ SILENT_AFTER_S, _SILENT_AFTER_PAUSES = 1.0, 3
 """Half of a round's shortest deadline, so that the peer can still take its seat; more where heartbeats come slowly."""
 LATE_FILES_S = 120.0
 SLOW_AFTER_S = 120.0
+LONGEST_STEP_S = 600.0
+"""The default timeout of NCCL's collectives."""
 RIVAL_BEATS = 3
 """Of two jobs, the older one stays if it beats so often, and goes if it hangs while the newer one does."""
 MAX_JOBS = 1024
@@ -67,7 +69,9 @@ class Job:
     """Of the last order."""
     is_refused: bool = False
     is_stuck: bool = False
-    """Whether an answer is overdue. The heartbeat goes on while a collective hangs."""
+    """Whether an answer or a step is overdue. The heartbeat goes on while a collective hangs."""
+    active_s: float = field(default_factory=process_s)
+    """The time of its last order, answer or step."""
 
     @property
     def patience_s(self) -> float:
@@ -87,7 +91,7 @@ class Job:
     def order(self, verb: str, **fields: object) -> None:
         """Raises OSError."""
         write_json(self.path / f"{self.number + 1}.json", {"verb": verb, **fields})
-        self.number += 1
+        self.number, self.active_s = self.number + 1, process_s()
 
     def tidy(self, before: int) -> None:
         """Removes the files of earlier orders."""
@@ -198,9 +202,15 @@ class Folder:
             if not job.is_stuck:
                 self._warn(f"job {job.path.name} is alive, but has not answered `{verb}` yet. If it hangs, restart it")
             job.is_stuck = True
-        job.is_stuck = False
+        job.is_stuck, job.active_s = False, process_s()
         job.tidy(job.number)  # the last order stays, for `resume`
         return answer
+
+    def expect_steps(self, job: Job) -> None:
+        """Notices a job that hangs while it should train, when no order waits for an answer."""
+        was_stuck, job.is_stuck = job.is_stuck, process_s() - job.active_s > LONGEST_STEP_S
+        if job.is_stuck and not was_stuck:
+            self._warn(f"job {job.path.name} is alive, but its next step is overdue. If it hangs, restart it")
 
     def await_files(self, sizes: Mapping[Path, int]) -> None:
         """Raises HandOverError if they do not appear, and like `look`."""
@@ -237,5 +247,7 @@ def _has_beaten(job: Job, run_id: str) -> bool:
     if status.run != run_id:  # a job outlives its gateway, and its text may not be for this run
         raise RefusedError("it was started for another run: start it again if its text is meant for this one")
     job.pauses_s.append(job.silent_s)
+    if status.steps != job.status.steps:
+        job.active_s = process_s()
     job.status, job.beat_s, job.silent_s = status, process_s(), 0.0
     return before >= 0

@@ -139,6 +139,8 @@ class Gateway:
         elif self._may_train:
             if weights.rates_left < min(RATES_AHEAD // 2, self._steps_left(made)):
                 self._give_rates(weights)
+            if weights.rates_left > 0:
+                self.folder.expect_steps(weights.job)
             if made.steps and self._may_report():
                 self._send(messages.Progress(self._base.round, made.steps, made.loss, made.tokens, self._pace(made)))
 

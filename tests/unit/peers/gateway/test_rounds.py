@@ -285,6 +285,19 @@ def test_a_job_that_hangs_is_replaced(
     job.may_step.set()
 
 
+def test_a_job_that_hangs_while_no_order_waits_is_replaced(
+    monkeypatch: pytest.MonkeyPatch, site: Site, job: Counting, tmp_path: Path
+) -> None:
+    job.may_step.clear()
+    site.begin()
+    wait_for("a step", lambda: len(job.rates) == 3)
+    monkeypatch.setattr(folder, "LONGEST_STEP_S", 1.0)
+    assert "step is overdue" in site.hear(Warned).text and site.hear(Idle).is_idle
+    with Counting().on(tmp_path):
+        assert set(site.update()) == {2}
+    job.may_step.set()
+
+
 @pytest.mark.parametrize("stops", [False, True])
 def test_a_long_load_outlasts_a_round_but_not_a_stop(site: Site, tmp_path: Path, stops: bool) -> None:
     job, asked, may_end = Counting(), threading.Event(), threading.Event()
