@@ -9,7 +9,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.governing import CharterOption, DocumentsOption, document_in, governed
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, say, show
 from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
 from swarm.charter.admission import Reason, Refused
@@ -78,6 +78,8 @@ def revoke(
     write_document(file, epochs.encode(signed), CharterError)
     valid = len(revocation_signers(signed, rules.voters))
     needed = 1 if revocation.key == signer.peer_id else rules.threshold
+    if peer and not (member or passport) and rules.charter.admits_volunteers:
+        say(f"warning: this bans no volunteer, since volunteers sign their own passports: for one, use --member {peer}")
     show(
         {
             "file": str(file),

@@ -90,6 +90,14 @@ def test_withdrawing_a_passport_a_peer_and_a_member(place: Path) -> None:
     assert shown["epoch"] == 0 and len(shown["revocations"]) == 1 and len(shown["revocation_list"]) == 64
 
 
+def test_a_revocation_that_cannot_ban_a_volunteer_says_so(place: Path) -> None:
+    charter = changed(files.read(place / "charter.toml").charter, admission={"kind": "open"})
+    files.write(place / "open.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
+    words = ("passport", "revoke", place / "out.json", "--charter", place / "open.toml", "--identity", place / "1.key")
+    result = CliRunner().invoke(app, [*map(str, words), "--peer", PEER, "--reason", "noise"])
+    assert result.exit_code == 0 and f"--member {PEER}" in " ".join(result.stderr.split())
+
+
 def test_what_a_person_may_get_wrong(place: Path) -> None:
     rules, out = ("--charter", place / "charter.toml"), place / "out.json"
     new = ("charter", "amend", "new", out, *rules, "--reason", "x")
