@@ -34,19 +34,9 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
     papers.sign(papers.charter, papers.charter_path)
     weights_bytes = 2 * papers.charter.model.parameters
     card = Card(memory_bytes=weights_bytes // TIMES)
-    with ExitStack() as stack:
-        bootstrap = Bootstrap(papers, folder / "bootstrap")
-        stack.callback(bootstrap.kill)
-        # `--anyway`, since a real card's driver alone takes more than this card has.
-        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
-        peer = Peer(folder / "ada", *words, environment=Machine(folder, [card]).environment)
-        stack.callback(peer.kill)
-        for count in range(1, rounds + 1):
-            peer.wait_for(events.RoundCommitted, lambda _, count=count: len(_counted(peer)) >= count)
-            say(f"{count} of {rounds} rounds")
-        exit_status = peer.end(signal.SIGINT)
+    peer = _train(papers, folder / "card", rounds, Machine(folder, [card]).environment)
+    losses, on_cpu = _losses(peer), _losses(_train(papers, folder / "cpu", rounds, {}))
     set_up = peer.happened(events.TrainerSetUp)[-1]
-    losses = [round(each.loss, 3) for each in peer.happened(events.UpdateReady) if each.tokens]
     return {
         "parameters": papers.charter.model.parameters,
         "weights_bytes": weights_bytes,
@@ -55,12 +45,34 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
         "reason": set_up.reason,
         "rounds": len(_counted(peer)),
         "losses": losses,
+        "float32_losses": on_cpu,
         "bars": {
             "weights_are_four_times_the_card": weights_bytes >= TIMES * set_up.memory_bytes,
             "loss_falls": losses[-1] < losses[0] - 0.1 and not peer.happened(events.StepsSkipped),
-            "exported": exit_status == 0 and (peer.state / "shared-base" / "config.json").exists(),
+            "as_in_float32": losses[0] - losses[rounds - 1] > 0.9 * (on_cpu[0] - on_cpu[rounds - 1]),
+            "exported": peer.end() == 0 and (peer.state / "shared-base" / "config.json").exists(),
         },
     }
+
+
+def _train(papers: Papers, folder: Path, rounds: int, environment: dict[str, str]) -> Peer:
+    folder.mkdir()
+    with ExitStack() as stack:
+        bootstrap = Bootstrap(papers, folder / "bootstrap")
+        stack.callback(bootstrap.kill)
+        # `--anyway`, since a real card's driver alone takes more than this card has.
+        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
+        peer = Peer(folder / "ada", *words, environment=environment)
+        stack.callback(peer.kill)
+        for count in range(1, rounds + 1):
+            peer.wait_for(events.RoundCommitted, lambda _, count=count: len(_counted(peer)) >= count)
+            say(f"{folder.name}: {count} of {rounds} rounds")
+        peer.end(signal.SIGINT)
+    return peer
+
+
+def _losses(peer: Peer) -> list[float]:
+    return [round(each.loss, 3) for each in peer.happened(events.UpdateReady) if each.tokens]
 
 
 def _counted(peer: Peer) -> list[events.RoundCommitted]:
@@ -69,7 +81,7 @@ def _counted(peer: Peer) -> list[events.RoundCommitted]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--rounds", type=int, default=3, help="a batch of 32 tokens hides the gain of a single step")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     result: dict[str, Any] = {"command": "python -m tests.lab.streamed", "machine": fingerprint()}
