@@ -229,9 +229,10 @@ class RecordReader:
     def _conversations(self, files: Sequence[DataFile], duplicates: Duplicates) -> Records:
         template, bounds = ChatTemplate(self.tokenizer), array("q", [0])
         with keeping_copy(self.scratch), tempfile.TemporaryFile(dir=self.scratch) as copy:
-            for row in (row for file in files for row in duplicates.rows(file, rows_of(file, remarks=self.remarks))):
+            rows = ((file, row) for file in files for row in duplicates.rows(file, rows_of(file, remarks=self.remarks)))
+            for file, row in rows:
                 if isinstance(row, Cause):
-                    self.tally.add(row)
+                    self.tally.add(row, file=file.name)
                 elif (tokens := template.encode(row, self.sequence_length + 1, self.tally)) is not None:
                     bounds.append(bounds[-1] + copy.write(masked(tokens.ids, tokens.is_target).tobytes()))
                     self.progress(bounds[-1])

@@ -271,7 +271,7 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
         f"differential privacy: a step draws about {steps.drawn:,.0f} of {len(records):,} "
         f"{rules.unit}s, and epsilon {rules.epsilon:g} allows {steps.steps_left:,} more steps"
     )
-    tell_owner(run.scratch, [*reader.remarks.lines, *reader.tally.nameless_lines, plan])
+    tell_owner(run.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
     run.when_it_fits(rehearse)
     run.tell_set_up(precision, 1, told + (", and activations are computed twice" if steps.computes_twice else ""))
     optimizer = run.join(inner, run.charter.training)

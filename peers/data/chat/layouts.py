@@ -14,6 +14,7 @@ holds.
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, BinaryIO
 
 from peers.data.chat.tally import Cause, Tally
@@ -56,7 +57,8 @@ from swarm.sovereignty.policy import Quoting
 
 MESSAGES = "messages"
 _MAY_BE_TURNS = ("contents", "chosen")
-_CONTEXTS = ("question", "input", "context", "contexts", "passage")
+_PASSAGES = ("context", "contexts", "passage")
+_CONTEXTS = ("question", "input", *_PASSAGES)
 _SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
 _HISTORIES = ("history", "chat_history")
 _TOOLS = ("tools", "functions")
@@ -129,9 +131,9 @@ def conversations(
             found = conversation_of({**columns, **row} if columns.keys() & row else row, where, field, noted)
             note(noted if isinstance(found, Cause) else [*noted, *remarks.check(found)])
             if not isinstance(found, Cause):
-                yield found
+                yield replace(found, file=name)
             elif tally is not None:
-                tally.add(found, where)
+                tally.add(found, where, name)
     except FieldError as error:
         raise DataError(f"{error.lack}: {NEEDS}, so rename its columns") from None
 
@@ -158,9 +160,11 @@ def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] |
     elif not has_layout(row) and not is_empty(named) and row.keys().isdisjoint(_MAY_BE_TURNS):
         raise DataError(f"{where}: {NEEDS}, and this row has {names_of(row)}: rename its fields")
     marked, form = _exchange(fields, field.lower() if is_named else "", where, noted)
-    found = _made(marked, form, fields, where, noted)
     # Many data sets repeat a turn in a field of its own.
     said = [turn["content"] for turn, _ in marked]
+    _add_passages(marked, fields, where)
+    found = _made(marked, form, fields, where, noted)
+    said += [turn["content"] for turn, _ in marked[:1]]  # a system prompt
     spelt = {name.strip().lower(): name for name in row}
     left = {key if key in row else spelt.get(key, key): each for key, each in fields.items() if each not in said}
     noted += unread(left, field if is_named else "")
@@ -219,9 +223,9 @@ def _text(fields: dict[str, Any], key: str, where: str) -> str:
     return str(value)
 
 
-def _contexts(fields: dict[str, Any], where: str) -> Iterator[str]:
+def _contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _CONTEXTS) -> Iterator[str]:
     """Takes the texts that belong to the question. Alpaca's input stays as it is, also if it looks like a list."""
-    for key in (key for key in _CONTEXTS if key in fields):
+    for key in (key for key in keys if key in fields):
         passages = fields[key] if key == "input" else structure(fields[key], where)
         if isinstance(passages, list) and all(isinstance(each, str) for each in passages):
             del fields[key]
@@ -230,6 +234,18 @@ def _contexts(fields: dict[str, Any], where: str) -> Iterator[str]:
             yield json.dumps(fields.pop(key), ensure_ascii=False)
         else:
             yield _text(fields, key, where)
+
+
+def _add_passages(marked: Marked, fields: dict[str, Any], where: str) -> None:
+    """Appends the context beside a list of turns to the first question, unless a prompt has it already."""
+    first = next((number for number, (turn, _) in enumerate(marked) if turn["role"] == "user"), None)
+    keys = tuple(key for key in _PASSAGES if key in fields and not are_turns(fields[key], where))
+    if keys and first is not None:
+        prompts = "\n".join(turn["content"] for turn, _ in marked if turn["role"] != "assistant")
+        passages = "\n\n".join(_contexts(fields, where, keys))
+        if passages.strip() not in prompts:
+            question, is_learnt = marked[first]
+            marked[first] = {**question, "content": f"{question['content']}\n\n{passages}"}, is_learnt
 
 
 def _history(fields: dict[str, Any], where: str, noted: list[Remark]) -> Marked:

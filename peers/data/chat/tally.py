@@ -1,10 +1,11 @@
 """Counts the conversations that are skipped or cut, by cause."""
 
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from enum import StrEnum
 
+from peers.data.formats.remarks import by_file
 from swarm.printable import printable
 
 
@@ -42,19 +43,27 @@ _REMEDIES = {
 
 
 class Tally:
-    """Counts by cause, and the first place of each. Several threads may add to it."""
+    """Counts by cause and file, and the first place of each. Several threads may add to it."""
 
     def __init__(self, counts: Mapping[str, int] | None = None) -> None:
         """`counts` are stored ones; causes that this release lacks are left out."""
         stored = counts or {}
         self.counts = Counter({cause: stored[cause] for cause in Cause if stored.get(cause)})
         self._first: dict[Cause, str] = {}
+        self._files = defaultdict[Cause, Counter[str]](Counter)
         self._lock = threading.Lock()
 
-    def add(self, cause: Cause, where: str = "") -> None:
+    def add(self, cause: Cause, where: str = "", file: str = "") -> None:
         with self._lock:
             self.counts[cause] += 1
+            self._files[cause][file] += 1
             self._first.setdefault(cause, where)
+
+    def update(self, later: "Tally") -> None:
+        self.counts.update(later.counts)
+        self._first = later._first | self._first
+        for cause, files in later._files.items():
+            self._files[cause].update(files)
 
     @property
     def skipped(self) -> int:
@@ -67,11 +76,14 @@ class Tally:
 
     @property
     def lines(self) -> list[str]:
-        """The same with the first place of each cause and a remedy, safe for a terminal."""
-        firsts = {
-            cause: f" (first: {where}){_REMEDIES.get(cause, '')}" for cause, where in self._first.items() if where
-        }
-        return [printable(self._line(cause) + firsts.get(cause, "")) for cause in Cause if self.counts[cause]]
+        """The same with the files, the first place and a remedy, safe for a terminal."""
+        return [printable(self._line(cause) + self._places(cause)) for cause in Cause if self.counts[cause]]
+
+    def _places(self, cause: Cause) -> str:
+        files, first = self._files[cause], self._first.get(cause)
+        places = [by_file(files)] if any(files) and (len(files) > 1 or not first) else []
+        places += [f"first: {first}"] if first else []
+        return f" ({'; '.join(places)})" * bool(places) + _REMEDIES.get(cause, "")
 
     def _line(self, cause: Cause) -> str:
         return f"{_SAID[cause]}: {self.counts[cause]:,}"

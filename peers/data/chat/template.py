@@ -116,7 +116,7 @@ class ChatTemplate:
         except RefusedError as error:
             cause, where = Cause.REFUSED, f"{where}: {error}"
         if cause is not None and tally is not None:
-            tally.add(cause, where)
+            tally.add(cause, where, conversation.file)
         return tokens
 
     def text_of(self, conversation: Conversation) -> str:

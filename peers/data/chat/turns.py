@@ -73,6 +73,7 @@ class Conversation:
     tools: tuple[Mapping[str, Any], ...] = field(default=(), repr=False)
     where: str = field(default="", compare=False)
     """The row's place, for messages."""
+    file: str = field(default="", compare=False)
 
     @property
     def text_bytes(self) -> int:

@@ -25,6 +25,20 @@ class Remark(NamedTuple):
     """With a field, each file gets a sentence, and only the data's owner sees it."""
 
 
+def by_file(counts: Counter[str]) -> str:
+    """Such as "3 in a.jsonl, 1 in b.jsonl"."""
+    above, most = _common_folder(counts), counts.most_common(_MOST_NAMED)
+    places = [f"{count:,} in {name.removeprefix(above)}" for name, count in most]
+    if rest := counts.total() - sum(count for _, count in most):
+        places.append(f"{rest:,} in {len(counts) - len(most):,} more")
+    return ", ".join(places)
+
+
+def _common_folder(names: Iterable[str]) -> str:
+    """Only this is left out of a name, because the splits of a data set often have files of the same name."""
+    return "".join(os.path.commonprefix(list(names)).rpartition("/")[:2])  # noqa: RUF071
+
+
 class Remarks:
     """Remarks by file, so a file that is read twice counts once."""
 
@@ -93,8 +107,7 @@ class Remarks:
             first, *others = self._guesses
             said.append(self._guesses[first])
             said[-1] += f"; so for {counted([PurePath(name) for name in others])}" if others else ""
-        # Splits of a data set often have files of the same name.
-        above = os.path.commonprefix([name for files in self.counts.values() for name in files]).rfind("/") + 1  # noqa: RUF071
+        above = len(_common_folder(name for files in self.counts.values() for name in files))
         causes: dict[tuple[str, str], dict[str, Counter[str]]] = {}
         for remark, files in self.counts.items():
             for name, count in files.items():

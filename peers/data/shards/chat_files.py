@@ -92,13 +92,13 @@ def rows_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterat
 
 
 def encode_rows(
-    template: ChatTemplate, rows: Sequence[Row], tally: Tally
+    template: ChatTemplate, rows: Sequence[Row], files: Sequence[str], tally: Tally
 ) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
     """The tokens [T], and where each row ends [P]. A skipped row has no tokens. Raises ModelError."""
     found = [np.empty(0, CONVERSATIONS)] * len(rows)
     for place, row in enumerate(rows):
         if isinstance(row, Cause):
-            tally.add(row)
+            tally.add(row, file=files[place])
         elif (tokens := template.encode(row, MOST_TOKENS, tally)) is not None:
             end = np.flatnonzero(tokens.is_target)[-1] + 1  # what follows the last target teaches nothing
             found[place] = masked(tokens.ids[:end], tokens.is_target[:end])

@@ -4,7 +4,6 @@ from collections import Counter
 
 import msgspec
 
-from peers.data import chat
 from peers.data.formats.remarks import Remark
 from peers.data.shards.layout import TokenType
 from peers.data.shards.manifest import ShardEntry
@@ -41,8 +40,7 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
 
     def sentences(self, separator: str) -> list[str]:
         """The ways in which the tokens differ from the text."""
-        remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
-        said = [f"{line}; {remedy}" for line in chat.Tally(self.conversations).nameless_lines]
+        said: list[str] = []
         if self.unscored:
             said.append(
                 f"held-out documents that are not scored, since they have a duplicate: {self.unscored:,}; if no others "

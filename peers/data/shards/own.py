@@ -104,9 +104,11 @@ def packed_text(
             f"the packed copy of {size} of text cannot be kept in {place}: {error.strerror}; make room there, or put "
             "--state on a larger disk"
         ) from None
-    for sentence in (*packing.remarks.nameless_lines, *end.tally.sentences(encoding.separator)):
+    remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
+    fates = (f"{line}; {remedy}" for line in packing.fates.nameless_lines)
+    for sentence in (*packing.remarks.nameless_lines, *fates, *end.tally.sentences(encoding.separator)):
         warn(sentence)
-    tell_owner(packing.remarks.lines)
+    tell_owner([*packing.remarks.lines, *packing.fates.lines])
     return folder
 
 

@@ -234,7 +234,7 @@ def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Ord
         journal.discard()
     digest = tokenizer_digest_of(tokenizer)
     corpus = write_papers(journal.corpus, packing, end, rules, name=order.name, tokenizer=digest)
-    notes = end.tally.sentences(packing.encoding.separator)
+    notes = [*packing.fates.lines, *end.tally.sentences(packing.encoding.separator)]
     if end.file < len(files):
         later = len(files) - end.file - 1
         rest = f", and leaves out {counted(later, 'later file')}" if later else ""

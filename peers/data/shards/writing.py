@@ -67,6 +67,8 @@ class Packing:
     """Files for evaluation, whose documents are not packed."""
     digests: Path | str = ""
     """A file that keeps the documents' digests across interruptions."""
+    fates: chat.Tally = field(default_factory=chat.Tally)
+    """Gets the conversations that are skipped or cut. Those before a mark are counted without their files."""
 
     def __post_init__(self) -> None:
         self.remarks.check = self.model
@@ -102,6 +104,7 @@ class _Framed:
     closes_P: NDArray[np.bool_]
     """Whether a document ends with the piece."""
     tally: Tally
+    fates: chat.Tally = field(default_factory=chat.Tally)
 
 
 def by_dataset(files: Sequence[TextFile]) -> list[TextFile]:
@@ -124,6 +127,7 @@ def write_shards(
         OSError: the disk refuses.
     """
     tally, last_file = mark.tally, len(packing.files)
+    packing.fates.update(chat.Tally(tally.conversations))
     left = None if packing.most_tokens is None else packing.most_tokens - mark.tokens
     duplicates, saved = Duplicates(packing.remarks, packing.held_out, packing.digests, mark.file), mark.file
     with (
@@ -134,6 +138,7 @@ def write_shards(
         for batch, found in batches:
             tokens_T, ends_P, closes_P = found.tokens_T, found.ends_P, found.closes_P
             tally += found.tally
+            packing.fates.update(found.fates)
             if left is not None and len(tokens_T) >= left:
                 last = int(np.searchsorted(ends_P, left))
                 if batch.kind != CONVERSATIONS:
@@ -166,7 +171,7 @@ def write_papers(folder: Path, packing: Packing, end: Mark, rules: Policy, *, na
         DataError: there is no text.
     """
     if not end.shards:
-        causes = (*chat.Tally(end.tally.conversations).nameless_lines, *packing.remarks.nameless_lines)
+        causes = (*packing.fates.nameless_lines, *packing.remarks.nameless_lines)
         raise DataError("; ".join(("there is no text to pack", *causes)))
     datasets = {dataset.name: dataset for dataset in rules.datasets}
     sources = [datasets[each] for each in packing.datasets[: end.shards[-1].source + 1]]
@@ -264,10 +269,10 @@ def _encoded(batches: Iterator[_Batch], packing: Packing) -> Generator[tuple[_Ba
 def _framed(batch: _Batch, packing: Packing) -> _Framed:
     if batch.kind != CONVERSATIONS:
         return _framed_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
-    fates = chat.Tally()
-    tokens_T, ends_P = encode_rows(packing.model.template, cast("list[Row]", batch.pieces), fates)
+    fates, files = chat.Tally(), [packing.files[place].file.name for place in batch.files_P]
+    tokens_T, ends_P = encode_rows(packing.model.template, cast("list[Row]", batch.pieces), files, fates)
     tally = Tally(conversations={cause.value: count for cause, count in fates.counts.items()})
-    return _Framed(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally)
+    return _Framed(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally, fates)
 
 
 def _framed_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> _Framed:

@@ -131,7 +131,7 @@ def _add_conversations(
     """The same for conversations, each of which is one window."""
     for row in rows_of(file.source, remarks=file.remarks):
         if isinstance(row, Cause):
-            found.tally.add(row)
+            found.tally.add(row, file=file.source.name)
         elif (tokens := template.encode(row, context, found.tally)) is not None:
             targets = np.flatnonzero(tokens.is_target)
             if scored := min(len(targets), until - found.tokens):

@@ -149,6 +149,12 @@ def test_context_reaches_the_prompt() -> None:
     assert [text for _, text in said(taken(row | {"completion": "b"}, "history"))] == ["s\n\nc\n\nq", "b"]
 
 
+@pytest.mark.parametrize("row", [{"messages": [Q, A], "question": "q"}, {"prompt": [Q], "completion": [A]}])
+def test_context_beside_turns_follows_the_question_once(row: Row) -> None:
+    assert [text for _, text in said(taken(row | {"Context": ["b", "c"]}))] == ["q\n\nb\n\nc", "a"]
+    assert taken(row | {"context": "q"}).turns == taken(row | {"context": [Q]}, "context").turns == (Q, A)
+
+
 @pytest.mark.parametrize(
     ("template", "lost"),
     [
@@ -195,6 +201,20 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
     for command in (["data", "show"], ["corpus", "pack", "--out", str(tmp_path / "out")]):
         done = CliRunner().invoke(app, [*command, str(data), "--tokenizer", str(model), "--json"])
         assert sorted(json.loads(done.stdout)["warnings"]) == sorted(told)
+
+
+def test_skipped_conversations_are_counted_for_each_file(tmp_path: Path) -> None:
+    refusing = "{% if messages[0].content == 'no' %}{{ raise_exception('never') }}{% endif %}" + CHATML
+    model, data = chat_tokenizer(tmp_path / "model", refusing), tmp_path / "data"
+    data.mkdir()
+    (data / "policy.toml").write_text(POLICY.replace("*.txt", "*.jsonl"))
+    for name, count in (("a.jsonl", 2), ("b.jsonl", 1)):
+        chats = [turns("q", name), *[turns("no", name), turns("unanswered")] * count]
+        (data / name).write_bytes(written([{"messages": each} for each in chats], name).getvalue())
+    for command in (["data", "show"], ["corpus", "pack", "--out", str(tmp_path / "out")]):
+        shown = " ".join(CliRunner().invoke(app, [*command, str(data), "--tokenizer", str(model)]).output.split())
+        for cause in ("refuses their turns", "have no answer"):
+            assert f"{cause}: 3 (2 in a.jsonl, 1 in b.jsonl" in shown
 
 
 def test_a_picture_in_base64_within_a_conversation_is_named() -> None:
