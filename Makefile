@@ -237,7 +237,7 @@ friends: setup #: a server with one open port and three PCs behind NAT take turn
 race: setup #: four peers on shaped links race hivemind.Optimizer to a held-out loss, at two link speeds (twelve minutes)
 	$(BIN)/python -m tests.lab.race --out benchmarks/results/race.json
 
-consortium: setup #: the tutorial's run in a container, on Slurm and behind a proxy, beside plain peft (40 minutes of one core)
+consortium: setup #: the tutorial's run in a container, on Slurm and behind a proxy, beside plain peft (two hours of one core)
 	$(BIN)/python -m tests.lab.consortium --pooled-batches 1 3 --out benchmarks/results/adapters/consortium.json
 
 disk: setup #: real peers' growth on disk, writes and traffic, beside what `join` states and `bench home` simulates
