@@ -15,7 +15,7 @@ from tests.lab.outer_steps.guards import WatchedJob
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kind", choices=("scratch", "adopted", "adapter"))
-    parser.add_argument("--out", type=Path, required=True, help="a folder for KIND.json")
+    parser.add_argument("--out", type=Path, default=Path("out/outer"), help="a folder for KIND.json")
     given, machine = parser.parse_args(), fingerprint()
     names, jobs = zip(*getattr(trials, given.kind)(), strict=True)
     jobs = [WatchedJob(**asdict(job)) for job in jobs]

@@ -67,7 +67,7 @@ def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--out", type=Path, help="a file for the result")
     out, machine, model = parser.parse_args().out, fingerprint(), resolve(Path(MODEL), weights=False).folder
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
