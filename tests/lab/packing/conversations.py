@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.harness import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from peers.data.masks import begins, count_targets, is_target
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
 from peers.data.shards.sampler import PackedSampler
@@ -81,6 +81,7 @@ def main() -> None:
             "rows": [filling(shards, length) for length in LENGTHS],
             "index": index(np.diff(Shard(shards[0]).ends_D, prepend=0), folder),
         }
+    print(to_json(found))
     write_summary(out, machine, "python -m tests.lab.packing.conversations", found)
 
 
