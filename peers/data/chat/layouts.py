@@ -242,8 +242,7 @@ def _add_passages(marked: Marked, fields: dict[str, Any], where: str) -> None:
     keys = tuple(key for key in _PASSAGES if key in fields and not are_turns(fields[key], where))
     if keys and first is not None:
         prompts = "\n".join(turn["content"] for turn, _ in marked if turn["role"] != "assistant")
-        passages = "\n\n".join(_contexts(fields, where, keys))
-        if passages.strip() not in prompts:
+        if passages := "\n\n".join(each for each in _contexts(fields, where, keys) if each.strip() not in prompts):
             question, is_learnt = marked[first]
             marked[first] = {**question, "content": f"{question['content']}\n\n{passages}"}, is_learnt
 

@@ -151,7 +151,7 @@ def test_context_reaches_the_prompt() -> None:
 
 @pytest.mark.parametrize("row", [{"messages": [Q, A], "question": "q"}, {"prompt": [Q], "completion": [A]}])
 def test_context_beside_turns_follows_the_question_once(row: Row) -> None:
-    assert [text for _, text in said(taken(row | {"Context": ["b", "c"]}))] == ["q\n\nb\n\nc", "a"]
+    assert [text for _, text in said(taken(row | {"Context": ["b", "q", "c"]}))] == ["q\n\nb\n\nc", "a"]
     assert taken(row | {"context": "q"}).turns == taken(row | {"context": [Q]}, "context").turns == (Q, A)
 
 
