@@ -132,7 +132,7 @@ partitions: setup #: a real swarm of five on two sides of a cable that is cut fo
 fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the middle of their rounds, in a mount namespace
 	$(BIN)/python -m tests.lab.fulldisk
 
-streamed: setup #: a whole peer on a simulated card that holds a quarter of the weights (seven minutes of one core)
+streamed: setup #: a whole peer on a simulated card that holds a quarter of the weights (six minutes of one core)
 	$(BIN)/python -m tests.lab.streamed --out benchmarks/results/rungs/simulated-device.json
 
 game: setup #: a game takes half of a peer's simulated card, and later only its time; the peer returns (five minutes)

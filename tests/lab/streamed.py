@@ -48,7 +48,7 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
         "float32_losses": on_cpu,
         "bars": {
             "weights_are_four_times_the_card": weights_bytes >= TIMES * set_up.memory_bytes,
-            "loss_falls": losses[-1] < losses[0] - 0.1 and not peer.happened(events.StepsSkipped),
+            "loss_falls": losses[-1] < losses[0] - 0.1 * (rounds - 1) and not peer.happened(events.StepsSkipped),
             "as_in_float32": losses[0] - losses[rounds - 1] > 0.9 * (on_cpu[0] - on_cpu[rounds - 1]),
             "exported": peer.end() == 0 and (peer.state / "shared-base" / "config.json").exists(),
         },
