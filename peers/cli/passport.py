@@ -79,7 +79,7 @@ def revoke(
     valid = len(revocation_signers(signed, rules.voters))
     needed = 1 if revocation.key == signer.peer_id else rules.threshold
     if peer and not (member or passport) and rules.charter.admits_volunteers:
-        say(f"warning: this bans no volunteer, since volunteers sign their own passports: for one, use --member {peer}")
+        say(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
     show(
         {
             "file": str(file),
