@@ -61,7 +61,9 @@ def _candidates(shard: Shard) -> NDArray[np.int64]:
 
 
 def _keys(shard: Shard, numbers: NDArray[np.int64]) -> NDArray[np.uint64]:
-    tokens_T, is_chat = np.asarray(shard.tokens_T), shard.has_conversations
-    spans = zip(np.append(0, shard.ends_D)[numbers], shard.ends_D[numbers], strict=True)
-    compared = (ids_of(tokens_T[at:end]) if is_chat else tokens_T[at:end][:_COMPARED_TOKENS] for at, end in spans)
+    starts, ends = np.append(0, shard.ends_D)[numbers], shard.ends_D[numbers]
+    if shard.has_conversations:
+        compared = map(ids_of, shard.read(zip(starts, ends, strict=True)))
+    else:
+        compared = shard.read(zip(starts, np.minimum(ends, starts + _COMPARED_TOKENS), strict=True))
     return np.fromiter((int.from_bytes(blake3(each.tobytes()).digest(8)) for each in compared), np.uint64)

@@ -20,6 +20,7 @@ A shard of conversations has tokens of a type that Megatron lacks: uint32, whose
 
 import os
 import struct
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
@@ -28,6 +29,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.masks import is_target
+from peers.data.text import read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 
@@ -39,6 +41,7 @@ INDEX_SUFFIX = ".tokens.idx"
 _MAGIC = b"MMIDIDX\x00\x00"
 _HEADER = struct.Struct("<9sQBQQ")
 _VERSION = 1
+_BLOCK_TOKENS = 2**18
 
 
 def files_of(path: Path) -> tuple[Path, Path]:
@@ -134,9 +137,9 @@ class Shard:
 
     def __init__(self, path: Path) -> None:
         """`path` has no suffix. Raises DataError if a file is missing, torn or no shard."""
-        data, index = files_of(path)
+        self._data, index = files_of(path)
         try:
-            self.tokens_T, self.ends_D, self.has_copy_D = _opened(index, data)
+            self.tokens_T, self.ends_D, self.has_copy_D = _opened(index, self._data)
         except OSError as error:
             raise DataError(f"{error.filename or index} cannot be read: {error.strerror}") from None
 
@@ -144,9 +147,20 @@ class Shard:
     def has_conversations(self) -> bool:
         return self.tokens_T.dtype == CONVERSATIONS
 
+    def read(self, spans: Iterable[tuple[int, int]]) -> Iterator[NDArray[np.integer]]:
+        """The tokens of each span. A pass over `tokens_T` would keep the whole shard in the process's memory."""
+        size = self.tokens_T.itemsize
+        with read_errors(str(self._data)), self._data.open("rb") as file:
+            for start, end in spans:
+                file.seek(start * size)
+                yield np.frombuffer(file.read((end - start) * size), self.tokens_T.dtype)
+
+    def blocks(self) -> Iterator[NDArray[np.integer]]:
+        return self.read((start, start + _BLOCK_TOKENS) for start in range(0, len(self.tokens_T), _BLOCK_TOKENS))
+
     def count_targets(self) -> int:
         """Reads the shard, and counts the tokens of answers; 0 for plain text."""
-        return int(np.count_nonzero(is_target(self.tokens_T))) if self.has_conversations else 0
+        return sum(int(np.count_nonzero(is_target(each))) for each in self.blocks()) if self.has_conversations else 0
 
 
 def _opened(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64], NDArray[np.bool_]]:

@@ -84,7 +84,9 @@ def shard_digest(folder: Path, name: str) -> str:
     """Digest of a shard's two files. Raises OSError."""
     digest = blake3.blake3()
     for path in files_of(folder / name):
-        digest.update_mmap(path)
+        with path.open("rb") as file:  # read in pieces: a mapped file would count as the process's memory
+            while piece := file.read(2**20):
+                digest.update(piece)
     return digest.hexdigest()
 
 
@@ -144,7 +146,7 @@ def verify_corpus(folder: Path) -> Corpus:
         counts = len(shard.tokens_T), len(shard.ends_D), shard.count_targets()
         if counts != (entry.tokens, entry.documents, entry.targets):
             raise DataError(f"{folder / entry.name} has not the tokens and documents that the manifest says")
-        ids_T = ids_of(shard.tokens_T) if shard.has_conversations else shard.tokens_T
-        if entry.tokens and not 0 <= int(ids_T.min()) <= int(ids_T.max()) < corpus.vocabulary:
+        blocks = map(ids_of, shard.blocks()) if shard.has_conversations else shard.blocks()
+        if any(int(ids.min()) < 0 or int(ids.max()) >= corpus.vocabulary for ids in blocks):
             raise DataError(f"{folder / entry.name} holds tokens that the tokenizer does not know")
     return corpus

@@ -1,6 +1,7 @@
 """Conversations in shards and batches: whole, once an epoch, with masks on their prompts, and beside plain text."""
 
 import json
+import tracemalloc
 from collections import Counter
 from itertools import islice
 from pathlib import Path
@@ -13,9 +14,11 @@ from numpy.typing import NDArray
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.data.masks import begins, ids_of, is_target
+from peers.data.masks import begins, ids_of, is_target, masked
 from peers.data.shards import writing
 from peers.data.shards.conversations import fill, too_long
+from peers.data.shards.held_out import with_copies
+from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pack import Journal
 from peers.data.shards.provided import ProvidedText
@@ -196,3 +199,21 @@ def test_conversations_that_cannot_be_packed_are_refused_with_a_remedy(tmp_path:
     assert "give --tokenizer MODEL" in refusal(numbered(1))
     assert "no chat template" in refusal(numbered(1), "--tokenizer", chat_tokenizer(tmp_path / "bare", template=""))
     assert "have no answer: 2" in refusal([turns("?")] * 2, "--tokenizer", tokenizer)
+
+
+def test_finishing_a_shard_takes_little_memory(tmp_path: Path) -> None:
+    documents, length, path = 4096, 2048, tmp_path / "shard"
+    writer = ShardWriter(path, CONVERSATIONS)
+    for number in range(documents):
+        writer.add(masked(np.full(length, number // 2), np.ones(length, np.bool_)), ends_document=True)
+    writer.close()
+    tracemalloc.start()
+    shard = Shard(path)
+    targets, (copies,), peak_bytes = (
+        shard.count_targets(),
+        with_copies([path], 2**25),
+        tracemalloc.get_traced_memory()[1],
+    )
+    tracemalloc.stop()
+    assert targets == documents * (length - 1) and len(copies) == documents // 20
+    assert peak_bytes < shard.tokens_T.nbytes / 8
