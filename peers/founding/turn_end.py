@@ -73,17 +73,17 @@ def tokenizer_with(model: Path, typed: Path | None) -> Generator[Path]:
 def end_warnings(tokenizer: Path, head_VD: "Tensor", *, has_corpus: bool) -> list[str]:
     """A warning if a frozen head cannot choose the token that ends an answer. No adapter changes the head."""
     ends = stop_tokens(tokenizer)  # of a text, and of an answer if that is another
-    if not ends or _is_learnt(ends[-1], head_VD):
+    if not ends or is_learnt(ends[-1], head_VD):
         return []
     remedy = "adopt an instruction-tuned model, or leave --lora out"
-    if _is_learnt(ends[0], head_VD):
+    if is_learnt(ends[0], head_VD):
         again = "pack the corpus and found the run again, both" if has_corpus else "found the run again"
         remedy = f"{again} with `--chat-template plain`, whose end token the model knows; or {remedy}"
     token = printable(read_tokenizer(tokenizer).tokenizer.id_to_token(ends[-1]) or "")
     return [f"answers end with {token}, which the frozen model never learnt, so the tuned model may not stop: {remedy}"]
 
 
-def _is_learnt(token: int, head_VD: "Tensor") -> bool:
+def is_learnt(token: int, head_VD: "Tensor") -> bool:
     """Tokens that were never a target got the same updates. Those that were added later have zeros or the mean."""
     import torch
 

@@ -22,10 +22,12 @@ from transformers.trainer import SCALER_NAME
 
 from peers.data.batches import as_one
 from peers.data.chat import Cause, ChatTemplate, ModelCheck, Tally
+from peers.data.chat.stops import stop_tokens
 from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import gather
 from peers.data.text import Text
+from peers.founding.turn_end import is_learnt
 from peers.models.reading import Encode, Reading, encoder
 from peers.privacy.extraction import Canary
 from peers.tools.build import checkpoints
@@ -166,7 +168,7 @@ def train(
         trainer, left_out = _on_examples(job, model, tokenizer, reading, ranks, remarks, tally)
     told = _Told(tell, is_asked_to_stop, ranks)
     trainer.add_callback(told)
-    said = (*remarks.lines, *tally.lines)
+    said = (*remarks.lines, *tally.lines, *_end_warnings(job, trainer, reading))
     tell(Doing(what="training", resumed_step=found.step, left_out=left_out, is_damaged=found.is_damaged, remarks=said))
     trainer.train(resume_from_checkpoint=None if found.checkpoint is None else str(found.checkpoint))
     losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
@@ -176,6 +178,17 @@ def train(
         final_loss=_finite(float(losses[-1])) if losses else None,
         is_finished=not told.is_stopped,
     )
+
+
+def _end_warnings(job: TrainStage, trainer: Any, reading: Reading) -> list[str]:
+    """An adapter leaves the head frozen, so it cannot teach an end token that the head never learnt."""
+    if (job.stage, job.method) != ("sft", "lora") or reading.folder is None:
+        return []
+    head_VD = trainer.model.get_output_embeddings().weight.detach().cpu()
+    taught = (end for end in stop_tokens(reading.folder) if any(end in row for row in trainer.train_dataset["labels"]))
+    if all(is_learnt(end, head_VD) for end in taught):
+        return []
+    return ['answers end with a token that the base never learnt, so the model may not stop: use method = "full"']
 
 
 def _require_room(settings: Settings, needed: int) -> None:

@@ -43,6 +43,7 @@ from tests.simulated_device import KIND, Card, Machine
 from tests.unit.peers.build.disk import Disk
 from tests.unit.peers.build.ground import Member
 from tests.unit.peers.build.records import weights
+from tests.unit.peers.export.test_stopping import base_model
 from tests.unit.peers.models.checkpoints import make_checkpoint
 from tests.unit.peers.models.operations import Operations
 
@@ -151,6 +152,20 @@ def test_answers_and_preferences_go_on_as_well(
     assert stopped == Stopped(step=3)
     assert told(job(base, member, tmp_path / "parts", **more))[0] == whole
     assert weights_digest(tmp_path / "whole" / "model") == weights_digest(tmp_path / "parts" / "model")
+
+
+@pytest.mark.parametrize("is_learnt", long_after(1, [False, True]))
+def test_an_adapter_warns_of_an_end_token_that_its_base_never_learnt(
+    member: Member, tmp_path: Path, is_learnt: bool
+) -> None:
+    chat = member.add_rows("chat", "chat.jsonl", [{"instruction": f"{n}?", "output": "!"} for n in range(8)])
+    settings = Settings(steps=2, batch_size=2, sequence_length=128, learning_rate=1e-3)
+    model = base_model(tmp_path / "base", is_learnt=is_learnt)
+    _, said = told(
+        job(model, member, tmp_path / "out", stage="sft", files=(file(chat),), settings=settings), lambda: True
+    )
+    remarks = [remark for each in said if isinstance(each, Doing) for remark in each.remarks]
+    assert any("never learnt" in remark for remark in remarks) != is_learnt
 
 
 def test_a_runs_own_tokens_are_those_of_its_builds(member: Member, tmp_path: Path) -> None:
