@@ -10,6 +10,7 @@ from multiaddr import Multiaddr
 
 from bootstrap.mirror import keep_mirroring
 from bootstrap.node import Announce, Entrance, offered_by
+from bootstrap.opening import remove_opening_key
 from swarm import events
 from swarm.clock import process_s
 from swarm.net.invite import Invite
@@ -38,7 +39,7 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
 
     async def opened(engine: Engine, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
         assert config.charter, "a bootstrap node has its papers"
-        _remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
+        remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
         await first_of(
             keep_announcing(engine, offered_by(engine.caller.peer_id, own, outside)),
             keep_mirroring(engine, Path(config.state), {corpus.digest for corpus in hosting.corpora}),
@@ -75,13 +76,3 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
             await running
 
     outlast_full_disk(config, run, sink)
-
-
-def _remove_opening_key(key: Path, sink: events.Sink) -> None:
-    """The run has its first voter now, and an intruder could restart it with this key."""
-    try:
-        if key.exists():  # a read-only file system refuses to remove even a missing file
-            key.unlink()
-    except OSError as error:
-        text = f"cannot remove {key} ({error.strerror}): delete it, since its holder can restart the run"
-        sink(events.Note(text=text, is_warning=True))

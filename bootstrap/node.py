@@ -141,7 +141,7 @@ class BootstrapNode:
         self._witness = Witness(self._run, self._identity, Acceptor(self._store), StoredChain(self._run, self._store))
         witnesses = self._run.charter.genesis.witnesses
         self._is_witness = self._identity.peer_id in {*witnesses, *self._witness.chain.mark.electorate.witnesses}
-        self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter)
+        self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter, sink)
         issued = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
         self._issued = read_document(issued, passports.MAX_PASSPORT_BYTES, PassportError) if issued.exists() else b""
         self._dht: KademliaDHT | None = None

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm import events
 from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -40,6 +41,16 @@ Present = Sequence[wire.Announcement]
 """Announcements of the peers in the DHT."""
 
 
+def remove_opening_key(key: Path, sink: events.Sink) -> None:
+    """The run is under way, and an intruder could restart it with this key."""
+    try:
+        if key.exists():  # a read-only file system refuses to remove even a missing file
+            key.unlink()
+    except OSError as error:
+        text = f"cannot remove {key} ({error.strerror}): delete it, since its holder can restart the run"
+        sink(events.Note(text=text, is_warning=True))
+
+
 @dataclass
 class Opening:
     """The beginning of one run, at its bootstrap node."""
@@ -47,16 +58,17 @@ class Opening:
     run: Run
     store: Store
     key: Path
+    sink: events.Sink
     _named_s: float = float("-inf")
     is_over: bool = False
     """Whether the run cannot begin anew any more. Needed if the key lies in a folder that cannot be written."""
 
     @classmethod
-    def of(cls, run: Run, me: PeerId, store: Store, charter: Path) -> "Opening | None":
+    def of(cls, run: Run, me: PeerId, store: Store, charter: Path, sink: events.Sink) -> "Opening | None":
         """The opening of a run; None if the founders have named the first peers."""
         if run.charter.genesis.peers != (me,) or run.charter.founders.threshold != 1:
             return None
-        opening = cls(run, store, charter.with_name(OPENING_KEY_NAME))
+        opening = cls(run, store, charter.with_name(OPENING_KEY_NAME), sink)
         is_gone = not opening.key.exists()
         if is_gone or (load_restarts(store) and unix_s() - opening.key.stat().st_mtime > AWAY_S):
             opening.end()  # the run's progress during the absence is unknown
@@ -64,9 +76,9 @@ class Opening:
 
     def end(self) -> None:
         """Removes the key, since the run is under way."""
+        if not self.is_over:
+            remove_opening_key(self.key, self.sink)
         self.is_over = True
-        with suppress(OSError):
-            self.key.unlink(missing_ok=True)
 
     async def hand_over(self, peer: PeerId, member: str, present: Present) -> tuple[bytes, ...]:
         """The restart that names the peer which begins the run: `peer`, unless an earlier named peer is still there.

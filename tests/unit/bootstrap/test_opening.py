@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from bootstrap.opening import ARRIVING_S, LOOK_EVERY_S, YOUNG_ROUNDS, Opening
+from swarm import events
 from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -44,6 +45,7 @@ class Place:
             )
         )
         self.store = MemoryStore()
+        self.notes: list[events.AnyEvent] = []
         self.present: list[wire.Announcement] = []
         self.told: list[tuple[PeerId, tuple[bytes, ...]]] = []
         opened = self.open()
@@ -55,7 +57,7 @@ class Place:
         return (self.folder / OPENING_KEY_NAME).exists()
 
     def open(self) -> Opening | None:
-        return Opening.of(self.run, NODE.peer_id, self.store, self.folder / "charter.toml")
+        return Opening.of(self.run, NODE.peer_id, self.store, self.folder / "charter.toml", self.notes.append)
 
     def shows(self, peer: Identity, round_number: int = 1, phase: str = "training", *, dialable: bool = True) -> None:
         """From now on the directory has this entry of the peer."""
@@ -186,15 +188,24 @@ async def _nobody() -> list[wire.Announcement]:
 
 
 def test_other_runs_begin_with_the_peers_that_their_founders_named(tmp_path: Path) -> None:
-    assert Opening.of(Run(samples.charter()), NODE.peer_id, MemoryStore(), tmp_path / "charter.toml") is None
+    assert Opening.of(Run(samples.charter()), NODE.peer_id, MemoryStore(), tmp_path / "charter.toml", print) is None
 
 
 def test_the_records_of_an_old_run_are_kept_only_when_it_cannot_begin_anew(place: Place) -> None:
     old, both = place.opening, sorted([FIRST.peer_id, SECOND.peer_id])
-    new = Opening(Run(without_older_peers(place.run.charter)), place.store, old.key)
+    new = Opening(Run(without_older_peers(place.run.charter)), place.store, old.key, old.sink)
     place.shows(FIRST, YOUNG_ROUNDS)
     place.shows(SECOND, YOUNG_ROUNDS + 1)
     assert old.with_final_records(place.present) == [SECOND.peer_id]
     assert new.with_final_records(place.present) == both
     old.end()
     assert old.with_final_records(place.present) == both
+
+
+def test_a_key_that_cannot_be_removed_is_named_once(place: Place) -> None:
+    place.opening.key.unlink()
+    place.opening.key.mkdir()  # not even root can unlink a folder
+    place.opening.end()
+    place.opening.end()
+    (note,) = place.notes
+    assert isinstance(note, events.Note) and note.is_warning and str(place.opening.key) in note.text
