@@ -31,6 +31,9 @@ warned='' cancelled=''
 trap 'warned=$SECONDS' USR1
 trap 'cancelled=1' TERM
 
+# Slurm gives the job its cores and its card, so the peer need not make way for other programs.
+export TAPESTRY_DEDICATED=${TAPESTRY_DEDICATED:-1}
+
 # A --state among the arguments comes later, and wins.
 tapestry join --yes --state "$state" "$@" &
 peer=$!
