@@ -8,12 +8,12 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.governing import CharterOption, DocumentsOption, document_in, governed
+from peers.cli.governing import CharterOption, DocumentsOption, governed
 from peers.cli.output import JsonFlag, say, show
 from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
 from swarm.charter.admission import Reason, Refused
-from swarm.charter.documents import write_document
+from swarm.charter.documents import read_document, write_document
 from swarm.charter.epochs import Rules, revocation_signers
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import Revocation, SignedRevocation, revocation_digest, scope
@@ -21,6 +21,7 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.printable import shell_word
 
 app = typer.Typer(help="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
 
@@ -67,17 +68,18 @@ def revoke(
     if file.exists():
         if peer or passport or member or reason:
             raise UsageError(f"{file} exists: to sign it give --identity only, to make another one another name")
-        signed = document_in(file)
-        if not isinstance(signed, SignedRevocation):
-            raise CharterError(f"{file} is an amendment, not a revocation")
+        found = _revocations_in(file)
     else:
         arguments.new_file(file)
-        signed = SignedRevocation(revocation=_made(rules.run_id, signer, peer, passport, member, reason))
-    revocation = signed.revocation
-    signed = proposal.signed(signed, rules, signer)
-    write_document(file, epochs.encode(signed), CharterError)
-    valid = len(revocation_signers(signed, rules.voters))
-    needed = 1 if revocation.key == signer.peer_id else rules.threshold
+        found = [SignedRevocation(revocation=_made(rules.run_id, signer, peer, passport, member, reason))]
+    signed = [proposal.signed(each, rules, signer) for each in found]
+    write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
+    revocation, scopes = signed[0].revocation, ", ".join(scope(each.revocation) for each in signed)
+    valid = min(len(revocation_signers(each, rules.voters)) for each in signed)
+    needed = 1 if all(each.revocation.key == signer.peer_id for each in signed) else rules.threshold
+    step = f"put {file} into the STATE/governance of one peer; the others get it from there"
+    if len(signed) > 1:  # a peer reads one document from each file
+        step = f"a member runs `tapestry run sign INVITE --identity KEY {shell_word(file)}`"
     if peer and not (member or passport) and rules.charter.admits_volunteers:
         say(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
     show(
@@ -90,10 +92,18 @@ def revoke(
             "signatures": valid,
             "threshold": needed,
         },
-        f"{scope(revocation)} withdrawn: {valid} valid signatures, {needed} needed\n"
-        f"next: put {file} into the STATE/governance of one peer; the others get it from there",
+        f"{scopes} withdrawn: {valid} valid signatures, {needed} needed\nnext: {step}",
         as_json=json,
     )
+
+
+def _revocations_in(file: Path) -> list[SignedRevocation]:
+    """`tapestry run ban` writes a line for each peer."""
+    documents = proposal.decode(read_document(file, proposal.MAX_PROPOSAL_BYTES, CharterError))
+    found = [each for each in documents if isinstance(each, SignedRevocation)]
+    if len(found) < len(documents):
+        raise CharterError(f"{file} is an amendment or a restart, not a revocation")
+    return found
 
 
 def _made(

@@ -14,7 +14,7 @@ from swarm.charter.revocation import revocation_digest, scope
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter, check_not_expired, run_id, sign_charter, valid_signers, verify_charter
 from swarm.clock import unix_s
-from swarm.errors import CharterError
+from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 
 app = typer.Typer(help="Make, sign, check and print the charter of a run.")
@@ -47,11 +47,21 @@ def verify(file: File, json: JsonFlag = False) -> None:
 
 
 @app.command("show")
-def show_charter(file: File, documents: DocumentsOption = None, json: JsonFlag = False) -> None:
+def show_charter(
+    file: File,
+    documents: DocumentsOption = None,
+    toml: Annotated[bool, typer.Option("--toml", help="Print it as unsigned TOML, to edit for an amendment.")] = False,
+    json: JsonFlag = False,
+) -> None:
     """Print a charter as a table: what it fixes, who takes part, and what to be aware of.
 
     With --documents it is the charter that these amendments and revocations leave.
     """
+    if toml:
+        if json:
+            raise UsageError("give either --toml or --json")
+        print(files.encode_toml(SignedCharter(charter=governed(file, documents).charter)), end="")
+        return
     if documents:
         _show_governed(governed(file, documents), as_json=json)
         return

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from swarm.charter import files
+from swarm.charter import files, proposal
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.clock import unix_s
 from tests.governing import changed
@@ -60,6 +60,8 @@ def test_from_an_edited_charter_to_an_epoch_and_on_to_the_next(place: Path) -> N
     assert shown["epoch"] == 1 and shown["epoch_digest"] == made["digest"]
     assert shown["charter"]["run"]["expires"] > unix_s() + 8 * DAY_S
     assert "epoch 1" in tapestry("charter", "show", place / "charter.toml", *held)
+    in_force = files.decode_toml(tapestry("charter", "show", place / "charter.toml", *held, "--toml"))
+    assert in_force == files.read(place / "edited.toml")
     second = place / "second.json"
     next_one = ("charter", "amend", "new", second, *rules, "--to", place / "edited.toml", "--reason", "next")
     assert json.loads(tapestry(*next_one, *held, "--json"))["epoch"] == 2
@@ -88,6 +90,17 @@ def test_withdrawing_a_passport_a_peer_and_a_member(place: Path) -> None:
     assert "it is revoked" in tapestry("passport", "verify", passport, *rules, "--documents", out, code=1)
     shown = json.loads(tapestry("charter", "show", place / "charter.toml", "--documents", out, "--json"))
     assert shown["epoch"] == 0 and len(shown["revocations"]) == 1 and len(shown["revocation_list"]) == 64
+
+
+def test_a_ban_of_several_peers_is_signed_offline(place: Path) -> None:
+    rules, both = ("--charter", place / "charter.toml"), place / "both.json"
+    for number in (1, 2):
+        banned = ("--member", peer_identity(number).peer_id, "--reason", "noise")
+        tapestry("passport", "revoke", place / f"{number}.json", *rules, "--identity", place / "0.key", *banned)
+    both.write_bytes((place / "1.json").read_bytes() + (place / "2.json").read_bytes())
+    said = tapestry("passport", "revoke", both, *rules, "--identity", place / "1.key")
+    assert "2 valid signatures, 3 needed" in said and "tapestry run sign" in said
+    assert [len(each.signatures) for each in proposal.decode(both.read_bytes())] == [2, 2]
 
 
 def test_a_revocation_that_cannot_ban_a_volunteer_says_so(place: Path) -> None:
