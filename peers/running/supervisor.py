@@ -1,7 +1,7 @@
 """Runs one peer: starts its node and its trainer, passes their events on, and stops both cleanly.
 
-The supervisor has neither data nor network of its own. It ends when the node has ended. If the supervisor is killed,
-the node, the trainer and the daemon end too.
+The supervisor has no sandbox: it hashes the data, downloads models and serves metrics, but never talks to other peers.
+It ends when the node has ended. If it is killed, the node, the trainer and the daemon end too.
 """
 
 import math
