@@ -4,6 +4,7 @@ import logging
 import re
 import unicodedata
 from collections import Counter
+from collections.abc import Iterator
 from logging.handlers import BufferingHandler
 from typing import BinaryIO
 
@@ -36,10 +37,11 @@ def pdf_text(file: BinaryIO, counts: Counter[Remark]) -> str:
             reader = pypdf.PdfReader(file)
             if reader.is_encrypted and not reader.decrypt(""):  # many files are only protected against changes
                 raise RefusedError(ENCRYPTED)
-            for number, page in enumerate(reader.pages, 1):
-                log.flush()
+            for page in _pages(reader):  # unpacking is a hundred times as fast as extracting, so it comes first
                 content = page.get_contents()
                 budget.spend(0 if content is None else len(content.get_data()))
+            for page in _pages(reader):
+                log.flush()
                 found = page.extract_text(visitor_operand_before=count_operator).strip()
                 budget.spend(len(found))
                 counts[_DAMAGED] += any(each.name in ("pypdf.filters", "pypdf._page") for each in log.buffer)
@@ -48,11 +50,16 @@ def pdf_text(file: BinaryIO, counts: Counter[Remark]) -> str:
                     pages.append(_LIGATURE.sub(lambda each: unicodedata.normalize("NFKC", each[0]), text))
                 else:
                     counts[_NO_TEXT] += 1
-                if number % _CACHED_PAGES == 0:
-                    reader.resolved_objects.clear()  # it would keep the picture of every scanned page
     except LimitReachedError:
         cause = f"a part of it unpacks to more than {budget.limit:,} bytes, or is nested or repeated too often"
         raise RefusedError(f"{cause}: if you trust it, save its text as .txt") from None
     except NotImplementedError:
         raise RefusedError("it is encrypted or compressed in an unknown way: save it again as a plain PDF") from None
     return "\n\n".join(pages)
+
+
+def _pages(reader: pypdf.PdfReader) -> Iterator[pypdf.PageObject]:
+    for number, page in enumerate(reader.pages):
+        if number % _CACHED_PAGES == 0:
+            reader.resolved_objects.clear()  # it would keep the picture of every scanned page
+        yield page

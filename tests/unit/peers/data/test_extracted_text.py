@@ -7,17 +7,21 @@ import json
 import random
 import struct
 import sys
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from pypdf import PageObject
 from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data import gather
 from peers.data.documents.embedded import cut_outside_base64, without_base64
+from peers.data.documents.limits import RefusedError
 from peers.data.documents.mail import mails
+from peers.data.documents.pdf import pdf_text
 from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
 from tests.unit.peers.data.made_documents import SCAN, docx, epub, label, mail, mbox, paragraph, pdf, zipped
@@ -193,3 +197,9 @@ def test_a_file_with_base64_is_not_used_in_place(tmp_path: Path, monkeypatch: py
     assert (
         gather.gather(files, tmp_path).read(0, 99) == gather.as_text_files(files, tmp_path)[0].read_bytes() == b"[]\n"
     )
+
+
+def test_a_pdf_that_unpacks_too_far_is_refused_before_any_page_is_extracted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(PageObject, "extract_text")
+    with pytest.raises(RefusedError, match="more than 8,388,608 bytes"):
+        pdf_text(io.BytesIO(pdf(*[b"q Q " * 10**6] * 3)), Counter())
