@@ -19,7 +19,7 @@ PIP := $(BIN)/pip install --quiet --no-compile --constraint constraints.txt
 # Some files are for other Pythons, and fail.
 COMPILE := $(BIN)/python -W ignore -m compileall -qq -x '/tests/|/transformers/models/(?!auto/)' $(VENV)/lib
 # A target is listed by the comment behind it: `##` by `make help`, `#:` by `make lab`.
-listed = awk -F ':.* \#$(1) ' '/^[a-z]+:/ && NF == 2 { printf "  %-11s %s\n", $$1, $$2 }' Makefile
+listed = awk -F ':.* \#$(1) ' '/^[a-z_]+:/ && NF == 2 { printf "  %-11s %s\n", $$1, $$2 }' Makefile
 # Only the command line names a suite: some systems have NAME in their environment.
 NAME :=
 SUITES := $(shell $(call listed,:) | awk '{ print $$1 }')

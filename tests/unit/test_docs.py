@@ -1,6 +1,7 @@
 """README and docs name only things that exist, and the generated pages are current."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -55,3 +56,9 @@ def test_the_reference_is_current() -> None:
 def test_the_only_marked_table_is_the_headline() -> None:
     marks = [(page, name) for page in PAGES for name in re.findall(r"(?m)^<!-- table: (\w+)", _prose(page))]
     assert marks == [(pages.README, "headline")], "other tables belong in tests/reference/results"
+
+
+def test_every_named_lab_suite_exists() -> None:
+    listed = subprocess.run(["make", "-s", "lab"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    named = {name for page in PAGES for name in re.findall(r"make lab NAME=(\w+)", page.read_text(encoding="utf-8"))}
+    assert named and named <= {line.split()[0] for line in listed.splitlines()}
