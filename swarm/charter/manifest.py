@@ -178,7 +178,7 @@ class Reduce(_Part, frozen=True, kw_only=True):
     """An update is neither sent nor counted if the root mean square of any of its chunks exceeds this limit."""
     min_contributors: int = 3
     """The number of members that must contribute to a sum before it may leave its region. With several regions, a value
-    below 3 requires `single_update_may_cross` or `aggregation.across_regions`."""
+    below 3 requires `single_update_may_cross`, or `aggregation.across_regions`, under which it counts as 3."""
     single_update_may_cross: bool = False
     """Whether sums of fewer members may leave their region too, even a single peer's update."""
 

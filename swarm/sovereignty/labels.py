@@ -12,7 +12,7 @@ class Label(StrEnum):
     """Each label forbids at least as much as the labels before it."""
 
     OPEN = "open"
-    """The data and anything derived from it may go anywhere."""
+    """Any peer may use the data. Sums may leave their region, and so may single updates if the charter allows it."""
     CONTROLLED = "controlled"
     """A peer's update stays in its region, and only aggregates of several members may leave."""
     SOVEREIGN = "sovereign"

@@ -67,7 +67,7 @@ class Settings(_Part, frozen=True, kw_only=True):
     batch_size: int = 8
     """Sequences (for `dpo`: pairs) per step."""
     sequence_length: int = 256
-    """Tokens of a sequence; longer examples are cut."""
+    """Tokens of a sequence, at least 64; longer examples are cut."""
     learning_rate: float = 5e-4
     """The peak learning rate, which decays linearly to zero after `warmup_steps`."""
     weight_decay: float = 0.0
