@@ -49,7 +49,7 @@ def resume(state: State = None, as_json: JsonFlag = False) -> None:
         doing = (rests.get(str(folder), f"{folder} is running") for folder in running)
         raise StateError(f"nothing is paused: {'; '.join(doing)}")
     names = [str(folder) for folder in resumed]
-    lines = [f"the pause is over, but {rests[name]}" if name in rests else f"goes on: {name}" for name in names]
+    lines = [f"the pause is over, but {rests[name]}" if name in rests else f"resumed: {name}" for name in names]
     show({"resumed": names, "resting_until": resting}, "\n".join(lines), as_json=as_json)
 
 

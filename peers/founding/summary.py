@@ -90,7 +90,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
         ("batch", f"{shape} = {step_tokens:,} tokens a step and peer", "--batch-size"),
         ("inner", _OPTIMIZERS[training.recipe.optimizer], "--inner-optimizer"),
         ("rate", f"{training.inner_lr:g} at its peak{raised}", "--inner-lr"),
-        ("warm-up", f"{training.recipe.warmup_steps:,} steps of {whose}", "--warmup-steps"),
+        ("warm-up", f"{counted(training.recipe.warmup_steps, 'step')} of {whose}", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
         *_round_rows(charter, options),
         ("end", f"the run ends after {counted(_days(charter), 'day')}, on {expiry:%Y-%m-%d}", "--days"),
@@ -212,10 +212,10 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
 
 def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, str]]:
     training, step_s = charter.training, peer_step_seconds(charter, options)
-    steps = f"{training.inner_steps:,} inner steps"
+    steps = counted(training.inner_steps, "inner step")
     if training.due == "seconds":
         steps += " or more"
-        most = f"up to {int(training.round_seconds / step_s):,} steps of {_peer(options)}"
+        most = f"up to {counted(int(training.round_seconds / step_s), 'step')} of {_peer(options)}"
         due = "round", f"{training.round_seconds:g} s: {most}", "--round-seconds"
     else:
         steps_s = training.round_steps * step_s

@@ -71,7 +71,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             )
             return [(text, "yellow")]
         case events.RoundEmpty():
-            return [(f"round {event.round} committed without updates: it changes only voters or rules", "")]
+            return [(f"round {event.round} committed without updates, so the model is unchanged", "")]
         case events.VotersChanged(voters=(voter,)):
             return [(warnings.one_voter(voter), "yellow")]
         case events.VotersChanged():

@@ -305,7 +305,7 @@ class RoundInDoubt(Event, frozen=True, kw_only=True):
 
 
 class RoundEmpty(Event, frozen=True, kw_only=True):
-    """A record without updates is committed: it replaces a voter, or carries documents. The base is unchanged."""
+    """A record without updates is committed, for example to replace a voter or end a run. The base is unchanged."""
 
     round: int
     attempt: int

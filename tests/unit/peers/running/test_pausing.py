@@ -76,7 +76,7 @@ def test_a_peer_outside_its_hours_does_not_go_on(state: Path) -> None:
         Schedule(state, None, print, "").reason_to_rest()  # started again, without --hours
         assert f"{state} is running" in in_process("resume").stderr
         assert "22:00" not in in_process("pause").stdout
-        assert in_process("resume").stdout == f"goes on: {state}\n"
+        assert in_process("resume").stdout == f"resumed: {state}\n"
 
 
 def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
