@@ -38,9 +38,7 @@ def consortium() -> Rows:
         f"{made['share_of_pooled_fall']:.1%} of that fall."
     )
     yield from (f"{bar[0].upper()}{bar[1:]}: {verdict(is_met)}." for bar, is_met in made["bars"].items())
-    share = read(plain := "adapters/consortium-plain-mean.json")["share_of_pooled_fall"]
-    yield f"A second run, in bfloat16 and with an outer rate of 1 instead of 1.4, reaches {share:.1%}."
-    yield from map(Source, (name, plain))
+    yield Source(name)
 
 
 @table("Factors or products", "Simulated")

@@ -20,7 +20,7 @@ def packing_speed() -> Rows:
     limit a machine with many cores.
     """
     yield "text", "`encode_batch`: CPU time", "wall time", "`encode_batch_fast`: CPU time", "wall time"
-    for row in read(name := "packing-speed.json")["rows"]:
+    for row in read(name := "packing.json")["rows"][:2]:
         shares = (
             row["speed"][call][clock] for call in ("encode_batch", "encode_batch_fast") for clock in ("cpu_s", "wall_s")
         )

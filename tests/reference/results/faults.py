@@ -1,11 +1,9 @@
 """Tables on crashes, broken peers and recovery."""
 
-from tests.reference.results.table import Rows, Source, matching, read, table, verdict
+from tests.reference.results.table import Rows, Source, read, table, verdict
 
 _SCHEDULES = {
     "schedules": "rounds due after steps",
-    "schedules-200": "the same, other seeds",
-    "schedules-waiting": "older code without fragments or overlap",
     "clocked": "rounds due after seconds",
     "anyrules": "any due rule and quorum, secure sums, rollbacks",
     "anyrules-rest": "the same, other seeds",
@@ -36,11 +34,10 @@ def kills() -> Rows:
     that no round ever has two results, and times how long the affected peer takes to return.
     """
     yield "kills", "rounds", "failures", "median return, s", "longest, s"
-    for name in matching("faults/sigkills*.json"):
-        run = read(name)
-        returns = f"{run['median_return_s']:.0f}", f"{run['longest_return_s']:.0f}"
-        yield run["kills"], f"{run['rounds']:,}", run["failed"] or "none", *returns
-        yield Source(name)
+    run = read(name := "faults/sigkills.json")
+    returns = f"{run['median_return_s']:.0f}", f"{run['longest_return_s']:.0f}"
+    yield run["kills"], f"{run['rounds']:,}", run["failed"] or "none", *returns
+    yield Source(name)
 
 
 @table("Churn", "Simulated")

@@ -96,7 +96,7 @@ def decay() -> Rows:
     Downloads and outages delay the decay, here by up to nine days. The 200 PCs start with the weights and stay on all
     day. A wrong estimate matters much more, since twice the expected swarm reaches the decay in half the time.
     """
-    names = sorted(matching("home/decay-*.json"), key=lambda name: read(name)["setup"]["peers"])
+    names = "home/decay-8.json", "home/seed-0/home.json", "home/decay-200.json"
     yield "PCs", "simulated hours", "planned tokens", "the decay begins", "and ends", "target"
     for run in map(read, names):
         setup, (bar,) = run["setup"], (bar for bar in run["bars"] if bar["name"] == "decay_day")
@@ -150,21 +150,14 @@ def disk() -> Rows:
 def friends() -> Rows:
     """A server with one open port and three PCs behind NAT continue pythia-14m on German text, in network namespaces at
     20 Mbit/s. The PCs take turns, one is killed and a newcomer arrives, and the founder exports the model while all PCs
-    are off. Rounds are due after a fixed time, so the loss depends on the machine's speed and load, and the rows cannot
-    be compared directly.
+    are off. Rounds are due after a fixed time, so the loss depends on the machine's speed and load.
     """
-    yield "file", "rounds", "forks", "exported round", "loss on unseen text", "from a start to a counted update"
-    for name in matching("home/friends*.json"):
-        run = read(name)
-        loss, waits = run["unseen_loss"], [start["first_counted_s"] for start in run["starts"]]
-        rounds = (run[field] for field in ("rounds_with_updates", "forks", "exported_round"))
-        yield (
-            Path(name).stem,
-            *rounds,
-            f"{loss['before']:.2f} to {loss['after']:.2f}",
-            f"{min(waits)} to {max(waits)} s",
-        )
-        yield Source(name)
+    run = read(name := "home/friends.json")
+    loss, waits = run["unseen_loss"], [start["first_counted_s"] for start in run["starts"]]
+    rounds = (run[field] for field in ("rounds_with_updates", "forks", "exported_round"))
+    yield "rounds", "forks", "exported round", "loss on unseen text", "from a start to a counted update"
+    yield *rounds, f"{loss['before']:.2f} to {loss['after']:.2f}", f"{min(waits)} to {max(waits)} s"
+    yield Source(name)
 
 
 @table("An old run", "Measured")

@@ -17,7 +17,6 @@ from tests.reference.markdown import Blocks, bullets, grid
 
 RESULTS_LINK = "../../../benchmarks/results"
 _MOVED = {
-    "continued": "lab.continued",
     "chaos.sigkills": "lab.sigkills",
     "chaos.schedules": "simulated.chaos.schedules",
 }

@@ -100,10 +100,9 @@ def worth_baselines_large() -> Rows:
 @table("Continued pre-training", "Measured")
 def continued() -> Rows:
     """Two real peers continue SmolLM2-135M-Instruct on Debian's German fortunes, with English fortunes as replay text.
-    They train for 16 rounds of eight steps, or 65,536 tokens, which is far too little to teach a language. Plain
-    `transformers` then scores the bfloat16 export on 20,000 unseen tokens of each text. Python's manual resembles
-    nothing in the run, so its row shows how much the model forgets. The command below trains on at least as many
-    tokens, but its rounds are due after a fixed time, so their number will differ.
+    They train on at least 65,536 tokens, which is far too little to teach a language. Plain `transformers` then scores
+    the bfloat16 export on 20,000 unseen tokens of each text. Python's manual resembles nothing in the run, so its row
+    shows how much the model forgets.
     """
     name = "continued/smollm2-135m.json"
     document = read(name)
@@ -112,7 +111,7 @@ def continued() -> Rows:
     for key, text in texts.items():
         losses = (f"{document[when]['loss'][key]:.3f}" for when in ("before", "after"))
         yield text, *losses, f"{document['change_percent'][key]:+.1f} %"
-    yield Source(name, "python -m tests.lab.continued --tokens 65536")
+    yield Source(name)
 
 
 @table("The worth of peers that continue a model", "Simulated")

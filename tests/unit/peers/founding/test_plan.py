@@ -95,9 +95,9 @@ def days_of(options: RunOptions) -> int:
     return summary.document(with_spare_days(founded(1e9, options), options))["days"]
 
 
-@pytest.mark.parametrize("peers", [8, 50, 200])
-def test_the_charter_outlasts_the_simulated_decay(peers: int) -> None:
-    simulated = json.loads((RESULTS / f"home/decay-{peers}.json").read_text())
+@pytest.mark.parametrize(("peers", "name"), [(8, "decay-8"), (50, "seed-0/home"), (200, "decay-200")])
+def test_the_charter_outlasts_the_simulated_decay(peers: int, name: str) -> None:
+    simulated = json.loads((RESULTS / f"home/{name}.json").read_text())
     assert simulated["decay_day"] / (1 - DECAY_SHARE) < days_of(RunOptions(peers=peers, tflops=30)) == 104
 
 
