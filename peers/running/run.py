@@ -72,6 +72,10 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if is_outdated:
             raise _PlannedAnewError
 
+    def stop() -> None:
+        screen.show_stopping()
+        schedule.stop()
+
     def another() -> supervisor.Peer:
         return supervisor.Peer(replace(node, began_s=process_s()), training, see)
 
@@ -122,7 +126,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             first = scout = None
         first = first or supervisor.Peer(node, training, see, scout)
         first.settings = node
-        stop_on_signals(schedule.stop)
+        stop_on_signals(stop)
         if schedule.reason_to_rest():
             early.close()  # scout and trainer hold memory that a resting machine should free
             first = None

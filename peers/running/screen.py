@@ -103,6 +103,7 @@ class Screen:
     ) -> None:
         """`state` is the state folder, unless it is a default one."""
         self.how_to_stop = how_to_stop(state)
+        self._hint = Text(self.how_to_stop, style="dim")
         self._started: events.NodeStarted | None = None
         self._is_told_voters = False
         self.asks = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
@@ -155,6 +156,11 @@ class Screen:
         say = self.say if self.is_gateway or level == NONE or (has_text and level != CONFINED) else self.detail
         say(chosen.gateway_sentence if self.is_gateway else chosen.sentence, "yellow" if level == NONE else "")
         self.warn(filter(None, [chosen.fewer]))
+
+    def show_stopping(self) -> None:
+        """Safe in a signal handler, since it writes nothing: the next refresh shows it."""
+        self._hint.plain = "stopping after the step in progress; Ctrl+C again stops at once"
+        self._hint.style = "yellow"
 
     def do(self, text: str) -> None:
         """Shows what the machine does while no peer runs."""
@@ -279,6 +285,6 @@ class Screen:
         figures = " · ".join(filter(None, (*self._figures.values(), self._traffic)))
         work = Text(printable(self._doing), style="bold")
         alarm = [Text(self._alarm, style="bold red")] if self._alarm else []
-        given, how_to_stop = Text(self._totals.given.sentence), Text(self.how_to_stop, style="dim")
+        given = Text(self._totals.given.sentence)
         awaited = (Text(printable(line), "yellow") for line in self._awaited)
-        return Group(*alarm, *awaited, work, *filter(None, [self._first_step]), Text(figures), given, how_to_stop)
+        return Group(*alarm, *awaited, work, *filter(None, [self._first_step]), Text(figures), given, self._hint)

@@ -85,8 +85,8 @@ def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
     with state_folders.lock(state):
         for size_bytes, said in (
             (1000, f"until {cap.rests_until()}: the 1.0 kB of --monthly-gb"),
-            (2000, "goes on"),
-            (0, "goes on"),
+            (2000, "resumed"),
+            (0, "resumed"),
         ):
             Schedule(state, None, print, "", DataCap(state, size_bytes) if size_bytes else None).reason_to_rest()
             pausing.pause(state)
@@ -116,4 +116,4 @@ def test_the_advised_lines_reach_a_peer_with_its_own_state_folder(
         monkeypatch.chdir("/")
         paused = in_process(*words)
         assert pausing.is_paused(tmp_path / "my disk")
-        assert in_process(*advised(paused.stdout)).stdout.startswith("goes on")
+        assert in_process(*advised(paused.stdout)).stdout.startswith("resumed")

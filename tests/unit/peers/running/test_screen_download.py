@@ -50,3 +50,11 @@ def test_on_a_terminal_it_is_the_live_line_until_the_state_is_here(end: events.A
     assert str(view._lines().renderables[0]).startswith("downloading the Shared Base of round 7: 105.0 of 420.0 MB")
     view.see(events.Stamped(at=1.0, event=end))
     assert "downloading" not in str(view._lines().renderables[0])
+
+
+def test_a_request_to_stop_shows_without_waiting_for_an_event(tmp_path: Path) -> None:
+    written = io.StringIO()
+    with Screen(Console(file=written, force_terminal=True, width=200), Totals(tmp_path), is_detailed=False) as view:
+        assert "stopping" not in written.getvalue()
+        view.show_stopping()
+    assert "Ctrl+C again stops at once" in written.getvalue()
