@@ -16,11 +16,6 @@ from tests.paths import RESULTS
 from tests.reference.markdown import Blocks, bullets, grid
 
 RESULTS_LINK = "../../../benchmarks/results"
-_MOVED = {
-    "chaos.sigkills": "lab.sigkills",
-    "chaos.schedules": "simulated.chaos.schedules",
-}
-"""Modules that older result files name by their former place."""
 Basis = Literal["Measured", "Simulated", "Predicted", "Measured and predicted", "Measured, predicted and simulated"]
 
 
@@ -47,8 +42,6 @@ class Source:
         machine, how = document["machine"], "stored in" if "commit_note" in document else "run at"
         hardware = f"{machine['cpu'].replace('(R)', '')}, {machine['cores']} cores, load {machine['load_1m']:.1f}"
         command = self.command or document["command"]
-        for old, new in _MOVED.items():
-            command = command.replace(f"-m tests.{old} ", f"-m tests.{new} ")
         return f"`{command}` ([{self.name}]({RESULTS_LINK}/{self.name}), {how} `{document['commit']}`; {hardware})"
 
 
