@@ -4,12 +4,16 @@ The `tokenizers` library reads the tokenizer from `tokenizer.json`, so that no c
 """
 
 import json
+from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from peers.data.tokenizer import TOKENIZER_NAME
 from swarm.errors import ModelError
@@ -60,11 +64,12 @@ class TextTokenizer:
         """`encode` on all cores. `go_on` tells for each text whether it is the rest of a text that was cut."""
         pairs = list(zip(texts, go_on or [False] * len(texts), strict=True))
         led = [_LEADS[0] + text if goes_on else text for text, goes_on in pairs]
-        found = self.tokenizer.encode_batch_fast(led, add_special_tokens=False)
-        return [
-            self._as_text(text, self._behind_lead(text, each.ids) if goes_on else each.ids, goes_on=goes_on)
-            for (text, goes_on), each in zip(pairs, found, strict=True)
-        ]
+        encoded = zip(pairs, self.tokenizer.encode_batch_fast(led, add_special_tokens=False), strict=True)
+        found = [self._behind_lead(text, each.ids) if goes_on else each.ids for (text, goes_on), each in encoded]
+        # One look at the whole batch spares nearly all of them a look at each token.
+        if not np.isin(joined(found), [*self._forbidden, *([] if self.unknown is None else [self.unknown])]).any():
+            return found
+        return [self._as_text(text, ids, goes_on=goes_on) for (text, goes_on), ids in zip(pairs, found, strict=True)]
 
     @cached_property
     def _forbidden(self) -> frozenset[int]:
@@ -109,6 +114,14 @@ class TextTokenizer:
             return ids  # a single character cannot be cut
         parts = [text[start:end] for start, end in pairwise([0, *cuts, len(text)])]
         return list(chain.from_iterable(self.encode_all(parts, [goes_on, *[True] * len(cuts)])))
+
+
+def joined(texts: Sequence[list[int]]) -> NDArray[np.int32]:
+    """The tokens of all texts. An unsigned array converts them four times as fast as numpy does."""
+    tokens = array("I")
+    for ids in texts:
+        tokens.fromlist(ids)
+    return np.frombuffer(tokens, np.int32)
 
 
 def read_tokenizer(folder: Path) -> TextTokenizer:

@@ -7,14 +7,13 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain
 
 import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.shards.layout import TokenType, token_type
 from peers.data.shards.pieces import DocumentPart
-from peers.data.tokens import TextTokenizer
+from peers.data.tokens import TextTokenizer, joined
 
 _WINDOW_BYTES = 128
 _WINDOWS = 384
@@ -88,7 +87,7 @@ class InWords:
         words = self._words
         found = words.encode_all([piece.text.decode() for piece in pieces], [not piece.begins for piece in pieces])
         lengths_P = np.fromiter(map(len, found), np.int64, len(found))
-        tokens_T = np.fromiter(chain.from_iterable(found), np.int32, int(lengths_P.sum()))
+        tokens_T = joined(found)
         unknown = 0 if words.unknown is None else int(np.count_nonzero(tokens_T == words.unknown))
         return Encoded(tokens_T, lengths_P, unknown, lost_bytes(words, [piece.text for piece in pieces]))
 

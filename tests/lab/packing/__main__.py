@@ -126,7 +126,8 @@ def main() -> int:
     for case in CASES[: given.first]:
         rows.append(_measured(case, given.scale))
         print(json.dumps(rows[-1]), flush=True)
-    command = "make lab NAME=packing" if given.scale == 1 else f"python -m tests.lab.packing --scale {given.scale}"
+    options = f" --scale {given.scale}" * (given.scale != 1) + f" --first {given.first}" * bool(given.first)
+    command = parser.prog + options if options else "make lab NAME=packing"
     write_summary(given.out, machine, command, {"tokenizers": metadata.version("tokenizers"), "rows": rows})
     is_slow = any(row["speed"]["encode_batch"]["wall_s"] < LEAST_SPEED for row in rows if row["speed"])
     return int(is_slow or any(row["peak_bytes"] >= MOST_BYTES for row in rows))
