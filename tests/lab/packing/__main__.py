@@ -48,12 +48,12 @@ class Case:
     """MODEL or QUICK is given to the command. It trains a NEW one."""
     is_one_row: bool = False
     turns: int = 0
-    """Runs beside the library."""
+    """Runs beside the library. On a shared host, a single pair can be off by a fifth."""
 
 
 CASES = (
-    Case(100, True, MODEL, turns=1),
-    Case(100, False, MODEL, turns=1),
+    Case(100, True, MODEL, turns=3),
+    Case(100, False, MODEL, turns=3),
     Case(100, True, NEW),  # the sample has its full size, so more text needs no more memory for training
     Case(100, False, NEW),
     Case(60, True, MODEL, is_one_row=True),  # a row has at most 67 million characters
