@@ -19,8 +19,7 @@ def consortium() -> Rows:
     run on one machine, which imitates a container, a Slurm job and a host behind a proxy.
 
     The target of 90 % refers to the stronger pooled run, which makes three times as many steps. Treat the margin with
-    caution: the outer rate was chosen on these same answers, and the comparison models ran in bfloat16, which adds
-    about 0.005 to the loss, while the shared model ran in float32.
+    caution, because the outer rate of 1.4 was chosen on these same answers.
     """
     name = "adapters/consortium.json"
     made = read(name)
