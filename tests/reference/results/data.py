@@ -16,11 +16,11 @@ def _text(row: Any) -> str:
 def packing_speed() -> Rows:
     """`tapestry corpus pack` tokenises synthetic JSON lines with SmolLM2's tokenizer. Its speed is given as a share of
     what the `tokenizers` library achieves on rows that are already in memory, and the target is 80 % of `encode_batch`.
-    Against `encode_batch_fast`, text without spaces would miss that target. One thread reads and writes, which will
-    limit a machine with many cores.
+    Against `encode_batch_fast`, packing would miss that target. Each figure is the median of three pairs of runs, and a
+    single pair can be off by a fifth. One thread reads and writes, which will limit a machine with many cores.
     """
     yield "text", "`encode_batch`: CPU time", "wall time", "`encode_batch_fast`: CPU time", "wall time"
-    for row in read(name := "packing.json")["rows"][:2]:
+    for row in read(name := "packing-speed.json")["rows"]:
         shares = (
             row["speed"][call][clock] for call in ("encode_batch", "encode_batch_fast") for clock in ("cpu_s", "wall_s")
         )
