@@ -136,6 +136,9 @@ def adapter_peaks() -> Rows:
     """Real processes load random weights and make one step with activation checkpointing, without a node. Peaks count
     anonymous and shared memory, while the last column shows libraries and mapped weights. The prediction's allowance
     for memory that the C library retains was fitted to these same peaks.
+
+    **Allow about 3 GB more than this table and `doctor` say.** With the current code, the same command measured trainer
+    peaks that were 1.7 to 2.9 GB higher, and the cause is not known yet.
     """
     name = "adapters/memory.json"
     document, rows = read(name), {row.like: row for row in adapter_cases.MEASURED}
