@@ -37,7 +37,7 @@ def pdf_text(file: BinaryIO, counts: Counter[Remark]) -> str:
             reader = pypdf.PdfReader(file)
             if reader.is_encrypted and not reader.decrypt(""):  # many files are only protected against changes
                 raise RefusedError(ENCRYPTED)
-            for page in _pages(reader):  # unpacking is a hundred times as fast as extracting, so it comes first
+            for page in _pages(reader):  # unpacking is much faster than extracting, so it comes first
                 content = page.get_contents()
                 budget.spend(0 if content is None else len(content.get_data()))
             for page in _pages(reader):
