@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from transformers.modeling_layers import GradientCheckpointingLayer
 
 from peers.data.masks import count_targets
 from peers.machine.accelerator import Device, Precision
@@ -26,6 +27,7 @@ from peers.training.lean.stepping import GradientSums
 from peers.training.sharding import is_sharded
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.node.lifecycle.heap import return_freed
 
 Loss = Callable[[nn.Module, Tensor], Tensor]
 """Mean loss of a model on the targets among tokens [B, L+1]."""
@@ -210,3 +212,19 @@ def computes_activations_twice(model: Any) -> bool:
     model.activation_checkpointing_enable({"use_reentrant": False})
     model.disable_input_require_grads()  # only reentrant checkpoints need those hooks, and each call would add more
     return True
+
+
+def return_freed_between_layers(model: nn.Module) -> None:
+    """Makes activation checkpointing save memory on a CPU.
+
+    glibc reuses few of the blocks that a layer frees, so the process would grow as if it kept all activations.
+    """
+
+    def before_layer(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        if inputs and inputs[0].requires_grad:
+            return_freed(inputs[0].nbytes)
+            inputs[0].register_hook(lambda gradient: return_freed(gradient.nbytes))
+
+    for layer in model.modules():
+        if isinstance(layer, GradientCheckpointingLayer):
+            layer.register_forward_pre_hook(before_layer)

@@ -31,7 +31,7 @@ from peers.privacy.account import ACCOUNT, Account, Charge, accountant_name, eps
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
 from peers.privacy.records import PoissonSampler, RecordReader, Records, sample_rate
-from peers.training.accumulation import computes_activations_twice
+from peers.training.accumulation import computes_activations_twice, return_freed_between_layers
 from peers.training.attempts import Waiting, attempt, clean_up, require
 from peers.training.context import TrainerContext
 from peers.training.inner_optimizer import Updater, inner_optimizer
@@ -263,6 +263,8 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
     run.when_it_fits(place)
     if frozen is not None and frozen.computes_twice:
         computes_activations_twice(model)
+        if device.kind == "cpu":
+            return_freed_between_layers(model)
     inner = inner_optimizer(model.train(), training, run.options.inner_state)
     updater = Updater(model, inner, training, device)
     budget, account = budget_of(rules, run.charter.privacy.delta), Account(run.scratch / ACCOUNT)

@@ -31,7 +31,12 @@ from peers.models.loss import Loss, loss_for
 from peers.models.model import build_to_train
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
-from peers.training.accumulation import MOST_TOKENS, Accumulator, computes_activations_twice
+from peers.training.accumulation import (
+    MOST_TOKENS,
+    Accumulator,
+    computes_activations_twice,
+    return_freed_between_layers,
+)
 from peers.training.attempts import attempt, clean_up, require, require_room
 from peers.training.compiling import TINY_PARAMETERS, Compiling, as_one_graph, by_layer
 from peers.training.frozen_weights import FrozenWeights
@@ -277,6 +282,8 @@ class InnerStep:
         # Under FSDP each micro-batch gathers the model, so few large ones are faster.
         if options.is_sharded or is_short or is_widened:
             computes_activations_twice(self.model)
+        if is_on_cpu and (is_short or is_widened):
+            return_freed_between_layers(self.model)
         on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
         # A narrow model gets twice the tokens, or its kernels would be shorter than their launches.
         tokens = MOST_TOKENS * (2 if self.model.get_input_embeddings().weight.shape[1] < 1024 else 1)

@@ -176,3 +176,17 @@ def test_bitsandbytes_says_nothing_and_fetches_no_kernel(tmp_path: Path) -> None
     code = "from peers.models.lora.nf4 import *; quantised(torch.ones(64))"
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert done.stdout + done.stderr == ""
+
+
+@pytest.mark.parametrize("computes_twice", [True, False])
+def test_a_cpu_that_is_short_of_memory_returns_what_layers_free(
+    computes_twice: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peers.training.accumulation.return_freed", returned := Mock(return_value=None))
+    model = frozen.mapped(tmp_path, adapter_for(make_model("llama", tmp_path)))
+    weights = FrozenWeights(model, Holding("bf16", "fp32", computes_twice), cpu())
+    step = InnerStep(model, Training(batch_size=1, sequence_length=12), cpu(), StepOptions(frozen=weights))
+    returned.reset_mock()
+    assert step(TOKENS_BL[:1]).isfinite()
+    # Before a layer's forward pass and after its backward pass. No gradient flows into the first layer's input.
+    assert returned.call_count == computes_twice * 2 * (model.config.num_hidden_layers - 1)
