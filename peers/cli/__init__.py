@@ -9,10 +9,18 @@ import sys
 def main() -> None:
     """Entry point of the installed command."""
     open_standard_streams()
-    atexit.register(gc.freeze)  # after torch was imported, the last collections would take a second
+    atexit.register(_before_last_collections)
     from peers.cli.app import app  # here, so that `import peers.cli` stays fast
 
     app()
+
+
+def _before_last_collections() -> None:
+    """Skips them, since they take a second after torch was imported. But Triton would print its objects as leaks."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
+    else:
+        gc.freeze()
 
 
 def open_standard_streams() -> None:

@@ -39,3 +39,15 @@ def test_python_without_docstrings_is_named_as_the_cause(monkeypatch: pytest.Mon
     monkeypatch.setattr("peers.models.model.AutoConfig.for_model", lambda *words, **fields: 1 / 0)
     with pytest.raises(ModelError, match="-OO removes"):
         build('{"model_type": "llama"}')
+
+
+@pytest.mark.parametrize("has_triton", [True, False])
+def test_the_last_collections_are_skipped_unless_triton_would_report_leaks(has_triton: bool) -> None:
+    script = (
+        "import atexit, gc, sys; from peers.cli import main; "
+        "atexit.register(lambda: print(gc.get_freeze_count(), file=sys.stderr)); "
+        + "sys.modules['triton'] = sys; gc.freeze(); " * has_triton
+        + "main()"
+    )
+    done = subprocess.run([sys.executable, "-c", script, "--version"], capture_output=True, text=True, check=True)
+    assert (int(done.stderr) == 0) == has_triton
