@@ -219,7 +219,8 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         due = "round", f"{training.round_seconds:g} s: {most}", "--round-seconds"
     else:
         steps_s = training.round_steps * step_s
-        due = "round", f"after everybody's steps: {in_time(steps_s)} on {_peer(options)}", "--inner-steps"
+        lasting = in_time(steps_s) if steps_s >= 1 else "under 1 s"
+        due = "round", f"after everybody's steps: {lasting} on {_peer(options)}", "--inner-steps"
     link_s = recipe.link_seconds(charter, options) / training.fragments
     outer = charter.outer
     rate, momentum = f"outer rate {outer.lr:g}", []

@@ -157,7 +157,7 @@ def bootstrap(
             with StateLock(charter.parent), outlasting_output(), ended_by_signals():
                 draft = Draft(charter, unix_s, reinvite or (), without or ())
                 opening = open_network(identity or founded, [address], _say, outside=chosen, forward_port=forward_port)
-                run_until_signal(serve_draft(draft, opening, as_json=as_json))
+                run_until_signal(serve_draft(draft, opening, listen, as_json=as_json))
         except KeyboardInterrupt:
             _say("keys and signatures are kept: the same command goes on" + ", without --reinvite" * bool(reinvite))
             return
@@ -225,7 +225,7 @@ def bootstrap(
         if entrance.is_witness:
             notes.append("votes as a witness")
         if offered.limits:
-            _say(limits_of(offered))
+            _say(limits_of(offered, listen))
         shown = folder if is_peer else invite  # a plain node may have no records
         way_in = f"tapestry join {invite}" if run.charter.model.config_json else f'swarm.join("{invite}")'
         second = f"a second server joins with: tapestry bootstrap --stay --join {invite}\n" if is_peer else ""

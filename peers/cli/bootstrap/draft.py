@@ -15,7 +15,9 @@ from swarm.net.invite import MAX_ADDRESSES, Invitation, Invite, encode
 from swarm.node.discovery.network import Network
 
 
-async def serve_draft(draft: Draft, opening: AbstractAsyncContextManager[Network], *, as_json: bool) -> None:
+async def serve_draft(
+    draft: Draft, opening: AbstractAsyncContextManager[Network], listen: str, *, as_json: bool
+) -> None:
     async with opening as network:
         me, said = network.transport.peer_id, list[str]()
         offered = offered_by(me, await network.transport.addresses(), network.outside)
@@ -34,7 +36,7 @@ async def serve_draft(draft: Draft, opening: AbstractAsyncContextManager[Network
         def report() -> None:
             if not said:
                 if offered.limits:
-                    say(limits_of(offered))
+                    say(limits_of(offered, listen))
                 document = {"draft": True, "join": offered.addresses[0], "invitations": made}
                 show(document, "\n".join(lines), as_json=as_json)
             if [missing := who_is_missing(draft.statuses)] != said:

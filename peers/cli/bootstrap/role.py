@@ -106,9 +106,11 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     return True
 
 
-def limits_of(offered: Offered) -> str:
+def limits_of(offered: Offered, listen: str) -> str:
     """For a node whose own addresses do not reach other peers: the cause and a remedy."""
     if offered.reaches in (Reaches.CONTAINERS, Reaches.MACHINE):
+        if listen.startswith(("/ip4/0.0.0.0/", "/ip6/::/")):
+            return f"{offered.limits}: connect it to a network, or give its outside address with --announce"
         return f"{offered.limits}: --listen {BOOTSTRAP_ADDRESS} lets in others"
     port = Multiaddr(offered.addresses[0]).value_for_protocol("tcp")
     return (
