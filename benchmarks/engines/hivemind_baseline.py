@@ -50,16 +50,16 @@ class HivemindWorker(Worker):
         called_s = monotonic_s()
         control = self._averager.step(wait=False)
         assert isinstance(control, StepControl)
-        grouped_s, last_stage = None, AveragingStage.IDLE
+        grouped_s, polled_s, last_stage = None, called_s, AveragingStage.IDLE
         while not control.done():
-            stage = control.stage
+            stage, polled_s = control.stage, monotonic_s()
             if stage is AveragingStage.RUNNING_ALLREDUCE and stage is not last_stage:
-                grouped_s = monotonic_s()  # of the last attempt, should hivemind retry
+                grouped_s = polled_s  # of the last attempt, should hivemind retry
             last_stage = stage
             await asyncio.sleep(_STAGE_POLL_S)
         ended_s = monotonic_s()
-        if grouped_s is None:
-            grouped_s = ended_s
+        if grouped_s is None:  # a small vector's all-reduce can begin and end between two polls
+            grouped_s = polled_s
         gathered = control.result()
         return RoundFigures(form_s=grouped_s - called_s, data_s=ended_s - grouped_s, group_size=len(gathered))
 
