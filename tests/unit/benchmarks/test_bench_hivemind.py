@@ -1,0 +1,17 @@
+"""The competitor's phases, which are read by polling."""
+
+import asyncio
+from unittest.mock import Mock
+
+from hivemind.averaging.control import AveragingStage, StepControl
+
+from benchmarks.engines.hivemind_baseline import HivemindWorker
+
+
+def test_an_all_reduce_between_two_polls_still_has_a_duration() -> None:
+    control = Mock(spec=StepControl, stage=AveragingStage.LOOKING_FOR_GROUP)
+    control.done.side_effect, control.result.return_value = [False, True], {"one": None, "other": None}
+    worker = HivemindWorker()
+    worker._averager = Mock(step=Mock(return_value=control))
+    figures = asyncio.run(worker.round())
+    assert figures.data_s > 0 and figures.group_size == 2
