@@ -18,7 +18,7 @@ _TRAINER_BYTES = 310 * 10**6
 """A trainer with torch and transformers imported."""
 _PEFT_BYTES = 100 * 10**6
 """peft and bitsandbytes, imported."""
-_ON_HEAP = 3.4
+_ON_HEAP = 1.8
 """Times the tensors of an adapter's passes that a CPU's process holds: the C library keeps freed memory."""
 _ACCELERATOR_HOST_BYTES = 2 * 10**9
 """The machine's own memory that an accelerator's driver and libraries take."""

@@ -136,9 +136,6 @@ def adapter_peaks() -> Rows:
     """Real processes load random weights and make one step with activation checkpointing, without a node. Peaks count
     anonymous and shared memory, while the last column shows libraries and mapped weights. The prediction's allowance
     for memory that the C library retains was fitted to these same peaks.
-
-    **Allow about 3 GB more than this table and `doctor` say.** With the current code, the same command measured trainer
-    peaks that were 1.7 to 2.9 GB higher, and the cause is not known yet.
     """
     name = "adapters/memory.json"
     document, rows = read(name), {row.like: row for row in adapter_cases.MEASURED}
@@ -154,7 +151,8 @@ def adapter_peaks() -> Rows:
                 needs.trainer_bytes,
                 found["step"]["file_bytes"],
             )
-            yield like, f"trainer, {_FORMS[found['form']]}", *(f"{n / 1e9:.2f} GB" for n in sizes)
+            process = f"trainer, {_FORMS[found['form']]}, computing in {found['precision']}"
+            yield like, process, *(f"{n / 1e9:.2f} GB" for n in sizes)
     yield Source(name)
 
 
