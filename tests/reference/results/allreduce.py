@@ -15,8 +15,6 @@ def _source(name: str) -> Source:
     ours, *others = read(name)["results"]
     options = "".join(f" --baseline {one['engine']}".replace("baseline tapestry-", "variant ") for one in others)
     sizes = f"--peers {ours['peers']} --mb {ours['mb']} --rounds {ours['rounds']}"
-    if "chunk_elements" not in ours:  # measured before the default grew with the vector
-        sizes += " --chunk-elements 262144"
     return Source(name, f"tapestry bench allreduce {sizes}{options}")
 
 
@@ -110,8 +108,7 @@ def codecs() -> Rows:
 
 
 def _rest(scenario: Any) -> str:
-    """Files without `rest_s` are older than the option, and had no pause."""
-    return "" if scenario.get("rest_s") else " --rest 0"
+    return "" if scenario["rest_s"] else " --rest 0"
 
 
 @table("Slow and distant links", "Measured")
