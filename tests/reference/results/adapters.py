@@ -179,6 +179,6 @@ def merge_rounding() -> Rows:
     for each in found["points"]:
         losses = (found["frozen"], each["adapter"], each["merged"])
         lost = (each["merged"] - each["adapter"]) / (found["frozen"] - each["adapter"])
-        yield each["steps"], *(f"{loss:.4f}" for loss in losses), f"{100 * lost:.1f} %"
+        yield each["steps"], *(f"{loss:.4f}" for loss in losses), f"{100 * lost:z.1f} %"
     yield f"Losses are in nats per token, over {found['targets']} held-out answer tokens."
     yield Source("adapters/merging.json")

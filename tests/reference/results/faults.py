@@ -6,7 +6,6 @@ _SCHEDULES = {
     "schedules": "rounds due after steps",
     "clocked": "rounds due after seconds",
     "anyrules": "any due rule and quorum, secure sums, rollbacks",
-    "anyrules-rest": "the same, other seeds",
     "adaptive": "adaptive outer momentum",
     "upgraded": "stored states of releases 0.8 and 0.9",
     "threads": "worker threads that are late at random",
