@@ -18,7 +18,7 @@ from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
 from peers.privacy.records import find_records
-from peers.training.accumulation import computes_activations_twice
+from peers.training.accumulation import computes_activations_twice, return_freed_between_layers
 from peers.training.private_loop import PrivateSteps, private_recipe
 from swarm.charter.manifest import Recipe, Training
 from swarm.charter.model import Adapter
@@ -250,6 +250,7 @@ def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointin
     assert per_sample.elements == sum(each.numel() for each in factors)
     np.testing.assert_allclose(kept_N, expected.numpy(), rtol=2e-3, atol=1e-7)
     assert computes_activations_twice(model)
+    return_freed_between_layers(model)
     np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.01), kept_N)
     budget = Budget("sequence", 8.0, 1e-6, 1e-9, 0.01)
     (tmp_path / "a.txt").write_bytes(batch(3).astype(np.uint8).tobytes())
