@@ -220,10 +220,13 @@ def return_freed_between_layers(model: nn.Module) -> None:
     glibc reuses few of the blocks that a layer frees, so the process would grow as if it kept all activations.
     """
 
+    def at_boundary(passing: Tensor) -> None:
+        return_freed(passing.nbytes)
+
     def before_layer(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         if inputs and inputs[0].requires_grad:
-            return_freed(inputs[0].nbytes)
-            inputs[0].register_hook(lambda gradient: return_freed(gradient.nbytes))
+            at_boundary(inputs[0])
+            inputs[0].register_hook(at_boundary)  # the backward pass comes by here too
 
     for layer in model.modules():
         if isinstance(layer, GradientCheckpointingLayer):
