@@ -33,10 +33,10 @@ def codec_losses() -> Rows:
 
 @table("Loss with broken peers", "Simulated")
 def variant_losses() -> Rows:
-    """The first two rows repeat the comparison of codecs at a million parameters, where the cost of int2 is smaller
-    than the spread between seeds. In the other rows, guards are on. In three of them, one of eight peers sends an
-    update that is too large, negated or pure noise, and the baseline is the seven healthy peers alone. In the last row,
-    three random peers skip each round, so that run also trains on fewer tokens.
+    """In the rows with eight peers, guards are on, and the baseline is seven healthy peers alone. In three of them, one
+    peer sends an update that is too large, negated or pure noise. Where a third is missing, three random peers skip
+    each round, so that run also trains on fewer tokens. The last two rows repeat the comparison of codecs at a million
+    parameters, where the cost of int2 is smaller than the spread between seeds.
     """
     yield "variant", "bits per byte", "change", "spread", "bytes sent a parameter and round"
     for one in read("curves.json")["variants"]:
