@@ -269,7 +269,7 @@ def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[st
         else f"you admit each machine: `{joins}` shows the line for it there",
         f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
         f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
-        "it also keeps older checkpoints for rollbacks, in up to a third of its free disk (--checkpoint-disk)",
+        "it also keeps older checkpoints for rollbacks, by default in up to a third of its free disk",
         *summary.small_server_lines(charter),
         summary.auxiliary_line(charter),
     ]
