@@ -67,9 +67,10 @@ def factors() -> Rows:
 @table("The cost of privacy", "Simulated")
 def privacy() -> Rows:
     """Three members tune an adapter of rank 8 on pythia-14m in one process, with the trainer's DP-SGD steps and the
-    quantisation of secure sums. Differential privacy costs more than half of the improvement here, even at an epsilon
-    of 8. Each row is one short run with small batches and an untuned learning rate, and larger batches and models have
-    not been measured. The `dp-accounting` library recomputes epsilon as a check.
+    quantisation of secure sums. Differential privacy costs nearly all of the improvement here at an epsilon of 8, and
+    below that the model gets worse. Each row is one short run with small batches, the adapter's outer rate of 1.4, and
+    an untuned inner rate of three times the recipe's. Larger batches and models have not been measured. The
+    `dp-accounting` library recomputes epsilon as a check.
     """
     document = read(name := "adapters/privacy.json")
     before, plain, *_ = rows = document["rows"]
