@@ -39,10 +39,10 @@ class Source:
 
     def __str__(self) -> str:
         document = read(self.name)
-        machine, how = document["machine"], "stored in" if "commit_note" in document else "run at"
+        machine = document["machine"]
         hardware = f"{machine['cpu'].replace('(R)', '')}, {machine['cores']} cores, load {machine['load_1m']:.1f}"
         command = self.command or document["command"]
-        return f"`{command}` ([{self.name}]({RESULTS_LINK}/{self.name}), {how} `{document['commit']}`; {hardware})"
+        return f"`{command}` ([{self.name}]({RESULTS_LINK}/{self.name}), run at `{document['commit']}`; {hardware})"
 
 
 Rows = Iterator[Sequence[object] | str | Source]
