@@ -25,7 +25,7 @@ from tests.processes.papers import PeerPapers
 RELEASES = Path(__file__).parent
 FIRST = "145fccb"
 """Commit of the first release."""
-PUBLISHED = (FIRST, "7b796c8", "4de837a")
+PUBLISHED = (FIRST, "7b796c8", "4de837a", "ba25376")
 """Real peers go on from these releases. The archives of the commits between them are only opened."""
 PEERS = {"state1": "node1", "state2": "node2", "state3": "node3"}
 """Each peer's state folder, and its name in `keys`."""

@@ -1,13 +1,16 @@
-"""Three more small runs of a release, each in runs/COMMIT-KIND.tar.xz. `write_runs.py` makes them.
+"""More small runs of a release, each in runs/COMMIT-KIND.tar.xz. `write_runs.py` makes them.
 
     found      an open run of `tapestry found`, with rounds by the clock, a corpus, and one `run set`. The bootstrap
                node `server` is an auxiliary peer. The volunteer `ada` has text of her own, and `bo` takes the corpus.
     secure     secure sums of three members. `cy` was killed after its vote in a round, and before that round's record.
     adapter    a LoRA adapter on the frozen weights in `model`, with the auxiliary peer `server` and the volunteer `ada`
+    consortium secure sums of three members, who joined by invitation (since 0.10)
+    gateway    the gateway `ada` with its folder `shared`, and the release's own code for the cluster's job (since 0.10)
 
 Each archive holds the run's documents, keys and text, a state folder for each process, and:
 
     commands.json    the command of each state folder, with paths relative to the run's folder; `server` comes first
+    job.json         the command of the cluster's job, if the run has one
     export           the release's export of the state folder `ada`, with a signed lineage
     expected.json    the release's reports on the charter, and on the ledger and the model of each peer
 
@@ -16,6 +19,8 @@ This module knows the product only by its command line and its files.
 
 import fcntl
 import json
+import signal
+import sys
 import tarfile
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, entrance_of
+from tests.processes.processes import Peer, Running, entrance_of
 
 RUNS = Path(__file__).with_name("runs")
 SUFFIX = ".tar.xz"
@@ -33,6 +38,9 @@ SERVER = "server"
 INVITE = "INVITE"
 """Stands in a stored command for the invite that the bootstrap node prints."""
 CHARTER = "run/charter.toml"
+JOB = "job.json"
+_SECURE_KINDS = ("secure", "consortium")
+_ON_LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "PET_LOCAL_ADDR": "127.0.0.1"}
 
 
 def stored_runs() -> list[str]:
@@ -55,8 +63,8 @@ class StoredRun:
         self.folder = folder
         self.kind = folder.name
         self.commands: dict[str, list[str]] = json.loads((folder / "commands.json").read_text())
-        self.peers = [state for state in self.commands if state != SERVER or self.kind != "secure"]
-        """State folders that hold the model. The bootstrap node of the secure run only lets peers in."""
+        self.peers = [state for state in self.commands if state != SERVER or self.kind not in _SECURE_KINDS]
+        """State folders that hold the model. The bootstrap node of a secure run only lets peers in."""
         self.export_format = "peft" if self.kind == "adapter" else "hf"
 
     @classmethod
@@ -90,12 +98,20 @@ class StoredRun:
 
     @contextmanager
     def running(self, more: Mapping[str, Sequence[str]] | None = None) -> Iterator[dict[str, Peer]]:
-        """Starts every command, on free ports. `more` has further options by state folder."""
+        """Starts every command, on a free port unless it names one. `more` has further options by state folder."""
         started: dict[str, Peer] = {}
         with self.alone(), chdir(self.folder), ExitStack() as stack:
             for state, (command, *words) in self.commands.items():
                 words = [entrance_of(started[SERVER])["invite"] if word == INVITE else word for word in words]
                 words += (more or {}).get(state, ())
-                started[state] = Peer(self.folder / state, *words, "--listen", LOOPBACK, by=command)
+                if "--listen" not in words:
+                    words += ["--listen", LOOPBACK]
+                started[state] = Peer(self.folder / state, *words, by=command)
                 stack.callback(started[state].kill)
+                if state == SERVER:
+                    entrance_of(started[SERVER])  # the others need it to listen
+            if (self.folder / JOB).exists():
+                arguments = json.loads((self.folder / JOB).read_text())
+                job = Running(*arguments, command=[sys.executable], environment=_ON_LOOPBACK)
+                stack.callback(job.end, signal.SIGTERM)  # a killed torchrun would leave its ranks behind
             yield started

@@ -1,4 +1,4 @@
-"""A release's run of `found`, its secure run and its adapter run verify offline, and go on with the same commands."""
+"""The stored runs of each release verify offline, and continue with the same commands."""
 
 import shutil
 import signal
@@ -83,7 +83,9 @@ def test_the_run_goes_on_for_two_rounds(run: StoredRun, trainer: str) -> None:
     before = [run.committed(state) for state in run.peers]
     last = max(map(max, before))
     stand_ins = {
-        state: STAND_IN if "--data" in run.commands[state] else (*STAND_IN, "--data", "text") for state in trainers
+        state: STAND_IN if "--data" in run.commands[state] else (*STAND_IN, "--data", "text")
+        for state in trainers
+        if "--cluster" not in run.commands[state]
     }
     with run.running(stand_ins if trainer == "stand-in" else None) as started:
         peers = [started[state] for state in run.peers]

@@ -18,7 +18,8 @@ from swarm import events
 from swarm.round.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.compat.released.__main__ import LIMIT_S, MODEL, commit_at_work, pack, run
-from tests.compat.released.stored_runs import CHARTER, INVITE, RUNS, SERVER, SUFFIX, StoredRun, relink
+from tests.compat.released.stored_runs import CHARTER, INVITE, JOB, RUNS, SERVER, SUFFIX, StoredRun, relink
+from tests.paths import ROOT
 from tests.processes.papers import write_data
 from tests.processes.processes import ENVIRONMENT, Peer, entrance_of, is_alive, wait_for
 from tests.unit.peers.models.checkpoints import make_checkpoint
@@ -28,6 +29,9 @@ STEPS = ("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 2)
 FOUND = ("found", "run", "--open", "--days", DAYS, "--round-seconds", 1, *STEPS)
 BOOTSTRAP = ["bootstrap", "--charter", CHARTER, "--json"]
 JOIN = ["join", INVITE, "--yes", "--jurisdiction", "DE"]
+PLACES = {"ada": "DE", "bo": "FR", "cy": "JP"}
+CONSORTIUM_ADDRESS = "/ip4/127.0.0.1/tcp/31410"
+"""Invitations contain the server's port, so it is fixed. It lies below the range from which free ports are drawn."""
 
 
 def main() -> None:
@@ -73,25 +77,23 @@ def write_found() -> StoredRun:
 
 
 def write_secure() -> StoredRun:
-    places = {"ada": "DE", "bo": "FR", "cy": "JP"}
     for folder in ("keys", "run"):
         Path(folder).mkdir()
     Path("model.json").write_text(json.dumps(MODEL))
     words = ["--name", "secure", "--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
     ids: dict[str, str] = {}
-    for name, place in places.items():
+    for name, place in PLACES.items():
         member, ids[name] = (run("keys", "new", f"keys/{key}.key").strip() for key in (f"{name}-member", name))
         words += ["--region", f"{place.lower()}={place}", "--member", f"{name}={member}"]
         words += ["--genesis", f"{name}={ids[name]}"]
     run("charter", "new", CHARTER, *words, *STEPS, "--valid-days", DAYS)
-    for name in places:
+    for name in PLACES:
         run("charter", "sign", CHARTER, "--identity", f"keys/{name}-member.key")
     commands = {SERVER: BOOTSTRAP}
-    for name, place in places.items():
+    for name, place in PLACES.items():
         whose = ("--identity", f"keys/{name}-member.key", "--peer", ids[name], "--jurisdiction", place)
         run("passport", "issue", f"keys/{name}.pass", "--charter", CHARTER, *whose)
-        policy = write_data(Path(f"{name}-data"), name) / "policy.toml"
-        policy.write_text(policy.read_text().replace('"DE"', f'"{place}"'))
+        write_member_data(name)
         own = ["--identity", f"keys/{name}.key", "--passport", f"keys/{name}.pass", "--data", f"{name}-data"]
         commands[name] = ["peer", "--join", INVITE, *own]
     stored = with_commands(commands)
@@ -113,7 +115,61 @@ def write_adapter() -> StoredRun:
     return stored
 
 
-WRITERS = {"found": write_found, "secure": write_secure, "adapter": write_adapter}
+def write_consortium() -> StoredRun:
+    Path("model.json").write_text(json.dumps(MODEL))
+    members = [f"--member={name}={place}" for name, place in PLACES.items()]
+    run("found", "run", "--name", "consortium", "--config", "model.json", "--secure", "--days", DAYS, *members, *STEPS)
+    commands = {SERVER: [*BOOTSTRAP, "--listen", CONSORTIUM_ADDRESS]}
+    # The server prints the same invitations at every start, until all members have signed.
+    with with_commands(commands).running() as peers:
+        invitations = entrance_of(peers[SERVER])["invitations"]
+        end(peers[SERVER])
+    for name, invitation in invitations.items():
+        commands[name] = ["join", invitation, "--yes", "--data", str(write_member_data(name))]
+    stored = with_commands(commands)
+    with stored.running() as peers:
+        for name in PLACES:
+            peers[name].wait_for_round(3)
+        end(*reversed(peers.values()))
+    return stored
+
+
+def write_gateway() -> StoredRun:
+    Path("model.json").write_text(json.dumps(MODEL))
+    run(*FOUND, "--name", "gateway", "--config", "model.json", "--peers", 1, "--tflops", 0.05, "--warmup-steps", 1)
+    write_data(Path("text"), "ada")
+    Path("policy").mkdir()
+    Path("text/policy.toml").rename("policy/policy.toml")
+    # A cluster keeps its own copy of the job's code, which an upgrade of the gateway does not replace.
+    shutil.copytree(ROOT / "peers/cluster", "cluster", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(ROOT / "examples/cluster_job.py", ".")
+    torchrun = ["-B", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "1"]
+    job = ["cluster_job.py", "shared", "--config", "shared/model/config.json", "--text", "text"]
+    Path(JOB).write_text(json.dumps([*torchrun, *job]))
+    stored = with_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--cluster", "shared", "--data", "policy"]})
+    with stored.running() as peers:
+        peers["ada"].wait_for(events.FirstCounted)
+        peers["ada"].wait_for_round(peers["ada"].round + 3)
+        end(peers["ada"], peers[SERVER])
+    shutil.rmtree("cluster/__pycache__", ignore_errors=True)
+    return stored
+
+
+WRITERS = {
+    "found": write_found,
+    "secure": write_secure,
+    "adapter": write_adapter,
+    "consortium": write_consortium,
+    "gateway": write_gateway,
+}
+
+
+def write_member_data(name: str) -> Path:
+    """Write a labelled text that resides in the member's country, and return its folder."""
+    folder = write_data(Path(f"{name}-data"), name)
+    policy = folder / "policy.toml"
+    policy.write_text(policy.read_text().replace('"DE"', f'"{PLACES[name]}"'))
+    return folder
 
 
 def with_commands(commands: dict[str, list[str]]) -> StoredRun:
