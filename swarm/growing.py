@@ -23,7 +23,7 @@ from swarm.moved import today
 
 FIRST = "0.1"
 """The first release: its fields are always written."""
-THIS = "0.10"
+THIS = "0.11"
 """The release that this code becomes; the same as in version.py."""
 
 Fields = dict[str, dict[str, Any]]

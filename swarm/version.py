@@ -9,11 +9,11 @@ from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
 
-DISTRIBUTION, RELEASE = "tapestry-swarm", "0.10.0"
+DISTRIBUTION, RELEASE = "tapestry-swarm", "0.11.0"
 
 
 def source_version(root: Path) -> str:
-    """Such as 0.10.0+20260913081500.g1a2b3c4d; only the release in a copy without git's files."""
+    """Such as 0.11.0+20260913081500.g1a2b3c4d; only the release in a copy without git's files."""
     if (root / "PKG-INFO").exists():  # a source distribution
         return metadata.PathDistribution(root).version
     if (root / ".git").exists():  # without it, git would answer for a repository around this folder
