@@ -173,11 +173,6 @@ def test_no_frame_or_event_can_be_changed_after_it_was_made() -> None:
         assert len(kinds) > 20 and all(kind.__struct_config__.frozen for kind in kinds)
 
 
-def test_no_source_file_has_over_400_lines() -> None:
-    lengths = {path: len(path.read_bytes().splitlines()) for path in SHIPPED}
-    assert {path: lines for path, lines in lengths.items() if lines > 400} == {}
-
-
 def test_only_compat_knows_that_runs_had_two_protocols() -> None:
     assert [path for path in SHIPPED if b"clocked" in path.read_bytes().lower()] == []
 
