@@ -59,7 +59,7 @@ def _without_device_files(cpu: str, root: Path) -> Finding:
             "`sbatch --gpus=1`"
         )
         return note(_CHECK, f"{found}; an NVIDIA card is built in, but has no device file", remedy)
-    hints = ["`tapestry bench device` says how fast"]
+    hints = ["`tapestry bench` says how fast"]
     if (root / "dev/dxg").exists():  # WSL2 has this file with every kind of graphics
         hints.append(f"for a Radeon card, install torch's ROCm build with `{torch_builds.command(torch_builds.ROCM)}`")
         hints.append(f"for an Intel Arc, its XPU build with `{torch_builds.command(torch_builds.XPU)}`")
