@@ -5,10 +5,13 @@ import gc
 import os
 import sys
 
+from swarm.hub_code import forbid_hub_kernels
+
 
 def main() -> None:
     """Entry point of the installed command."""
     open_standard_streams()
+    forbid_hub_kernels()
     atexit.register(_before_last_collections)
     from peers.cli.app import app  # here, so that `import peers.cli` stays fast
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
+from transformers import AutoConfig, PreTrainedModel
 from transformers.integrations.moe import ExpertsInterface, grouped_mm_experts_forward
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 from transformers.utils import logging as transformers_logging
@@ -22,6 +22,7 @@ from transformers.utils import logging as transformers_logging
 from peers.data.shards.encoding import BYTE_VALUES
 from peers.models.attention import attend_without_mask
 from peers.models.outline import Outline, Take, weightless
+from peers.models.pretrained import new_causal_lm
 from peers.models.torch_modes import product_dtype
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import Outer, Reduce
@@ -96,7 +97,7 @@ def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
     torch.manual_seed(seed)
     try:
         config = AutoConfig.for_model(model_type, **fields)
-        model = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+        model = new_causal_lm(config, torch.float32)
     except Exception as error:  # noqa: BLE001
         if sys.flags.optimize > 1:
             raise ModelError("transformers needs docstrings, which python -OO removes: use -O instead") from None
@@ -211,7 +212,8 @@ def cast_experts(model: Any) -> None:
     `transformers` multiplies all experts at once with `grouped_mm`, which autocast does not know.
     """
     config = model.config.get_text_config()
-    if config._experts_implementation == "grouped_mm":
+    # Whenever gradients are needed, "auto" also chooses `grouped_mm`.
+    if config._experts_implementation in ("auto", "grouped_mm"):
         model.set_experts_implementation({"" if config is model.config else "text_config": _EXPERTS_NAME})
 
 

@@ -18,7 +18,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
-from transformers import AutoConfig, AutoModelForCausalLM, GenerationConfig
+from transformers import GenerationConfig
 from transformers.utils import logging as transformers_logging
 
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files, put_stop_tokens
@@ -26,6 +26,7 @@ from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
 from peers.models.model import Say, build, quiet, with_shared_bias
 from peers.models.outline import Outline, Take, weightless
+from peers.models.pretrained import load_causal_lm, load_config, new_causal_lm
 from peers.models.shard_writer import save_weights
 from swarm.charter.model import SHARES_BIAS, Dtype, Model
 from swarm.errors import ModelError, first_line
@@ -38,9 +39,7 @@ _IN_TURN = "HF_DEACTIVATE_ASYNC_LOAD"
 
 def load_model(folder: Path) -> Any:
     """The model with exactly the folder's weights, in float32. Raises ModelError."""
-    safely: dict[str, Any] = {"local_files_only": True, "use_safetensors": True, "trust_remote_code": False}
-    load = partial(AutoModelForCausalLM.from_pretrained, folder, dtype=torch.float32, **safely)
-    return with_shared_bias(_checked(folder, load))
+    return with_shared_bias(_checked(folder, partial(load_causal_lm, folder)))
 
 
 def load_mapped(folder: Path) -> Any:
@@ -54,11 +53,11 @@ def load_mapped(folder: Path) -> Any:
 def outline_of(folder: Path, *, shares_bias: bool | None = None) -> Outline:
     """The outline of a folder's model, by its config; `shares_bias` overrides that. Raises ModelError."""
     with _refusals(folder):
-        config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        config = load_config(folder)
         if shares_bias is not None:
             setattr(config, SHARES_BIAS, shares_bias)
         with torch.device("meta"):
-            return Outline(lambda: with_shared_bias(AutoModelForCausalLM.from_config(config, trust_remote_code=False)))
+            return Outline(lambda: with_shared_bias(new_causal_lm(config)))
 
 
 def load_each(folder: Path, outline: Outline, take: Take) -> Any:
@@ -92,7 +91,19 @@ def _mapped(folder: Path) -> dict[str, Tensor]:
 
 def _load_from(folder: Path, outline: Outline, tensors: dict[str, Tensor], dtype: torch.dtype) -> Any:
     empty = outline.model  # it gives the class, and that class's part of the config
-    model = _checked(folder, partial(empty.from_pretrained, None, config=empty.config, state_dict=tensors, dtype=dtype))
+
+    def load() -> tuple[Any, dict[str, Any]]:
+        return empty.from_pretrained(
+            None,
+            config=empty.config,
+            state_dict=tensors,
+            dtype=dtype,
+            trust_remote_code=False,
+            use_kernels=False,
+            output_loading_info=True,
+        )
+
+    model = _checked(folder, load)
     for each in tensors.values():
         forget_pages(each)  # transformers has read those that it converts
     return model
@@ -110,9 +121,9 @@ def _refusals(folder: Path) -> Generator[None]:
         raise ModelError(f"transformers cannot load {folder}: {first_line(error)}") from None
 
 
-def _checked(folder: Path, from_pretrained: Callable[..., Any]) -> Any:
+def _checked(folder: Path, load: Callable[[], tuple[Any, dict[str, Any]]]) -> Any:
     with _refusals(folder):
-        model, told = from_pretrained(output_loading_info=True)
+        model, told = load()
     if missing := sorted((*told["missing_keys"], *map(str, told["mismatched_keys"]))):
         raise ModelError(
             f"{folder} is not whole: {len(missing)} weights are missing or of another shape ({missing[0]})"

@@ -261,10 +261,12 @@ def score_of(folder: Path, model: Any = None) -> Score:
     transformers_logging.disable_progress_bar()
     try:
         if model is None:
-            model = AutoModelForCausalLM.from_pretrained(folder, local_files_only=True, use_safetensors=True)
+            model = AutoModelForCausalLM.from_pretrained(
+                folder, local_files_only=True, use_safetensors=True, trust_remote_code=False, use_kernels=False
+            )
         if not any((folder / name).exists() for name in _TOKENIZER_FILES):
             return causal_score(model, byte_tokens)
-        tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True)
+        tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError, KeyError, SafetensorError) as error:
         raise ModelError(
             f"{folder} cannot be loaded: {next(iter(str(error).splitlines()), 'no cause given')}"

@@ -25,6 +25,7 @@ from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
 from swarm.errors import DeviceError, NetworkError, TapestryError
+from swarm.hub_code import forbid_hub_kernels
 from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.node.lifecycle.spawn import write_cause
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 def main(work: Callable[[TrainerConfig], None]) -> None:
     """Runs a trainer or a gateway as a process, with the exit codes that its supervisor expects."""
+    forbid_hub_kernels()
     config = msgspec.json.decode(sys.argv[1], type=TrainerConfig)
     if config.parent_pid:
         die_with_parent(config.parent_pid)

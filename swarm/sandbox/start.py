@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import IO
 
+from swarm.hub_code import NO_HUB_KERNELS
 from swarm.sandbox import places
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.sandbox.spec import Spec
@@ -111,6 +112,7 @@ def start_sandboxed(
     environment = {
         "TORCH_DISABLE_NATIVE_JIT": "1",  # else some products need a C compiler, even without `torch.compile`
         **{name: value for name, value in os.environ.items() if name not in withheld},
+        **NO_HUB_KERNELS,
         "TMPDIR": str(scratch.temporary.absolute()),
         **{name: str(scratch.path.absolute() / "cache" / folder) for name, folder in _CACHES.items()},
         CONTROL_VARIABLE: str(control_fd),

@@ -25,13 +25,13 @@ def import_bitsandbytes() -> None:
     """
     logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
     modules: dict[str, Any] = sys.modules
-    fetcher, modules["kernels"] = modules.get("kernels"), None
+    before = {"kernels": modules["kernels"]} if "kernels" in modules else {}  # None if it is already hidden
+    modules["kernels"] = None
     try:
         __import__("bitsandbytes")
     finally:
         del modules["kernels"]
-        if fetcher is not None:
-            modules["kernels"] = fetcher
+        modules.update(before)
 
 
 def quantised(weights_N: Tensor) -> tuple[Tensor, Tensor]:

@@ -5,8 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from transformers import AutoTokenizer
-
+from peers.models.pretrained import load_tokenizer
 from peers.tools.build.jobs import Answered, FromWorker, GateTask
 from peers.tools.build.record import TaskScore
 from peers.tools.eval_tasks.confined import CodeError
@@ -25,7 +24,7 @@ class GateTasks:
 
     def __init__(self, tasks: Sequence[GateTask], base: Path, out: Path, tell: Callable[[FromWorker], None]) -> None:
         """Raises DataError if a task cannot be asked as its limits say."""
-        self._tokenizer: Any = AutoTokenizer.from_pretrained(base, local_files_only=True)
+        self._tokenizer = load_tokenizer(base)
         self._tasks = [(task, _loaded(task, out), _asking(task, longest_of(base))) for task in tasks]
         self._tell = tell
         self._told_s = process_s()

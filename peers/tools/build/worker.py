@@ -44,6 +44,7 @@ from peers.tools.build.jobs import (
 )
 from peers.tools.build.record import CanaryScore, Evaluation, LanguageScore
 from swarm.errors import DataError, ModelError, TapestryError, first_line
+from swarm.hub_code import forbid_hub_kernels
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.spawn import write_cause
@@ -137,6 +138,7 @@ class _Trained(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def main() -> None:
+    forbid_hub_kernels()
     os.environ.update(dict.fromkeys(OFFLINE, "1"))
     ignore_stop_signals()  # Ctrl+C reaches the whole terminal; the parent decides
     job: Job = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job)
@@ -281,22 +283,19 @@ def _held_out(job: Job, remarks: Remarks) -> dict[str, list[Path]]:
 
 def load(folder: str, device: str = "cpu") -> Any:
     """A model in float32 from safetensors files. Raises ModelError."""
-    import torch
-    from transformers import AutoModelForCausalLM
+    from peers.models.pretrained import load_causal_lm
 
     try:
-        model: Any = AutoModelForCausalLM.from_pretrained(
-            folder, dtype=torch.float32, local_files_only=True, use_safetensors=True
-        )
+        model, _ = load_causal_lm(folder)
     except (OSError, ValueError, RuntimeError) as error:
         raise ModelError(f"transformers refuses the model in {folder}: {first_line(error)}") from None
     return model.to(device)
 
 
 def _tokenizer(folder: str) -> Any:
-    from transformers import AutoTokenizer
+    from peers.models.pretrained import load_tokenizer
 
-    return AutoTokenizer.from_pretrained(folder, local_files_only=True)
+    return load_tokenizer(folder)
 
 
 def _save(model: Any, tokenizer: Any, folder: Path) -> None:

@@ -38,7 +38,7 @@ def evaluate(
         bool,
         _of_tasks(
             "--allow-code",
-            help="Unsafe: run a task's own Python, metrics from the hub, and code that the model writes.",
+            help="Unsafe: run a task's own Python, and code that the model writes.",
         ),
     ] = False,
     max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Score at most so many tokens.")] = 32_768,

@@ -1,4 +1,4 @@
-"""Keeps the harness from printing a task's data, and from running code that the user has not allowed.
+"""Keeps the harness from printing a task's data, and from running code from the Hub or without consent.
 
 The harness has no settings for either, so this module changes some of its globals for the time of a call.
 """
@@ -12,10 +12,11 @@ from collections import Counter
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import datasets.config
 import lm_eval.utils
+import transformers.dynamic_module_utils
 from jinja2 import StrictUndefined, TemplateError
 from jinja2.sandbox import SandboxedEnvironment
 
@@ -32,6 +33,14 @@ _REMARKS = {
 
 class CodeError(DataError):
     """A task would run code that the user has not allowed."""
+
+
+def hub_code_error(task: str, code: str) -> DataError:
+    """Returns the refusal of a task that needs code from the Hub, which no option allows."""
+    return DataError(
+        f"{task} takes {code} from the Hugging Face Hub, and Tapestry never runs such code: "
+        "write the model with `tapestry export`, and run `lm-eval` on that folder yourself"
+    )
 
 
 class _Counting(logging.Handler):
@@ -65,12 +74,15 @@ def confined(task: str, *, allows_code: bool, is_private: bool) -> Generator[Cou
         stack.enter_context(patch.dict(os.environ, DISABLE_MULTIPROC="1"))  # forks a model for standard errors
         # `datasets` would also report the loading of local files.
         stack.enter_context(patch.object(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", new=False))
+        stack.enter_context(_without_module(_METRICS_OF_THE_HUB))
+        # Some of the harness's own tasks load a tokenizer with `trust_remote_code=True`.
+        refuse = Mock(side_effect=hub_code_error(task, "the code of a model or tokenizer"))
+        stack.enter_context(patch.object(transformers.dynamic_module_utils, "get_cached_module_file", refuse))
         if not allows_code:
             # The harness's own Jinja lets a template reach all of Python.
             templates = SandboxedEnvironment(undefined=StrictUndefined, keep_trailing_newline=True)
             templates.filters.update(lm_eval.utils.env.filters)
             stack.enter_context(patch.object(lm_eval.utils, "env", templates))
-            stack.enter_context(_without_module(_METRICS_OF_THE_HUB))
         try:
             yield counting.counts
         except (TapestryError, MemoryError):
@@ -94,7 +106,7 @@ def _without_module(name: str) -> Generator[None]:
 def _failure(task: str, error: Exception, *, is_private: bool) -> DataError:
     if isinstance(error, ModuleNotFoundError):
         if error.name == _METRICS_OF_THE_HUB:
-            return CodeError(f"{task} takes the code of a metric from the hub")
+            return hub_code_error(task, "the code of a metric")
         return DataError(f"{task} needs another package: {first_line(error)}")
     frames = [each for each in traceback.extract_tb(error.__traceback__) if "lm_eval" in Path(each.filename).parts]
     if isinstance(error, AssertionError) and frames and "<= self.max_length" in (frames[-1].line or ""):

@@ -22,7 +22,7 @@ from lm_eval.tasks._yaml_loader import load_yaml
 from peers.data.formats.cells import json_types, structure
 from peers.data.formats.remarks import Remarks
 from peers.models.hub_download import HTTP_ERROR
-from peers.tools.eval_tasks.confined import CodeError, confined
+from peers.tools.eval_tasks.confined import CodeError, confined, hub_code_error
 from peers.tools.eval_tasks.questions import read_questions, task_rows
 from peers.tools.eval_tasks.task_files import OwnTask
 from swarm.errors import DataError, UsageError
@@ -181,11 +181,11 @@ def _hub(name: str, *, is_reached: bool) -> Generator[None]:
 
 
 def _checked(loaded: Loaded) -> Loaded:
-    for name, task in () if loaded.allows_code else loaded.tasks.items():
-        if getattr(task, "UNSAFE_CODE", False):
+    for name, task in loaded.tasks.items():
+        if getattr(task, "UNSAFE_CODE", False) and not loaded.allows_code:
             raise CodeError(f"{name} runs the code that the model writes")
         for metric in () if task.config.process_results else task.config.metric_list or ():
             named = metric["metric"]
             if isinstance(named, str) and (named not in metric_registry or metric.get("hf_evaluate")):
-                raise CodeError(f"{name} takes the code of the metric {named} from the hub")
+                raise hub_code_error(name, f"the code of the metric {named}")
     return loaded

@@ -63,7 +63,7 @@ def add_vocabulary(writer: GGUFWriter, folder: Path, size: int, stops: Sequence[
     words = read_tokenizer(folder)
     described = json.loads(words.tokenizer.to_str())
     splitting, merges = splitting_of(described), described["model"]["merges"]
-    tokenizer: Any = TokenizersBackend.from_pretrained(folder, local_files_only=True)
+    tokenizer: Any = TokenizersBackend.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     tokens = _tokens(described, size)
     match splitting:
         case ByteLevel(pre_tokenizer):

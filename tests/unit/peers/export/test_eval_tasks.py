@@ -146,9 +146,11 @@ def test_no_code_runs_unasked(of_bytes: Path, exam: Path) -> None:
     for more in (
         "include: _common\n",
         "unsafe_code: true\n",
-        "metric_list: [{metric: rouge, aggregation: mean, higher_is_better: true}]\n",
     ):
         assert "give --allow-code" in tapestry(*words, described(exam, more), code=2)
+    hub_metric = described(exam, "metric_list: [{metric: rouge, aggregation: mean, higher_is_better: true}]\n")
+    for allowed in ((), ("--allow-code",)):
+        assert "never runs such code" in " ".join(tapestry(*words, hub_metric, *allowed, code=1).split())
     assert "SecurityError" in tapestry(*words, described(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
     assert not ran.exists()
     assert told(*words, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"] and ran.exists()
