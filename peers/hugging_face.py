@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-import swarm
 from peers.models.lora import adapter
 from peers.models.lora.frozen_sources import FrozenSearch, frozen_of
 from swarm.charter.model import Model
 from swarm.corpora import mailbox
-from swarm.diloco.handle import log_note
+from swarm.diloco.handle import Swarm, log_note
 from swarm.diloco.hyperparameters import follow_outer_step
+from swarm.diloco.library import join
 from swarm.errors import UsageError
 from swarm.sandbox.start import SCRATCH_NAME
 
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
     from swarm.diloco.optimizer import SwarmOptimizer
 
 
-def lora_config(run: "swarm.Swarm") -> "LoraConfig":
+def lora_config(run: Swarm) -> "LoraConfig":
     """The charter's adapter, for `get_peft_model`. Raises UsageError in a run without one."""
     return adapter.lora_config(_adapted(run).adapter)
 
 
-def frozen_folder(run: "swarm.Swarm") -> Path:
+def frozen_folder(run: Swarm) -> Path:
     """Waits for the run's frozen weights, and returns their verified folder. Every rank calls this, before `run.wrap`.
 
     They come from this machine's caches, from the hub or from other peers. The tokenizer is in `run.model_files()`.
@@ -71,7 +71,7 @@ def frozen_folder(run: "swarm.Swarm") -> Path:
     return frozen_of(run.state, model)
 
 
-def _adapted(run: "swarm.Swarm") -> Model:
+def _adapted(run: Swarm) -> Model:
     if not run.charter.model.is_adapter:
         raise UsageError("this run has no adapter and no frozen weights: its founder did not give --lora")
     return run.charter.model
@@ -80,7 +80,7 @@ def _adapted(run: "swarm.Swarm") -> Model:
 class TapestryCallback(TrainerCallback):
     """Takes a Trainer's model through the rounds of a run."""
 
-    def __init__(self, run: "swarm.Swarm | None" = None) -> None:
+    def __init__(self, run: Swarm | None = None) -> None:
         """
         Args:
             run: this script's place in a run, left when training ends. By default `swarm.join()`, which takes the place
@@ -110,7 +110,7 @@ class TapestryCallback(TrainerCallback):
             raise UsageError(f"a peer's trainer is one process, and this Trainer has {args.world_size}")
         if args.include_num_input_tokens_seen == "no":
             args.include_num_input_tokens_seen = "all"  # rounds and weights by tokens need the count
-        self._run = self._run or swarm.join()
+        self._run = self._run or join()
         if self._run.charter.training.mode == "gradient":
             raise UsageError(
                 "this run averages gradients, which no callback can: give the Trainer "

@@ -1,5 +1,8 @@
 """Tapestry: many parties train one shared model and keep their data at home. This file exports the public names."""
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from swarm import no_windows as _no_windows  # noqa: F401 # pyright: ignore[reportUnusedImport] - must come first
 from swarm.diloco.handle import Swarm
 from swarm.diloco.library import join
@@ -20,11 +23,33 @@ from swarm.errors import (
 from swarm.moved import MOVED as _MOVED
 from swarm.moved import keep_working as _keep_working
 
+if TYPE_CHECKING:
+    from peers.hugging_face import TapestryCallback, frozen_folder, lora_config
+    from peers.training.inner_optimizer import inner_optimizer
+    from peers.training.learning_rate import set_rate
+    from swarm.diloco.optimizer import SwarmOptimizer
+
 _keep_working(_MOVED)
+
+_LAZY_MODULES = {
+    "SwarmOptimizer": "swarm.diloco.optimizer",
+    "set_rate": "peers.training.learning_rate",
+    "inner_optimizer": "peers.training.inner_optimizer",
+    "TapestryCallback": "peers.hugging_face",
+    "lora_config": "peers.hugging_face",
+    "frozen_folder": "peers.hugging_face",
+}
+"""The modules of the public names that need torch or transformers. Each is imported when its name is first used."""
 
 __all__ = [
     "join",
     "Swarm",
+    "SwarmOptimizer",
+    "set_rate",
+    "inner_optimizer",
+    "TapestryCallback",
+    "lora_config",
+    "frozen_folder",
     "TapestryError",
     "UsageError",
     "IdentityError",
@@ -38,3 +63,10 @@ __all__ = [
     "NetworkError",
     "ProtocolError",
 ]
+
+if not TYPE_CHECKING:  # a type checker would accept any misspelt name
+
+    def __getattr__(name: str) -> object:
+        if name not in _LAZY_MODULES:
+            raise AttributeError(f"module 'swarm' has no attribute {name!r}")
+        return getattr(import_module(_LAZY_MODULES[name]), name)

@@ -9,14 +9,30 @@ from swarm.charter.manifest import WARM_UP_SHARE, RateDecay, Training
 from swarm.diloco.optimizer import SwarmOptimizer
 
 
-def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
-    """Gives the optimizer the rate of its next inner step."""
+def set_rate(optimizer: SwarmOptimizer, training: Training | None = None) -> None:
+    """Gives the optimizer the run's learning rate for its next step, with the run's warm-up and decay.
+
+    The parameter group that began with the highest rate gets the run's, and all others keep their ratios to it. As for
+    torch's schedulers, a group's first rate is kept as its `initial_lr`.
+
+    Args:
+        training: by default the charter's.
+    """
+    rate = scheduled_rate(optimizer, training or optimizer.training)
+    groups = optimizer.param_groups
+    initial_rates = [float(group.setdefault("initial_lr", group.get("lr") or 0.0)) for group in groups]
+    highest = max(initial_rates)
+    for group, initial in zip(groups, initial_rates, strict=True):
+        group["lr"] = rate * (initial / highest) if highest else rate
+
+
+def scheduled_rate(optimizer: SwarmOptimizer, training: Training) -> float:
+    """Returns the run's learning rate for the optimizer's next step."""
     if training.due == "seconds":
         share = share_by_tokens(training, optimizer.lr_decay, optimizer.round, optimizer.tokens_of_run)
     else:
         share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
-    for group in optimizer.param_groups:
-        group["lr"] = optimizer.inner_lr * share
+    return optimizer.inner_lr * share
 
 
 def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:

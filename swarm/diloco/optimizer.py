@@ -131,6 +131,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
         return self._round
 
     @property
+    def training(self) -> Training:
+        """The charter's training settings."""
+        return self._training
+
+    @property
     def base_N(self) -> Vector:
         """A whole copy of the newest Shared Base."""
         return self._base_N[:].copy() if self._base_N.grid.chunks == 1 else self._base_N[:]

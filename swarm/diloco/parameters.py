@@ -26,7 +26,7 @@ _COMPILED = "_orig_mod"
 _ADAPTER_NAME = re.compile(r"(?<=\.lora_[AB]\.)[^.]+\.(?=weight$)")
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module|base_layer)(\.|$)")
 _PEFT_MODEL = "base_model.model."
-_REMEDY = "make the adapter with peers.hugging_face.lora_config(run)"
+_REMEDY = "make the adapter with swarm.lora_config(run)"
 
 
 def is_kept_together(model: nn.Module) -> bool:
@@ -90,7 +90,7 @@ def vector_in(model: nn.Module, charter: Model) -> dict[str, Tensor]:
             raise ModelError(
                 f"the model's adapter has {_count(factors):,} parameters, and their names or shapes are not those of "
                 f"the charter's {charter.parameters:,}: adapt every layer of {charter.origin} that the run adapts, "
-                "with peers.hugging_face.lora_config(run)"
+                "with swarm.lora_config(run)"
             )
         return factors
     every = shared_parameters(model)

@@ -68,7 +68,7 @@ def check_frozen(model: nn.Module, sketch: bytes, origin: str) -> None:
     if faults:
         raise ModelError(
             f"the model has other frozen weights than the charter's: {faults[0]} ({len(faults):,} of {len(samples):,} "
-            f"tensors differ). Load {origin}, or the folder that peers.hugging_face.frozen_folder(run) returns"
+            f"tensors differ). Load {origin}, or the folder that swarm.frozen_folder(run) returns"
         )
 
 

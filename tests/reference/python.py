@@ -11,16 +11,12 @@ Use this API to bring [your own training loop](../start/own-loop.md) or [a clust
 run. A loop needs only `import swarm`: `swarm.join` returns a `Swarm`, whose `wrap` method returns a `SwarmOptimizer`.
 A cluster's job imports a copy of the folder `peers/cluster` as `cluster`, so it does not need Tapestry itself."""
 _BESIDES_SWARM = {
-    "swarm.diloco.optimizer": ("SwarmOptimizer",),
-    "peers.training.inner_optimizer": ("inner_optimizer",),
-    "peers.training.learning_rate": ("set_rate",),
-    "peers.hugging_face": ("TapestryCallback", "lora_config", "frozen_folder"),
     "peers.cluster.job": ("await_gateway", "Gateway", "GatewayError"),
     "peers.cluster.engine": ("Engine",),
 }
 """The names that the manual and the examples use, besides `swarm.__all__`."""
 _NEVER_CONSTRUCTED = ("Swarm", "SwarmOptimizer")
-_INTERNAL = ("_", "on_", "where", "wait_until", "has_own_node")
+_INTERNAL = ("_", "on_", "where", "wait_until", "has_own_node", "watch_loop")
 """Prefixes of methods that only Tapestry or transformers calls."""
 _SIGNATURE_WIDTH = 80
 
@@ -77,10 +73,12 @@ def _entry(module: str, name: str, imported_from: str) -> Blocks:
 
 def page() -> Blocks:
     yield from ("# Python API", _INTRODUCTION)
-    exported = [getattr(swarm, name) for name in swarm.__all__]
+    exported = [getattr(swarm, name) for name in swarm.__all__ if name not in swarm._LAZY_MODULES]
     errors = [each for each in exported if isinstance(each, type) and issubclass(each, Exception)]
     for each in (each for each in exported if each not in errors):
         yield from _entry(each.__module__, each.__name__, "swarm")
+    for name, module in swarm._LAZY_MODULES.items():
+        yield from _entry(module, name, "swarm")
     for module, names in _BESIDES_SWARM.items():
         for name in names:
             yield from _entry(module, name, module.replace("peers.cluster", "cluster"))

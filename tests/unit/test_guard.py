@@ -31,6 +31,12 @@ WAITS_AND_CLOCKS = {
 PUBLIC = {
     "join",
     "Swarm",
+    "SwarmOptimizer",
+    "set_rate",
+    "inner_optimizer",
+    "TapestryCallback",
+    "lora_config",
+    "frozen_folder",
     "TapestryError",
     "UsageError",
     "IdentityError",

@@ -4,6 +4,7 @@ import ast
 import inspect
 import sys
 import textwrap
+from importlib import import_module
 from types import ModuleType
 from typing import Any
 from unittest import mock
@@ -16,24 +17,24 @@ from tests.compat.programs.type_text import text_of
 _OURS = ("swarm", "peers")
 _GIVEN = ("Swarm", "SwarmOptimizer")
 """Classes whose objects only the library makes, so that their constructors are not pinned."""
+_HUGGING_FACE = ("TapestryCallback", "lora_config", "frozen_folder")
 _PROTOCOLS = ("__enter__", "__exit__")
 
 
 def public_names() -> dict[str, Any]:
-    found = {name: _described(getattr(swarm, name)) for name in swarm.__all__}
-    found |= {"SwarmOptimizer": _described(SwarmOptimizer), "TapestryCallback": _hugging_face_callback()}
+    found = {name: _described(getattr(swarm, name)) for name in swarm.__all__ if name not in _HUGGING_FACE}
+    found |= {"SwarmOptimizer": _described(SwarmOptimizer)} | _hugging_face_names()
     return dict(sorted(found.items()))
 
 
-def _hugging_face_callback() -> dict[str, Any]:
-    """The callback for a Hugging Face Trainer, without the Trainer itself, which takes ten seconds to import."""
+def _hugging_face_names() -> dict[str, Any]:
+    """The names for Hugging Face's libraries, without the Trainer itself, which takes ten seconds to import."""
     names = ("TrainerCallback", "TrainerControl", "TrainerState", "TrainingArguments")
     transformers = ModuleType("transformers")
     vars(transformers).update({name: type(name, (), {}) for name in names})
     with mock.patch.dict(sys.modules, transformers=transformers):
-        from peers.hugging_face import TapestryCallback
-
-        return _described(TapestryCallback)
+        module = import_module("peers.hugging_face")
+        return {name: _described(getattr(module, name)) for name in _HUGGING_FACE if hasattr(module, name)}
 
 
 def _described(thing: Any) -> dict[str, Any]:
