@@ -118,6 +118,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
                 f"round {event.round}: {event.present:.3g} of {event.electors} voices are here (members count, not "
                 f"peers), more than {event.needed:g} are needed; rounds pause until enough of these are back: "
                 + ", ".join(event.missing)
+                + ". If this machine was off, the run may have finished meanwhile: ask the others for its final-model"
             )
             return [(text, "yellow")]
         case events.FirstCounted():

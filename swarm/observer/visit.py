@@ -6,7 +6,7 @@ waits for it. Records are verified from the charter on, and each piece of the st
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -44,6 +44,10 @@ _TRIES = 5
 """A round may end between the look and the download. Every try asks other donors."""
 _PAUSE_S = 0.5
 _SCRATCH_NAME = "scratch"
+_USE_STATE_FOLDER = (
+    "give a member's state folder instead of the invite (after a finish, the model is in STATE/final-model)"
+)
+_TO_BE_SURE = f"try again while more peers are online, or {_USE_STATE_FOLDER}"
 
 
 @dataclass(frozen=True)
@@ -81,10 +85,18 @@ class ModelDownload:
         self.chain = VisitorChain(run, caller, say, store)
         self._claimed = 0
         """The furthest round that any node speaks of."""
+        self._online = frozenset[PeerId]()
+        """The nodes whose round is known, from an answer or from the DHT."""
 
-    async def look(self, donors: Sequence[PeerId], announced_round: int) -> None:
-        """Asks donors how far the run is. `announced_round` is the last committed round by the DHT."""
+    async def look(self, donors: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()) -> None:
+        """Asks donors how far the run is.
+
+        Args:
+            announced_round: the last committed round according to the DHT.
+            announced: the peers that have an entry there.
+        """
         await self.chain.look(donors)
+        self._online = frozenset((*announced, *self.chain.donors))
         self._claimed = max([announced_round, *(status.head for status in self.chain.donors.values())])
         for donor, status in self.chain.donors.items():
             if status.phase == BOOTSTRAP:  # its status may say round 0, though it has records
@@ -95,7 +107,7 @@ class ModelDownload:
         """The base after a round; None: the newest on the best chain.
 
         Raises:
-            NetworkError: these donors cannot give it.
+            NetworkError: these donors cannot give it, or they know only round 0 of a run that may be further.
             StateError: the disk refuses.
         """
         if not self.chain.donors:
@@ -104,31 +116,42 @@ class ModelDownload:
             await self.chain.update()
         doubt = self._doubt() if round_number is None else ""
         wanted = self.chain.end.round if round_number is None else round_number
+        if doubt and wanted == 0:
+            raise NetworkError(
+                f"no peer with a trained model answers ({doubt}): try again while one is online, or "
+                f"{_USE_STATE_FOLDER}. --round 0 gives the model before training"
+            )
+        if wanted > self.chain.end.round and self.chain.has_only_bootstrap_nodes:
+            raise NetworkError(f"no peer answers: try again while one is online, or {_USE_STATE_FOLDER}")
         if wanted > self.chain.end.round:
             raise NetworkError(f"the nodes that answer are at round {self.chain.end.round}: try round {wanted} later")
         vectors = await self._download(wanted, 1)
         base_N = await self._replayed(wanted) if vectors is None else vectors[0].pin()
         if base_N is not None:
-            return Taken(self.chain.position(wanted), base_N, doubt)
+            warning = doubt and f"round {wanted} may not be the newest, because {doubt}: {_TO_BE_SURE}"
+            return Taken(self.chain.position(wanted), base_N, warning)
         remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
-        if wanted and all(status.phase == BOOTSTRAP for status in self.chain.donors.values()):
-            remedy = "only peers keep it, so try again while one is online"
+        if wanted and self.chain.has_only_bootstrap_nodes:
+            remedy = f"only peers keep it, so try again while one is online, or {_USE_STATE_FOLDER}"
         elif wanted == self.chain.end.round:
             remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
         raise NetworkError(f"no node that answers gave the model of round {wanted}: {remedy}")
 
     def _doubt(self) -> str:
-        """Why the chain's end may not be the run's. Raises NetworkError rather than pass off state 0 as trained."""
-        proven, is_behind = self.chain.end.round, self._claimed > self.chain.proven_round
-        is_alone = all(status.phase == BOOTSTRAP for status in self.chain.donors.values())
-        if not proven and (is_behind or (is_alone and self.chain.restart is not None)):
-            raise NetworkError(
-                "the run has begun, but no peer with its rounds answers: try again while one is online, "
-                "or give --round 0 for the model before training"
-            )
-        if is_behind:
-            return f"a node speaks of round {self._claimed}, but those that answer prove only round {proven}"
-        return "no peer is online, and the bootstrap node knows of no round: this is round 0" if is_alone else ""
+        """Returns a reason for which the run may be further than the verified chain; empty if there is none."""
+        chain = self.chain
+        if self._claimed > chain.proven_round:
+            return f"a node speaks of round {self._claimed}, but those that answer prove only round {chain.end.round}"
+        if chain.cached_round > chain.end.round:
+            return f"an earlier command on this machine has seen round {chain.cached_round}"
+        if 0 < chain.end.rules.last_round <= chain.end.round:
+            return ""  # the run has finished with this round
+        if chain.has_only_bootstrap_nodes:
+            return "the bootstrap node may not know how far the run is"
+        # Every round needs a quorum. So the run cannot have gone on unseen, unless the absent voters form one.
+        if chain.voters.has_quorum(chain.voters.voters - self._online):
+            return "most of the run's voters do not answer"
+        return ""
 
     async def _download(self, round_number: int, count: int) -> tuple[StoredVector, ...] | None:
         """The first `count` vectors of a state; None if the donors do not give them."""
@@ -221,7 +244,7 @@ async def _take(entrance: Entrance, download: ModelDownload, round_number: int |
     for tries_left in reversed(range(_TRIES)):
         donors = await _some_donors(entrance, tries_left)
         announced_round = max((entry.round - 1 for entry in entrance.known.values()), default=0)
-        await download.look(list(dict.fromkeys([*donors, *entrance.seeds])), announced_round)
+        await download.look(list(dict.fromkeys([*donors, *entrance.seeds])), announced_round, entrance.known)
         try:
             return await download.take(round_number)
         except NetworkError:

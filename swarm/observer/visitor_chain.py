@@ -56,6 +56,19 @@ class VisitorChain(ChainClient):
         restart = self.pending_restart
         return self.end.electorate if restart is None else named_by(self.stored.run, restart)
 
+    @property
+    def has_only_bootstrap_nodes(self) -> bool:
+        """Whether no peer has answered. A plain bootstrap node has no trained model, and in a consortium no records."""
+        return all(status.phase == BOOTSTRAP for status in self.donors.values())
+
+    @property
+    def cached_round(self) -> int:
+        """The last round that this or an earlier visit has verified, unless a restart has taken it back."""
+        restart = self.pending_restart
+        if restart is not None and ballot_term(self.stored.run, restart) > self.stored.mark.electorate.term:
+            return min(self.stored.mark.round, restart.round)
+        return self.stored.mark.round
+
     async def look(self, donors: Sequence[PeerId]) -> None:
         """Asks donors for their heads and their restarts."""
         self.donors = {}

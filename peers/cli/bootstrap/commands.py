@@ -74,7 +74,9 @@ def bootstrap(
     ] = None,
     checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
     memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
-    stay: Annotated[bool, typer.Option("--stay", help="Go on after the run's finish, and give its model.")] = False,
+    stay: Annotated[
+        bool, typer.Option("--stay", help="Go on after the run's finish, and give its model if this node keeps it.")
+    ] = False,
     hook: Annotated[
         str | None,
         typer.Option(

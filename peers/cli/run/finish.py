@@ -83,13 +83,22 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
         outcome.add(f"a last round scores the final model if a built-in trainer on the run's text {when}")
     if span:
         outcome.add(f"{'otherwise ' * is_scored}the final model gets no score on record: {HOW_TO_SCORE}")
+    where_to_get_it = _where_to_get_the_model(at)
     await enact(at, steering, [amendment], outcome)
     if span:
-        outcome.add(
-            "then every peer writes the model to final-model in its state folder, and ends. "
-            "`tapestry bootstrap --stay` goes on to give the model to `tapestry export` and to peers that were off"
-        )
+        outcome.add(f"then every peer writes the model to final-model in its state folder, and ends. {where_to_get_it}")
     return outcome
+
+
+def _where_to_get_the_model(at: Visit) -> str:
+    """Only a server that is an auxiliary peer has the model after the end. A consortium's server is none."""
+    announced = at.entrance.known
+    if any(announced[seed].phase == "auxiliary" for seed in at.entrance.seeds if seed in announced):
+        return "`tapestry bootstrap --stay` goes on to give the model to `tapestry export` and to peers that were off"
+    return (
+        "No server of this invite keeps the model, so `tapestry export` then needs a state folder. Peers that are off "
+        "are not told of the end: give their owners a copy of final-model"
+    )
 
 
 def _usual_span(charter: Charter, rounds_so_far: int) -> int:

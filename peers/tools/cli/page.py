@@ -83,6 +83,11 @@ def page(
                 return
             is_ready = True
             doing.say("")
+            if isinstance(origin, Mirror) and origin.has_only_bootstrap_nodes:
+                warn(
+                    f"no peer answers, so the run may be further than round {figures.round:,}: "
+                    "to be sure, give a member's state folder instead of the invite"
+                )
             document = {"folder": out and str(out), "url": url, "run_id": run_id, "state": figures.state}
             document |= {"round": figures.round, "tokens": figures.tokens, "peers": figures.peers}
             places = " and at ".join(filter(None, (url, out and str(out / "index.html"))))

@@ -33,7 +33,7 @@ from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, run_in
 from swarm.chain.run import Run
 from swarm.charter.model import Model, context_of
-from swarm.errors import ModelError, TapestryError, UsageError
+from swarm.errors import ModelError, NetworkError, StateError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.node.discovery.address_book import AddressBook
@@ -191,7 +191,10 @@ def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Ba
     elif (source := read_source(given)) is None:
         frozen = require_frozen(locate.resolve(given).folder, model)
     else:
-        verified = fetcher.base(source, None)
+        try:
+            verified = fetcher.base(source, None)
+        except (NetworkError, StateError):  # any round leads to the frozen weights, and a bootstrap node has round 0
+            verified = fetcher.base(source, 0)
         fetcher.frozen(source, verified)
         frozen = frozen_of(verified.state, model)
 

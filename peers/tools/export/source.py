@@ -27,13 +27,15 @@ from swarm.charter.admission import Refused
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
 from swarm.corpora.folder import CorpusFolder
-from swarm.errors import NetworkError, PassportError, UsageError
+from swarm.errors import NetworkError, PassportError, StateError, TapestryError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, decode
 from swarm.node.discovery.network import fresh_identity
 from swarm.node.lifecycle.paths import CHARTER_NAME, IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from swarm.printable import shell_word
 from swarm.sovereignty.ledger import LEDGER_NAME
+from swarm.sync.folder import last_record
 
 if TYPE_CHECKING:
     from swarm.observer.entrance import Visitor
@@ -76,10 +78,26 @@ class BaseFetcher:
             return verify_base(source, round_number, self.say)
         self.say("looking for the run")
         joined = self._joined(source)
-        if joined is None or not state_folders.is_held(joined):
-            return self.visit(source, round_number, joined)
-        self.warn(f"this machine's peer is using its passport: the model comes from {joined}, as far as that peer is")
-        return self.base(joined, round_number)
+        if joined is not None and state_folders.is_held(joined):
+            return self._base_of_running_peer(joined, round_number)
+        try:
+            verified = self.visit(source, round_number, joined)
+        except NetworkError as error:
+            if hint := _local_hint(source, after_round=0):
+                error.add_note(hint)
+            raise
+        if round_number is None and (hint := _local_hint(source, after_round=verified.mark.round)):
+            self.warn(hint)
+        return verified
+
+    def _base_of_running_peer(self, state: Path, round_number: int | None) -> Verified:
+        if round_number is None and not last_record(state):
+            raise StateError(
+                f"this machine's peer is using its passport, and has no trained round in {state} yet: try again once "
+                "it has one, or give --identity with a member's key. --round 0 gives the model before training"
+            )
+        self.warn(f"this machine's peer is using its passport: the model comes from {state}, as far as that peer is")
+        return self.base(state, round_number)
 
     def frozen(self, source: Path | Invite, base: Verified) -> None:
         """Gets an adapter run's frozen weights to where `frozen_of(base.state, model)` looks. Raises as `provide`."""
@@ -143,3 +161,18 @@ class BaseFetcher:
         if taken.doubt:
             self.warn(taken.doubt)
         return Verified(run, taken.mark, taken.base_N, folder)
+
+
+def _local_hint(invite: Invite, after_round: int) -> str:
+    """Names the default state folder with the most rounds of this run; empty if none is beyond `after_round`."""
+    last_rounds: dict[Path, int] = {}
+    with suppress(UsageError, OSError):  # no home folder
+        for state in state_folders.places():
+            with suppress(TapestryError):  # the folder of another run
+                read_run(state, invite.run_id)
+                last_rounds[state] = last_record(state)
+    furthest = max(last_rounds, key=lambda state: last_rounds[state], default=None)
+    # A running peer is soon ahead of any download.
+    if furthest is None or last_rounds[furthest] <= after_round or (after_round and state_folders.is_held(furthest)):
+        return ""
+    return f"this machine has round {last_rounds[furthest]}: give {shell_word(furthest)} instead of the invite"

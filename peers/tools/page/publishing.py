@@ -60,6 +60,8 @@ class Mirror:
         self._has_trainers = False
         self._last_round = 0
         self._look_at_s = 0.0
+        self.has_only_bootstrap_nodes = False
+        """Whether no peer answered the last update, so that the run may be further than the folder."""
 
     @property
     def heard(self) -> Heard:
@@ -118,7 +120,9 @@ class Mirror:
         await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *others])))
         if not chain.donors:
             raise NetworkError("no peer of the run answers")
-        self._last_round = chain.end.round
+        self.has_only_bootstrap_nodes = chain.has_only_bootstrap_nodes
+        # A consortium's bootstrap node keeps no records. The page must not fall back to round 0 while all peers rest.
+        self._last_round = chain.cached_round if chain.has_only_bootstrap_nodes else chain.end.round
         for donor in chain.donors.keys() & entrance.seeds:  # a ban counts before a record has it
             held = await entrance.ask(donor, wire.GetDocuments(), wire.DocumentsAre, _ASK_LIMIT_S)
             if held is not None and held.documents != self._documents:

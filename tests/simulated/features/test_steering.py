@@ -179,12 +179,23 @@ def test_closing_a_run_ends_its_volunteers_and_leaves_a_quorum() -> None:
     run_virtual(main())
 
 
+def test_a_finish_promises_no_download_if_the_invite_leads_to_no_server_with_the_model() -> None:
+    async def main() -> None:
+        sim = await home_run(1, rounds=2)
+        promise = (await command(sim, partial(finish_run, 4), through=1)).lines[-1]
+        assert "then needs a state folder" in promise and "--stay" not in promise
+        await end(sim)
+
+    run_virtual(main())
+
+
 def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() -> None:
     async def main() -> None:
         sim = await home_run(3, behind_nat=[3], rounds=2)
         sim.kill(3)
-        said = (await command(sim, partial(finish_run, 4))).fields
-        last = said["last_round"]
+        outcome = await command(sim, partial(finish_run, 4))
+        assert "--stay` goes on to give the model" in outcome.lines[-1]
+        said, last = outcome.fields, outcome.fields["last_round"]
         assert last == said["from_round"] + 3
         decay = context(sim, 0).head.rules.lr_decay
         assert (decay.from_round, decay.from_round + decay.rounds) == (said["from_round"], last)

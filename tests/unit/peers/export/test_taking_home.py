@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Quorum
@@ -18,6 +19,7 @@ from swarm.observer.visit import ModelDownload, Taken
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
+from tests.simulated.home import until
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 
 VISITOR = peer_identity(50).peer_id
@@ -93,6 +95,69 @@ def test_the_better_of_two_chains_counts() -> None:
         alone = await take(sim, taking, None)
         sim.network.heal()
         assert alone.mark.digest != (await take(sim, taking, None)).mark.digest == sim.decided(1, 5).digest
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_a_bootstrap_node_without_records_does_not_pass_round_0_off_as_the_newest() -> None:
+    async def main() -> None:
+        sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
+        server, taking = await sim.start_witness(7), visitor(sim)  # no voter, so it knows as little as a consortium's
+        await taking.look([server.id], 0)
+        with pytest.raises(NetworkError, match=r"may not know how far.*STATE/final-model.*--round 0"):
+            await taking.take(None)
+        with pytest.raises(NetworkError, match=r"no peer answers.*state folder"):
+            await taking.take(2)
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_a_peer_that_the_run_began_without_does_not_pass_round_0_off_as_the_newest() -> None:
+    async def main() -> None:
+        sim = Simulation(make_charter(3, regions=REGIONS[:1]))
+        late, taking = await sim.start(0), visitor(sim)
+        await until(lambda: late.of(events.StateReady))
+        await taking.look([late.id], 0)
+        with pytest.raises(NetworkError, match=r"voters do not answer.*--round 0"):
+            await taking.take(None)
+        assert np.array_equal((await taking.take(0)).base_N[:], sim.base_zero())
+        await taking.look([late.id], 0, announced=[peer_identity(1).peer_id])
+        taken = await taking.take(None)
+        assert (taken.mark.round, taken.doubt) == (0, ""), "no round can have been committed without both"
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_the_round_of_a_peer_that_was_off_comes_with_a_warning() -> None:
+    async def main() -> None:
+        sim = Simulation(make_charter(3, regions=REGIONS[:1]))
+        late, *others = await asyncio.gather(*map(sim.start, range(3)))
+        await sim.until_round(2)
+        sim.network.partition([late.id, VISITOR], [peer.id for peer in others])
+        await sim.until_round(5, 1, 2)
+        taking = visitor(sim)
+        await taking.look([late.id], 0)
+        stale = await taking.take(None)
+        assert stale.mark.round == sim.committed(0) < 5
+        assert f"round {stale.mark.round} may not be the newest" in stale.doubt and "final-model" in stale.doubt
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_records_of_an_earlier_visit_show_that_a_node_lags() -> None:
+    async def main() -> None:
+        sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
+        server, taking = await sim.start_witness(7), visitor(sim)
+        await take(sim, taking, None)
+        later = ModelDownload(sim.run_info, taking._caller, lambda text: None, taking.chain.stored.store)
+        await later.look([server.id], 0)
+        with pytest.raises(NetworkError, match="has seen round 2"):
+            await later.take(None)
+        assert later.chain.has_only_bootstrap_nodes and later.chain.cached_round == 2
         await sim.finish()
 
     run_virtual(main())
