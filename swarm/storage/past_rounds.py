@@ -14,7 +14,7 @@ from swarm.sovereignty.auditing.audit import owner_of
 from swarm.sovereignty.auditing.withdrawal import Round, Trail
 from swarm.sovereignty.ledger import LEDGER_NAME, read_entries
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
-from swarm.sovereignty.trained import POLICY_ENTRY, TRAINED_NAME, read_lines
+from swarm.sovereignty.trained import POLICY_ENTRY, TRAINED_NAME, Session, read_lines
 from swarm.storage.disk import read_file
 from swarm.storage.shared_base import exports
 from swarm.storage.store import result_rounds, snapshot_rounds
@@ -26,7 +26,7 @@ def read_trail(state: Path) -> Trail:
     lines = read_lines(state)
     on_ledger: dict[str, int] = {}
     updates: list[tuple[int, Decision]] = []
-    for entry in read_entries(ledger):
+    for entry in read_entries(ledger) if ledger.exists() else ():
         if entry.kind is not Kind.DECISION:
             continue
         decision = read_decision(entry.permit)
@@ -35,12 +35,22 @@ def read_trail(state: Path) -> Trail:
         elif decision is not None and (decision.verdict, decision.subject) == ("permit", "update"):
             updates.append((entry.n, decision))
     faults: list[str] = []
+    stray: list[Session] = []
     for session, digest in lines:
         if on_ledger.pop(digest, None) != session.entry:
+            stray.append(session)
             faults.append(f"{state / TRAINED_NAME}: the session at entry {session.entry} is not the one in the ledger")
     faults += [f"{state / TRAINED_NAME}: the session at entry {n} of the ledger is gone" for n in on_ledger.values()]
     sessions = tuple(session for session, _ in lines)
-    return Trail(str(state), owner_of(ledger), sessions, tuple(updates), tuple(faults))
+    return Trail(
+        place=str(state),
+        peer=owner_of(ledger),
+        sessions=sessions,
+        updates=tuple(updates),
+        faults=tuple(faults),
+        stray_sessions=tuple(stray),
+        lost_sessions=tuple(on_ledger.values()),
+    )
 
 
 def as_round(decided: Decided) -> Round:
@@ -84,5 +94,5 @@ def copies(state: Path, since: int) -> tuple[Path, ...]:
         for path in sorted((state / folder).glob("*"))
         if path.name[:9].isdecimal() and int(path.name[:9]) >= since
     ]
-    found += [path for name in ("residual", "trainer", "download") if (path := state / name).exists()]
+    found += [path for name in ("residual", "trainer", "download", "final-model") if (path := state / name).exists()]
     return (*found, *exports(state))

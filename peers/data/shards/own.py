@@ -112,6 +112,12 @@ def packed_text(
     return folder
 
 
+def is_packed(state: Path, dataset: str) -> bool:
+    """Whether a peer with this state folder has a complete copy that holds the data set."""
+    corpora = (_corpus_in(place / _FOLDER_NAME) for place in places_of(state))
+    return any(source.name == dataset for corpus in corpora if corpus is not None for source in corpus.sources)
+
+
 def erase(state: Path, dataset: str) -> tuple[Path, ...]:
     """Removes copies that hold a data set. Returns their places. Raises StateError."""
     erased: list[Path] = []

@@ -1,10 +1,8 @@
 """`tapestry audit`: checks and exports ledgers, traces a withdrawn data set, and tests a model for memorised
 secrets."""
 
-from collections.abc import Sequence
-from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
@@ -13,16 +11,12 @@ from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
 from peers.privacy import extraction as gate
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
+from peers.tools.cli.withdraw import withdraw
 from swarm.errors import ModelError, StateError, UsageError
-from swarm.printable import shell_word
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.trained import write_artefacts
 
-if TYPE_CHECKING:
-    from swarm.chain.run import Run
-
-RESTART_FILE = "restart.json"
 app = typer.Typer(help="Check a ledger without trusting the machine that wrote it, or show a part of it.")
 
 Peer = Annotated[
@@ -71,82 +65,6 @@ def extraction(
         show(msgspec.to_builtins(verdict), f"canary extraction: {verdict.text}", as_json=json)
     if not verdict.passed:
         raise ModelError(f"canary extraction: {verdict.text}")
-
-
-def withdraw(
-    dataset: Annotated[str, typer.Argument(help="The data set's name in the policy file.")],
-    state: Annotated[
-        list[Path],
-        typer.Option(help="State folder of a peer that may have trained on it. Repeat for all peers of the member."),
-    ],
-    json: JsonFlag = False,
-) -> None:
-    """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text."""
-    from peers.data.shards.own import erase
-    from peers.tools.lineage.history import run_in
-    from swarm.chain.position import kept_chain
-    from swarm.sovereignty.auditing.withdrawal import Base, impact
-    from swarm.storage.past_rounds import as_round, copies, read_trail, record_reader, restorable
-
-    states = [arguments.existing_file(each, "--state") for each in state]
-    run = run_in(states[0] / "charter.toml", None)
-    trails = [read_trail(each) for each in states]
-    known = {artefact.source for trail in trails for session in trail.sessions for artefact in session.data}
-    if dataset not in known:
-        names = ", ".join(sorted(known)) or "none at all"
-        raise UsageError(f"no peer here has trained on a data set called {dataset!r}; on record: {names}")
-    chains = ([as_round(decided) for _, decided in kept_chain(run, record_reader(each))] for each in states)
-    zero = Base(0, "", run.charter.model.state_digest)
-    found = impact(dataset, trails, max(chains, key=len), zero)
-    document: dict[str, Any] = msgspec.to_builtins(found)
-    document["rounds"] = sorted({each.round for each in found.contributions})
-    document["copies"] = [str(path) for each in states for path in copies(each, found.last_clean.round + 1)]
-    # State 0 is made from the charter's file, which founders and the bootstrap node keep.
-    there = restorable(states, found.last_clean.round) or (0, states[0])
-    document["restart"] = _restart(run, *there) if found.affected else None
-    document["erased"] = [str(path) for state in states for path in erase(state, dataset)]
-    show(document, _text(document), as_json=json)
-
-
-def _restart(run: "Run", round_number: int, state: Path) -> dict[str, Any]:
-    """The command for taking the run back to a round that a state folder can still restore."""
-    from swarm.chain.position import kept_mark
-    from swarm.storage.past_rounds import record_reader
-
-    mark = kept_mark(run, record_reader(state), round_number)
-    if mark is None:
-        raise StateError(f"the record of round {round_number} in {state} is damaged")
-    voters = [word for peer in sorted(mark.electorate.peers) for word in ("--peer", peer)]
-    words = RESTART_FILE, "--charter", state / "charter.toml", "--state", state, "--round", str(round_number), *voters
-    command = f"tapestry charter restart new {' '.join(map(shell_word, words))}"
-    return {"round": round_number, "record": mark.digest.hex(), "state": str(state), "command": command}
-
-
-def _text(document: dict[str, Any]) -> str:
-    clean, rounds, restart = document["last_clean"], document["rounds"], document["restart"]
-    where = f"round {clean['round']}, state {clean['state']}, record {clean['record'] or '(the charter)'}"
-    lines = [f"{document['dataset']}: " + ("in no committed round" if not rounds else f"in rounds {_spans(rounds)}")]
-    if rounds:
-        bases = document["affected"]
-        lines.append(f"affected bases: rounds {bases[0]['round']} to {bases[-1]['round']}, all made from it")
-    lines.append(f"last clean base: {where}")
-    if document["holders"]:
-        lines.append(f"{len(document['holders'])} peers hold or held them: {', '.join(document['holders'])}")
-    lines += [f"copy: {path}" for path in document["copies"]]
-    lines += [f"erased: the packed text in {path}" for path in document["erased"]]
-    if restart is not None:
-        is_there = restart["round"] == clean["round"]
-        earlier = "" if is_there else f" (no checkpoint here leads to round {clean['round']}; other peers may have one)"
-        lines.append(f"to go on from round {restart['round']}{earlier}, without the data set: {restart['command']}")
-    lines += [f"does not hold: {fault}" for fault in document["faults"]]
-    return "\n".join(lines)
-
-
-def _spans(rounds: "Sequence[int]") -> str:
-    """Sorted numbers as spans: 1-3, 7."""
-    steps = groupby(enumerate(rounds), lambda pair: pair[1] - pair[0])  # equal for numbers in a row
-    spans = ([number for _, number in pairs] for _, pairs in steps)
-    return ", ".join(str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in spans)
 
 
 @app.command("verify")

@@ -161,7 +161,8 @@ def test_what_was_not_counted_or_not_committed_is_in_no_base() -> None:
     rounds = chain(6)
     rounds[2] = replace(rounds[2], counted=frozenset({OTHER}))
     rounds[3] = replace(rounds[3], basis="base4 of another attempt")
-    found = impact("b", [TRAIL], rounds, ZERO)
+    retried = replace(TRAIL, updates=(*TRAIL.updates, (23, permitted(4, "base4 of another attempt"))))
+    found = impact("b", [retried], rounds, ZERO)
     assert not found.contributions and not found.affected and found.last_clean.round == 6
 
 
@@ -194,3 +195,36 @@ def test_where_a_run_can_go_back_to(tmp_path: Path) -> None:
     assert restorable(states, 5) == (5, states[0])
     assert restorable(states, 3) == (3, states[1])
     assert restorable(states, 1) is None
+
+
+def assumed_rounds(trails: list[Trail], rounds: list[Round]) -> list[int]:
+    return [each.round for each in impact("b", trails, rounds, ZERO).contributions if each.is_assumed]
+
+
+def test_a_members_peer_without_a_trail_counts_as_affected() -> None:
+    rounds = [replace(each, counted=frozenset({OTHER if each.number == 2 else ME})) for each in chain(6)]
+    found = impact("b", [TRAIL], rounds, ZERO, member_peers={ME, OTHER})
+    assert [(each.round, each.peer, each.is_assumed) for each in found.contributions] == [
+        (2, OTHER, True),
+        (3, ME, False),
+        (4, ME, False),
+    ]
+    assert found.missing_peers == (OTHER,) and found.last_clean.round == 1
+
+
+def test_a_counted_attempt_that_a_backup_lacks_is_affected_unless_another_folder_has_it() -> None:
+    rounds = chain(6)
+    rounds[1] = replace(rounds[1], basis="base2 of a later attempt")
+    assert assumed_rounds([TRAIL], rounds) == [2]
+    later = replace(TRAIL, updates=((3, permitted(2, "base2 of a later attempt")),))
+    assert assumed_rounds([TRAIL, later], rounds) == []
+
+
+def test_an_update_is_not_attributed_to_the_wrong_session() -> None:
+    first, second, third = TRAIL.sessions
+    lost_line = replace(TRAIL, sessions=(first, third), lost_sessions=(second.entry,))
+    assert assumed_rounds([lost_line], chain(6)) == [3, 4]
+    # A new ledger counts its entries from 0 again, so the old sessions' numbers must not claim its updates.
+    new_ledger = Trail("here", ME, (third, session(0, "b")), ((21, permitted(6)),), stray_sessions=(third,))
+    found = impact("b", [new_ledger], chain(6), ZERO)
+    assert [each.is_assumed for each in found.contributions] == [True] * 5 + [False]

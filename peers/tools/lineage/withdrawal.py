@@ -1,0 +1,266 @@
+"""Withdraws a data set from a member's state folders: traces its effect, erases its packed text, and plans a restart.
+
+`swarm.sovereignty.auditing.withdrawal` decides which rounds are affected. This module reads what that needs, and holds
+the folders' locks meanwhile, so that no peer trains on text that is reported as erased.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from peers.data.shards.own import erase, is_packed
+from peers.tools.lineage.history import read_run
+from swarm.chain.position import ChainPosition, kept_chain, kept_mark
+from swarm.chain.run import Run
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.errors import StateError, UsageError
+from swarm.identity.peer_id import PeerId
+from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.node.lifecycle.state_lock import StateLock
+from swarm.printable import shell_word
+from swarm.sovereignty.auditing.withdrawal import Base, Impact, Round, Trail, impact
+from swarm.sovereignty.trained import read_sessions
+from swarm.storage.past_rounds import as_round, copies, read_trail, record_reader, restorable
+from swarm.sync.folder import last_record
+
+RESTART_FILE = "restart.json"
+
+
+@dataclass(frozen=True)
+class Restart:
+    """How to take the run back to a round before the data set."""
+
+    round: int
+    record: str
+    """Hex digest of that round's record."""
+    state: str
+    """The state folder that can restore the round."""
+    voters: tuple[PeerId, ...]
+    command: str
+    """Writes the restart for the founders to sign."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Withdrawal:
+    """The result of a withdrawal."""
+
+    impact: Impact
+    last_round: int
+    """The end of the records that the report rests on."""
+    copies: list[Path]
+    """Local files that are made from an affected base."""
+    erased: list[Path]
+    restart: Restart | None
+    """None if no round is affected."""
+    warnings: list[str]
+    """Reasons for which the report may be incomplete."""
+    next_steps: list[str]
+
+    @property
+    def rounds(self) -> list[int]:
+        """The rounds with an update that was, or may have been, made from the data set."""
+        return sorted({each.round for each in self.impact.contributions})
+
+
+@dataclass(frozen=True)
+class _History:
+    """The verified records in one state folder, and its peer's own trail."""
+
+    trail: Trail
+    rounds: list[Round]
+    end: ChainPosition
+    peers_by_member: dict[str, set[PeerId]]
+
+    @property
+    def recency(self) -> tuple[int, int, float]:
+        """Orders folders from stale to current. After a rollback, the later term counts even with fewer rounds."""
+        last_start_s = self.trail.sessions[-1].at if self.trail.sessions else 0.0
+        return self.end.electorate.term, self.end.round, last_start_s
+
+
+def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collection[PeerId] = ()) -> Withdrawal:
+    """Traces a data set through the run, and erases the packed copies of its text.
+
+    Args:
+        states: state folders of the member's peers.
+        unaffected: other peers of the member that never had the data set.
+
+    Raises:
+        UsageError: a folder is no state folder, or no peer can have trained on the data set.
+        LineageError: the folders belong to different runs.
+        StateError: a peer still trains on the data set, or a folder cannot be read.
+    """
+    states = list({state.resolve(): state for state in states}.values())
+    run = read_run(states[0], None)
+    for state in states[1:]:
+        read_run(state, run.id)
+    with ExitStack() as locks:
+        stopped, warnings = _lock_folders(dataset, states, locks)
+        histories = [_read_history(run, state) for state in states]
+        trails = [each.trail for each in histories]
+        history = max(histories, key=lambda each: each.recency)
+        members = _members_of(trails, history)
+        # All volunteers share one member's name, so it does not say which of them belong together.
+        member_peers = {peer for member in members - {OPEN_MEMBER} for peer in history.peers_by_member.get(member, ())}
+        zero = Base(0, "", run.charter.model.state_digest)
+        found = impact(dataset, trails, history.rounds, zero, member_peers.difference(unaffected))
+
+        warnings += _check_name(found, trails)
+        warnings += _unconfirmed_updates(dataset, trails, history.end)
+        if OPEN_MEMBER in members:
+            warnings.append("the records do not link a volunteer's peers, so rounds of a lost state folder are missing")
+        for state, its_history in zip(states, histories, strict=True):
+            if history.end.round <= its_history.end.round < last_record(state) and state in stopped:
+                warnings.append(f"the record of round {its_history.end.round + 1} in {state} is missing or damaged")
+
+        restart = None
+        if found.affected:
+            # State 0 is made from the charter's file, which founders and the bootstrap node keep.
+            round_number, state = restorable(states, found.last_clean.round) or (0, states[0])
+            trainers = {trail.peer for trail in trails if trail.peer is not None and trail.sessions}
+            restart = _plan_restart(run, state, round_number, history, trainers.union(found.missing_peers))
+        return Withdrawal(
+            impact=found,
+            last_round=history.end.round,
+            copies=[path for state in states for path in copies(state, found.last_clean.round + 1)],
+            erased=[path for state in stopped for path in erase(state, dataset)],
+            restart=restart,
+            warnings=warnings,
+            next_steps=list(_next_steps(dataset, trails)),
+        )
+
+
+def _lock_folders(dataset: str, states: Sequence[Path], locks: ExitStack) -> tuple[list[Path], list[str]]:
+    """Locks the folders. Returns those whose peer is stopped, and warnings.
+
+    A peer that was started again without the data set may go on running, so that the report can be repeated.
+
+    Raises:
+        StateError: a running peer uses the data set.
+    """
+    stopped: list[Path] = []
+    training: list[Path] = []
+    warnings: list[str] = []
+    for state in states:
+        try:
+            locks.enter_context(StateLock(state))
+        except StateError as error:
+            if not isinstance(error.__context__, BlockingIOError):  # such as a read-only backup
+                warnings.append(f"{error}. So nothing is erased for it, and a peer may still train there")
+                continue
+            sessions = read_sessions(state)
+            if (sessions and sessions[-1].uses(dataset)) or is_packed(state, dataset):
+                training.append(state)
+        else:
+            stopped.append(state)
+    if training:
+        raise StateError(
+            f"a peer is running with {dataset!r} in {' and '.join(map(str, training))}, so nothing was erased. "
+            "(1) Stop it with Ctrl+C in its terminal, or with `tapestry service remove --keep`; a pause is not enough. "
+            "Also stop your own script or cluster job, if it has one. "
+            "(2) Remove the data set from the policy, and its files from the data folder. "
+            "(3) Type this command again, and then start the peer"
+        )
+    return stopped, warnings
+
+
+def _read_history(run: Run, state: Path) -> _History:
+    rounds: list[Round] = []
+    end = ChainPosition.genesis(run)
+    peers_by_member: dict[str, set[PeerId]] = defaultdict(set)
+    for position, decided in kept_chain(run, record_reader(state)):
+        end = position
+        rounds.append(as_round(decided))
+        for seat in decided.roster.seats:
+            peers_by_member[seat.member].add(seat.peer)
+    return _History(read_trail(state), rounds, end, dict(peers_by_member))
+
+
+def _members_of(trails: Sequence[Trail], history: _History) -> set[str]:
+    """The members whose peers wrote these trails. A new peer is in no record yet, but its sessions name its member."""
+    own_peers = {trail.peer for trail in trails}
+    on_record = {member for member, peers in history.peers_by_member.items() if not peers.isdisjoint(own_peers)}
+    in_sessions = {artefact.owner for trail in trails for session in trail.sessions for artefact in session.data}
+    return on_record | in_sessions
+
+
+def _check_name(found: Impact, trails: Sequence[Trail]) -> list[str]:
+    """Returns a warning if only lost records can have had the data set. Raises UsageError if none can."""
+    if found.artefacts:
+        return []
+    known = {artefact.source for trail in trails for session in trail.sessions for artefact in session.data}
+    names = ", ".join(sorted(known)) or "none at all"
+    cause = f"no peer here has trained on a data set called {found.dataset!r}; on record: {names}"
+    if not found.contributions:
+        raise UsageError(cause)
+    return [cause]
+
+
+def _unconfirmed_updates(dataset: str, trails: Sequence[Trail], end: ChainPosition) -> list[str]:
+    """Returns a warning if a peer stopped during a round, which the others may have committed with its update."""
+    for trail in trails:
+        if not trail.updates:
+            continue
+        entry, decision = trail.updates[-1]
+        session = trail.session_at(entry)
+        if decision.round > end.round and (session is None or session.uses(dataset)):
+            return [
+                f"an update for round {decision.round} has left {trail.place}, and that round is not on record here: "
+                "repeat this command once the peer has caught up without the data set"
+            ]
+    return []
+
+
+def _next_steps(dataset: str, trails: Sequence[Trail]) -> Iterator[str]:
+    """Yields a step for each peer whose last start still used the data set."""
+    for trail in trails:
+        used = [each for session in trail.sessions[-1:] for each in session.data if each.source == dataset]
+        if not used:
+            continue
+        step = (
+            f"before the peer in {trail.place} starts again, remove {dataset!r} from its policy and its files from the "
+            "data folder, unless you have done so. Otherwise it trains on the text again"
+        )
+        if not used[0].version:  # the peer has not read the text, so it has no digest
+            step += ". Your script or cluster job reads the text by itself, so stop it and remove the text there too"
+        yield step
+
+
+def _plan_restart(run: Run, state: Path, round_number: int, history: _History, trainers: Collection[PeerId]) -> Restart:
+    """Plans a restart from a round that `state` can restore. Raises StateError if that round's record is damaged."""
+    position = kept_mark(run, record_reader(state), round_number)
+    if position is None:
+        raise StateError(f"the record of round {round_number} in {state} is damaged")
+    voters = _restart_voters(position, history, trainers)
+    words = [RESTART_FILE, "--charter", state / CHARTER_NAME, "--state", state, "--round", str(round_number)]
+    known_then = dict(position.electorate.members)
+    for peer, member in voters.items():
+        # `charter restart new` looks members up in the record of that round, which lacks later peers.
+        words += ["--peer", f"{member}={peer}" if member and known_then.get(peer) != member else peer]
+    command = f"tapestry charter restart new {' '.join(map(shell_word, words))}"
+    return Restart(round_number, position.digest.hex(), str(state), tuple(voters), command)
+
+
+def _restart_voters(position: ChainPosition, history: _History, trainers: Collection[PeerId]) -> dict[PeerId, str]:
+    """Returns the voters of a restart from `position`, each with its member ("" if it votes by itself).
+
+    They are those of the newest record, because the voters of an old round may be gone for good. So may some of the
+    member's own `trainers`, and therefore the peer with the most current folder votes in place of all of them.
+    """
+    newest, current = history.end.electorate, history.trail.peer
+    member_of = dict(newest.members)
+    peers = newest.peers - newest.withdrawn(history.end.rules)
+    # Where members vote, this one must do so too, although its peer gave up its vote when it was stopped.
+    if current is not None and (newest.members or not peers.isdisjoint(trainers)):
+        peers = peers.difference(trainers) | {current}
+        if newest.members:
+            member_of.setdefault(current, min(_members_of([history.trail], history), default=""))
+    # A restart can name only members of the charter that was in force in its round.
+    charter = position.rules.charter
+    allowed = {"", *(member.name for member in charter.members)}
+    if charter.admits_volunteers:
+        allowed.add(OPEN_MEMBER)
+    voters = {peer: member_of.get(peer, "") for peer in sorted(peers) if member_of.get(peer, "") in allowed}
+    return voters or dict.fromkeys(sorted(position.electorate.peers), "")
