@@ -8,7 +8,7 @@ import hashlib
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
@@ -22,7 +22,7 @@ from peers.cli.charter.text import size_in_words
 from peers.cli.corpus.source import ask_for_labels, has_terminal
 from peers.cli.long_work import ended_by_signals
 from peers.cli.output import say
-from peers.data.choice import choose, require_state_outside
+from peers.data.choice import Choice, choose, require_state_outside
 from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
@@ -66,7 +66,16 @@ _QUIET_TRIES = 2
 T = TypeVar("T")
 
 
-def enrol(typed: Options, invitation: Invitation) -> Options:
+@dataclass(frozen=True)
+class Enrolled:
+    """The result of an enrolment."""
+
+    options: Options
+    said_choice: str
+    """The sentence on the data folder that the member has read before signing; empty if there was none."""
+
+
+def enrol(typed: Options, invitation: Invitation) -> Enrolled:
     """Ends the command if the member declines. Raises a TapestryError that says what to do next."""
     if typed.passport or typed.join or typed.run_id:
         raise UsageError("an invitation brings the run and the passport: leave out --join, --run-id and --passport")
@@ -82,7 +91,8 @@ def enrol(typed: Options, invitation: Invitation) -> Options:
     if unlabelled := options.unlabelled_data:
         ask_for_labels(unlabelled, options.country() or invitation.country, shows_all=bool(options.trainer))
     check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country, member_key=typed.member_key))
-    bound = _restrictions(options, invitation)
+    choice, said_choice = _choose_text(options), ""
+    bound = _restrictions(options, choice, invitation)
     # The node can read its state folder, and must not be able to sign for the member.
     key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
     with state_folders.lock(state), ended_by_signals():
@@ -94,6 +104,9 @@ def enrol(typed: Options, invitation: Invitation) -> Options:
             except IdentityError as error:
                 raise IdentityError(f"{error} (--member-key names another file)") from None
             write_document(noted, seat.encode(), CharterError)
+            if choice is not None and choice.has_remarks:  # a signature cannot be taken back
+                said_choice = choice.sentence
+                say(said_choice)
             enrolment.complete(member, bound)
         run_id = passports.read(state / PASSPORT_NAME).payload.run_id
         if run_id != invitation.invite.run_id:  # a later member has compared the rules of its own day
@@ -102,7 +115,7 @@ def enrol(typed: Options, invitation: Invitation) -> Options:
     say(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
     say(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
     say(f"the run's invite, for `tapestry run`: {options.invite}")
-    return replace(options, passport=state / PASSPORT_NAME, member_key=key_file)
+    return Enrolled(replace(options, passport=state / PASSPORT_NAME, member_key=key_file), said_choice)
 
 
 class _Enrolment:
@@ -227,15 +240,21 @@ class _Enrolment:
             return run_until_signal(from_outside(key, inside))
 
 
-def _restrictions(options: Options, invitation: Invitation) -> Restrictions:
+def _choose_text(options: Options) -> Choice | None:
+    """Returns the files that the peer will train on; None if it reads no data folder."""
+    if options.data is None or options.cluster is not None:
+        return None
+    shows_all = options.trainer is not None
+    require_state_outside(options.folder, options.data, options.policy, shows_all=shows_all)
+    return choose(options.data, options.policy, shows_all=shows_all)
+
+
+def _restrictions(options: Options, choice: Choice | None, invitation: Invitation) -> Restrictions:
     """Those of the member's text. Finds an invitation that went to the wrong member, before it is used up."""
     homes, bound = [options.country()], list[Restrictions]()
     if options.cluster is not None:
         bound = [cluster.restrictions(cluster.policy_of(options))[0]]
-    elif options.data is not None:
-        shows_all = options.trainer is not None
-        require_state_outside(options.folder, options.data, options.policy, shows_all=shows_all)
-        choice = choose(options.data, options.policy, shows_all=shows_all)
+    elif choice is not None:
         bound = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
     homes += [code for each in bound for code in each.residency or ()]
     if home := next((code for code in homes if code not in (None, invitation.country)), None):

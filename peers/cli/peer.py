@@ -41,10 +41,12 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
     from swarm.net.invite import Invitation, decode_any, encode
 
+    said_choice = ""
     if options.invite and isinstance(invitation := decode_any(options.invite), Invitation):
         from peers.cli.enrolment import enrol
 
-        options = enrol(options, invitation)
+        enrolled = enrol(options, invitation)
+        options, said_choice = enrolled.options, enrolled.said_choice
     elif options.fingerprint is not None or options.member_key:
         raise UsageError(
             "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
@@ -55,6 +57,7 @@ def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -
     from peers.running.run import run
     from peers.running.totals import what_is_left
 
+    screen.said_choice = said_choice
     screen.is_gateway = options.cluster is not None
     if options.invite:
         key = shell_word(options.member_key or "KEY")

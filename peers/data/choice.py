@@ -48,6 +48,11 @@ class Choice:
         trained = f"trains on {counted([file.path for file in self.trained])}, {in_bytes(self.size_bytes)}"
         return "; ".join((printable(trained), *self.for_peer().lines))
 
+    @property
+    def has_remarks(self) -> bool:
+        """Whether `sentence` names files that are left out, or a likely mistake. The user must know before agreeing."""
+        return bool(self.for_peer().lines)
+
     def for_peer(self) -> Accounting:
         """The accounting of a command that reads the files for training and those for scores."""
         return Accounting(self.folder, self.size_bytes, self.left_out, self.hints)

@@ -239,7 +239,7 @@ class OwnText:
         self._data, self._state = data, options.folder
         require_state_outside(self._state, data, options.policy, shows_all=options.trainer is not None)
         # A user's own script sees the whole folder, so all of it must be for training.
-        choice = self._choice = choose(data, options.policy, shows_all=options.trainer is not None)
+        choice = self.choice = choose(data, options.policy, shows_all=options.trainer is not None)
         self._services = tuple(parse_sink(text, choice.rules.figures_to) for text in options.sink or ())
         self._bound = join_all(restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained)
         rules = choice.rules
@@ -249,7 +249,7 @@ class OwnText:
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
         """Reads all of the text. The node gets its restrictions, and the trainer its files."""
-        choice, rules, dp = self._choice, self._choice.rules, self.dp
+        choice, rules, dp = self.choice, self.choice.rules, self.dp
         keep_policy(self._state, rules)
         screen.say_choice(choice)
         with shown_progress(screen.console, "reading the data", choice.size_bytes) as progress:

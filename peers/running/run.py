@@ -91,6 +91,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         training, device, planned = configs.for_trainer(options, me, text)
         if not options.no_trainer:
             screen.say_sandbox(training.sandbox, has_text=text is not None)
+        _say_what_is_left_out(text, screen)
         if options.is_shared:
             schedule.contention = Contention(training.options.device_bytes * training.options.on_accelerator)
             files_of_trainer = state / TEMPORARY, state / pausing.RESTS
@@ -151,8 +152,15 @@ def ask_to_take_part(options: Options, screen: Screen) -> None:
             training, device, planned = configs.for_trainer(options, me, text)
             if not options.no_trainer:
                 screen.say_sandbox(training.sandbox, has_text=text is not None)
+            _say_what_is_left_out(text, screen)
             by_invite.enter(options, node, scout, device, planned, screen)
         consent.remember_name(options.folder, options.name)
+
+
+def _say_what_is_left_out(text: configs.OwnText | configs.JobText | None, screen: Screen) -> None:
+    """Comes before any question, because the answer may depend on it."""
+    if isinstance(text, configs.OwnText) and text.choice.has_remarks:
+        screen.say_choice(text.choice)
 
 
 def _rules(path: Path) -> Charter | None:

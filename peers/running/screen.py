@@ -121,6 +121,8 @@ class Screen:
         """How others reach this machine, and the trainer's rung and sandbox level, as they were last known."""
         self._first_step: Progress | None = None
         """From the node's start to the first step. Its bar pulses until the trainer reports a share."""
+        self.said_choice = ""
+        """The sentence on the data folder that the user has read already."""
         self.is_gateway = False
         self.how_to_sign = "tapestry run sign INVITE --identity KEY"
         self._awaited: list[str] = []
@@ -147,8 +149,10 @@ class Screen:
             self.say(text, "yellow")
 
     def say_choice(self, choice: Choice) -> None:
-        """Names the files that are trained on and those that are left out, also for `--json`."""
-        self.say(choice.sentence)
+        """Names the files that are trained on and those that are left out, once, and keeps them for `--json`."""
+        if choice.sentence != self.said_choice:
+            self.said_choice = choice.sentence
+            self.say(choice.sentence)
         self._totals.fields.update(choice.for_peer().about_files)
 
     def say_sandbox(self, chosen: SandboxChoice, *, has_text: bool) -> None:

@@ -62,7 +62,9 @@ def test_nothing_is_signed_unseen_and_each_side_reads_what_to_do(start: Start) -
     assert entrance_of(node)["invitations"].items() < invitations.items()
 
     madrid = ("--state=madrid", "--data", write_text("madrid"))
-    (fingerprint,) = re.findall(r"(?s)fingerprint (\S{49}).*nothing is signed yet", refusal(*madrid))
+    Path(madrid[-1], "report.odt").write_bytes(b"left out")
+    unsigned = refusal(*madrid)
+    (fingerprint,) = re.findall(r"(?s)report\.odt.*fingerprint (\S{49}).*nothing is signed yet", unsigned)
     assert "signs nothing" in refusal(*madrid, "--fingerprint", "0" * 40, "--yes")
     assert "has been used with another key" in refusal("--state=second")
     shows(node, "not signed yet: madrid\n")
@@ -72,6 +74,8 @@ def test_nothing_is_signed_unseen_and_each_side_reads_what_to_do(start: Start) -
 
     last = start("madrid", "join", invitations["madrid"], *madrid, "--fingerprint", fingerprint.upper())
     shows(last, "as the charter demands: epsilon 8 for each sequence")
+    shows(last, "Public: your IP address")
+    assert (last.stdout + last.stderr).count("report.odt") == 1
     last.kill()
     shows(berlin, "members without a running peer: madrid")
     assert done("charter", "verify", "run/charter.toml")["run_id"].startswith(fingerprint.replace("-", ""))

@@ -40,9 +40,7 @@ def extracted(file: BinaryIO, name: str, form: Format, encoding: str, remarks: R
 
 
 def _texts(file: BinaryIO, form: Format, encoding: str, counts: Counter[Remark]) -> Iterator[str]:
-    if lack := form.missing_extra:
-        raise RefusedError(lack)
-    from peers.data.documents import mail, markup, pdf
+    from peers.data.documents import mail, markup, pdf  # pypdf and lxml load slowly
 
     if pointed_bytes(file.read(200)) is not None:
         raise RefusedError(f"no text, but {LFS_POINTER}")

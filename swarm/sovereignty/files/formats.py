@@ -6,11 +6,9 @@
 import re
 from dataclasses import dataclass
 from enum import StrEnum
-from importlib.util import find_spec
 from pathlib import PurePath
 from typing import Literal
 
-from swarm.installing import install_extra
 from swarm.sovereignty.files.patterns import alike
 
 
@@ -81,12 +79,6 @@ class Format:
     def is_document(self) -> bool:
         """Whether the text has to be extracted."""
         return self.kind in _DOCUMENTS.values()
-
-    @property
-    def missing_extra(self) -> str:
-        """A sentence if this installation cannot extract the text; else empty."""
-        is_missing = self.is_document and not (find_spec("pypdf") and find_spec("lxml"))
-        return f"to extract its text, run `{install_extra('documents')}`" if is_missing else ""
 
 
 def format_of(name: str) -> Format | None:

@@ -83,8 +83,8 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
         if file.format is not None and file.format.is_document and not (shows_all and ending in endings):
             wanted = pattern_for(file.path.name)
             is_named = any(alike(pattern).endswith(wanted.removeprefix("**/*")) for _, pattern in matching)
-            unnamed = "" if is_named else f'its text is extracted only if a pattern names its ending, as "{wanted}"'
-            if why := "; ".join(filter(None, (unnamed, file.format.missing_extra))):
+            if not is_named:
+                why = f'its text is extracted only if a pattern names its ending, as "{wanted}"'
                 left_out.append(LeftOut(file.path, why, file.size_bytes))
                 continue
         if len(owners) > 1:

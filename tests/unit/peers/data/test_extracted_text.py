@@ -6,7 +6,6 @@ import io
 import json
 import random
 import struct
-import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -111,17 +110,12 @@ def test_scans_and_damaged_pages_are_counted_and_named(tmp_path: Path) -> None:
     assert "incomplete: 1 in torn.pdf" in said
 
 
-def test_documents_need_a_pattern_and_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documents_need_a_pattern_and_a_known_format(tmp_path: Path) -> None:
     for name in ("a.txt", "b.pdf", "c.msg", "d.odt"):
         (tmp_path / name).write_text(BODY)
     label(tmp_path, all='files = ["*"]', other='files = ["b*"]')
     for each, way_on in zip(shown(tmp_path)["left_out"], ('"**/*.pdf"', ".eml", ".docx"), strict=True):
         assert way_on in each["why"]
-    label(tmp_path, all='files = ["*.txt", "*.pdf"]')
-    monkeypatch.setitem(sys.modules, "pypdf", None)
-    assert "tapestry-swarm[documents]" in shown(tmp_path)["left_out"][0]["why"]
-    with pytest.raises(DataError, match=r"tapestry-swarm\[documents\]"):
-        read("b.pdf", b"")
 
 
 def _stating(size_bytes: int) -> bytes:

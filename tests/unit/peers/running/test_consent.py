@@ -21,6 +21,7 @@ from peers.machine.resources import Room
 from peers.machine.sandbox_level import HIGHEST
 from peers.running.by_invite import summary
 from peers.running.options import Options
+from peers.running.run import ask_to_take_part
 from peers.running.screen import Screen
 from peers.running.totals import Totals
 from swarm import events
@@ -123,6 +124,24 @@ def test_consent_has_six_lines_and_is_asked_again_only_for_new_terms(pc: Any) ->
         again = pc.type(f"{line} {more}").stdout
         assert "Take part" not in again and "A month" not in again
     assert len(pc.started) == 6
+
+
+@WAYS_IN
+def test_files_that_are_left_out_are_named_once_before_the_question(pc: Any, way_in: str) -> None:
+    Path("data/report.odt").write_bytes(bytes(10**6))
+    pc.is_terminal = True
+    before, after = pc.type(f"{way_in} --memory-gb 6", "y\n").stdout.split("Take part")
+    assert before.count("most of the data is left out") == 1 and "report.odt" in before
+    assert "report.odt" not in after and len(pc.started) == 1
+
+
+def test_a_service_names_them_before_the_question_too(pc: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("data/report.odt").write_bytes(bytes(10**6))
+    papers = {"identity": Path("key"), "passport": Path("pass"), "state": Path("state")}
+    options = Options(invite=INVITE, data=Path("data"), memory_gb=64, **papers)
+    ask_to_take_part(options, Screen(Console(width=500), Totals(Path("state")), is_detailed=False))
+    before, _ = capsys.readouterr().out.split("A month")
+    assert "report.odt" in before
 
 
 def test_a_weak_sandbox_and_a_wrong_clock_are_told_first(pc: Any, monkeypatch: pytest.MonkeyPatch) -> None:
