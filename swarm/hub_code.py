@@ -10,6 +10,8 @@ No charter pins such code, and a sandboxed trainer could not even fetch it. Ther
 
 import os
 import sys
+from importlib.util import find_spec
+from pathlib import Path
 
 _USE_KERNELS = "USE_HUB_KERNELS"
 NO_HUB_KERNELS = {
@@ -26,10 +28,21 @@ def forbid_hub_kernels() -> None:
     Each of Tapestry's own programs calls this first.
     """
     os.environ.update(NO_HUB_KERNELS)
-    # Libraries that do not find the package fall back at once, without asking the Hub. Once transformers is
-    # imported, it may already rely on the package being there.
-    if "transformers" not in sys.modules:
-        sys.modules.setdefault("kernels", None)  # pyright: ignore[reportArgumentType]
+    _hide_kernels_package()
+
+
+def _hide_kernels_package() -> None:
+    """Makes Hugging Face's `kernels` look uninstalled, so that libraries fall back at once without asking the Hub.
+
+    transformers then also leaves out its wrappers around attention, which `torch.compile` cannot trace under
+    activation checkpointing.
+    """
+    if "transformers" in sys.modules or "kernels" in sys.modules:
+        return  # too late: transformers may already rely on the package
+    spec = find_spec("kernels")
+    # A user's script may have a module of its own with this name.
+    if spec is not None and spec.origin is not None and Path(spec.origin).with_name("_internals").is_dir():
+        sys.modules["kernels"] = None  # pyright: ignore[reportArgumentType]
 
 
 def disable_hub_kernels_by_default() -> None:
@@ -39,3 +52,10 @@ def disable_hub_kernels_by_default() -> None:
     has_model_with_kernels = getattr(integration, "_KERNEL_MAPPING_CACHE", None) is not None
     if not has_model_with_kernels:
         os.environ.setdefault(_USE_KERNELS, "NO")
+
+
+# `import swarm` gets here. `swarm.join` would be too late, because scripts often load their model first.
+if NO_HUB_KERNELS.items() <= os.environ.items():  # Tapestry has started this process
+    _hide_kernels_package()
+else:
+    disable_hub_kernels_by_default()

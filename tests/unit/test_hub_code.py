@@ -13,12 +13,16 @@ from unittest.mock import Mock
 import pytest
 
 from swarm.errors import ModelError
-from swarm.hub_code import disable_hub_kernels_by_default
+from swarm.hub_code import NO_HUB_KERNELS, disable_hub_kernels_by_default
 from swarm.sandbox.start import Scratch, start_sandboxed
 from tests.unit.test_guard import ROOT, SHIPPED, name_of
 
 LOADS_NO_CODE = ("GenerationConfig", "PeftModel")
 """Classes whose `from_pretrained` reads only settings or tensors."""
+
+
+def users_environment() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name not in NO_HUB_KERNELS}
 
 
 def test_every_loading_call_refuses_remote_code_and_kernels() -> None:
@@ -53,10 +57,23 @@ with contextlib.suppress(SystemExit, IndexError):  # a worker without its argume
     runpy.run_module({module!r}, run_name="__main__")
 print(os.environ["USE_HUB_KERNELS"], importlib.util.find_spec("kernels"))
 """
-    environment = os.environ | {"USE_HUB_KERNELS": "YES"}
+    environment = users_environment() | {"USE_HUB_KERNELS": "YES"}
     command = [sys.executable, "-c", code, *arguments]
     done = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "NO None"
+
+
+def test_importing_the_library_turns_kernels_off() -> None:
+    command = [sys.executable, "-c", "import os, swarm; print(os.environ['USE_HUB_KERNELS'])"]
+    assert subprocess.check_output(command, env=users_environment(), cwd=ROOT, text=True) == "NO\n"
+
+
+def test_child_processes_hide_the_package_but_not_a_scripts_own_module(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", "import importlib.util, swarm; print(bool(importlib.util.find_spec('kernels')))"]
+    environment = os.environ | NO_HUB_KERNELS
+    assert subprocess.check_output(command, env=environment, cwd=tmp_path, text=True) == "False\n"
+    (tmp_path / "kernels.py").touch()
+    assert subprocess.check_output(command, env=environment, cwd=tmp_path, text=True) == "True\n"
 
 
 def test_a_users_own_script_only_gets_another_default(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,17 +108,13 @@ def test_kernels_that_a_config_names_are_not_fetched(
     from peers.models.weights import load_model
     from tests.unit.peers.models.architectures import make_model
 
-    fetch = Mock(side_effect=AssertionError("a kernel was requested"))
-    monkeypatch.setattr("transformers.integrations.hub_kernels.get_kernel_hub", fetch)
-    monkeypatch.setattr("kernels.get_kernel", fetch)
-    monkeypatch.setenv("USE_HUB_KERNELS", "NO")
+    # Tests cannot import `kernels`, so any request for a kernel would raise.
     folder = make_model("mixtral", tmp_path)
     config_json = edit_config(folder, experts_implementation="sonicmoe", **{key: attention})
     monkeypatch.setenv("USE_HUB_KERNELS", "YES")
     for model in (build(config_json), load_model(folder), load_frozen(folder)):
         assert not model.use_kernels
         assert model.train()(input_ids=torch.tensor([[1, 2, 3]])).logits.isfinite().all()
-    fetch.assert_not_called()
 
 
 def test_remote_code_is_refused_without_a_prompt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
