@@ -5,10 +5,11 @@ The counts are for today's decoders. `tests/lab/sizes` compares those of acceler
 """
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, cast
 
 from peers.machine.accelerator import Form, Precision
+from peers.machine.recurrent_layers import RecurrentLayers, recurrent_layers
 from swarm.charter.model import Model, text_config
 
 FLOAT_BYTES = 4
@@ -65,6 +66,7 @@ class Shape:
     """Whether the head is the embedding."""
     is_chain: bool = True
     """Whether each layer takes only the hidden states of the one before, as streaming needs."""
+    recurrent: RecurrentLayers = field(default_factory=RecurrentLayers)
 
     @property
     def of_embedding(self) -> int:
@@ -109,16 +111,20 @@ def shape_of(model: Model) -> Shape:
         ours: next((fields[name] for name in names if isinstance(fields.get(name), int)), 0)
         for ours, names in _NAMES.items()
     }
+    if not found["layers"] and isinstance(layer_types := fields.get("layers_block_type"), list):  # Nemotron H
+        found["layers"] = len(layer_types)
     if not found["width"] or not found["layers"]:
         return Shape(parameters=model.adapter.frozen_parameters)
     found["inner_width"] = found["inner_width"] or 4 * found["width"]
     is_tied, is_chain = fields.get("tie_word_embeddings") is not False, not any(map(fields.get, _BESIDE_HIDDEN_STATES))
-    return Shape(parameters=model.all_parameters, is_tied=is_tied, is_chain=is_chain, **found)
+    recurrent = recurrent_layers(fields, found["layers"], found["width"])
+    return Shape(parameters=model.all_parameters, is_tied=is_tied, is_chain=is_chain, recurrent=recurrent, **found)
 
 
 def on_cpu_bytes(shape: Shape, tokens: int) -> int:
     """For a float32 pass that keeps all activations and logits."""
-    return FLOAT_BYTES * tokens * (shape.layers * shape.kept_by_layer + _KEPT_LOGITS * shape.words)
+    scans = shape.recurrent.count * _scan_bytes(shape, tokens, FLOAT_BYTES)
+    return FLOAT_BYTES * tokens * (shape.layers * shape.kept_by_layer + _KEPT_LOGITS * shape.words) + scans
 
 
 def least_whole_bytes(shape: Shape, length: int) -> int:
@@ -130,14 +136,15 @@ def least_whole_bytes(shape: Shape, length: int) -> int:
     of_head = FLOAT_BYTES * shape.of_embedding
     # A tied head's gradient waits for the embedding's through the whole backward pass. Their sum is a third tensor.
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
-    in_layer = HALF_BYTES * (length * shape.kept_by_layer + 2 * shape.of_layer)
+    in_layer = HALF_BYTES * (length * shape.kept_by_layer + 2 * shape.of_layer) + _scan_bytes(shape, length, HALF_BYTES)
     return max(inputs + of_head + piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
 
 
 def kept_bytes(shape: Shape, length: int) -> int:
     """The further memory of one sequence without checkpointing: activations, and weights in half precision."""
     of_token = HALF_BYTES * shape.kept_by_layer + FLOAT_BYTES * (2 * shape.width + shape.inner_width)
-    return max(0, shape.layers - 1) * (length * of_token + HALF_BYTES * shape.of_layer)
+    scans = max(0, shape.recurrent.count - 1) * _scan_bytes(shape, length, HALF_BYTES)
+    return max(0, shape.layers - 1) * (length * of_token + HALF_BYTES * shape.of_layer) + scans
 
 
 def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:
@@ -146,6 +153,7 @@ def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:
     gathered = 2 * HALF_BYTES  # a weight and its gradient
     # Beside a layer lie the next one, and the last one's float32 gradient on its way to the other ranks.
     in_layer = HALF_BYTES * length * shape.kept_by_layer + (gathered + HALF_BYTES + FLOAT_BYTES) * shape.of_layer
+    in_layer += _scan_bytes(shape, length, HALF_BYTES)
     in_passes = inputs + gathered * shape.of_embedding + max(in_layer, piece_bytes(shape, length))
     # The embedding's gradient is scattered last, beside a head of its own.
     scattered = FLOAT_BYTES + FLOAT_BYTES / ranks
@@ -180,7 +188,13 @@ def _inputs_bytes(shape: Shape, length: int) -> int:
 def _lean_layer_bytes(shape: Shape, length: int, precision: Precision) -> int:
     """One layer's activations. Products in another type than bf16 need copies of its weights and their gradients."""
     product_bytes = FLOAT_BYTES if precision == "fp32" else HALF_BYTES
-    return product_bytes * (length * shape.kept_by_layer + (precision != "bf16") * 2 * shape.of_layer)
+    scan = _scan_bytes(shape, length, product_bytes)
+    return product_bytes * (length * shape.kept_by_layer + (precision != "bf16") * 2 * shape.of_layer) + scan
+
+
+def _scan_bytes(shape: Shape, tokens: int, product_bytes: int) -> int:
+    """What one recurrent layer keeps beyond an ordinary layer's activations; 0 if the model has none."""
+    return tokens * shape.recurrent.token_bytes(product_bytes)
 
 
 def muon_bytes(largest: int, total: int) -> int:
@@ -209,5 +223,8 @@ def adapter_passes_bytes(shape: Shape, tokens: int, product_bytes: int, *, compu
     if product_bytes < FLOAT_BYTES:  # norms compute in float32, and peft widens the factors' inputs
         of_layer += FLOAT_BYTES * tokens * (2 * shape.width + shape.inner_width)
     kept = shape.layers * (FLOAT_BYTES * tokens * shape.width if computes_twice else of_layer)
+    scan = _scan_bytes(shape, tokens, product_bytes)
+    if not computes_twice:
+        kept += shape.recurrent.count * scan
     converted = product_bytes * max(shape.width * shape.inner_width, shape.of_experts // max(1, shape.layers))
-    return kept + max(of_layer + converted, piece_bytes(shape, tokens))
+    return kept + max(of_layer + scan + converted, piece_bytes(shape, tokens))

@@ -1,0 +1,95 @@
+"""Predicts the extra activations of a model's recurrent layers: Mamba, Mamba 2 and gated DeltaNet.
+
+Without packages such as `mamba-ssm`, transformers computes their scans in plain torch, which keeps several times as
+much for the backward pass as attention does. The counts below follow those implementations. With such a package they
+are too high. Imports nothing slow.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+Config = dict[str, Any]
+
+_RECURRENT_TYPES = ("mamba", "linear_attention", "hybrid")
+_MAMBA_1 = ("mamba", "falcon_mamba", "jamba")
+_MAMBA_2 = ("mamba2", "granitemoehybrid", "bamba", "falcon_h1", "nemotron_h", "zamba2")
+_DELTA_CHUNK = 64
+"""Tokens that the gated delta rule handles together. No config sets it."""
+
+
+@dataclass(frozen=True)
+class RecurrentLayers:
+    """A model's recurrent layers, with the values that each one's scan keeps for a token."""
+
+    count: int = 0
+    float32_values: int = 0
+    product_values: int = 0
+    """Operands of matrix products, which have the precision of the passes."""
+
+    def token_bytes(self, product_bytes: int) -> int:
+        """Returns the memory of one layer's scan for one token."""
+        return 4 * self.float32_values + product_bytes * self.product_values
+
+
+def recurrent_layers(config: Config, layers: int, width: int) -> RecurrentLayers:
+    """Reads a language model's config, which may come from a stranger and may leave out defaults."""
+    count = _count(config, layers)
+    if count == 0:
+        return RecurrentLayers()
+    inner_width = width * _size(config, "mamba_expand", "expand", default=2)
+    if config.get("model_type") in _MAMBA_1:
+        state = _size(config, "mamba_d_state", "state_size", default=16)
+        states = inner_width * state  # the scan keeps several tensors with every token's state
+        return RecurrentLayers(count, float32_values=7 * states // 2)
+    if config.get("model_type") in _MAMBA_2:
+        return _mamba2(config, count, inner_width)
+    return _gated_delta_net(config, count)
+
+
+def _count(config: Config, layers: int) -> int:
+    """Returns the number of recurrent layers. Older configs state their pattern in other ways than `layer_types`."""
+    for key in ("layer_types", "layers_block_type"):
+        if isinstance(types := config.get(key), list):
+            return sum(each in _RECURRENT_TYPES for each in types)
+    match config.get("model_type"):
+        case "mamba" | "falcon_mamba" | "mamba2" | "falcon_h1" | "granitemoehybrid" | "zamba2":
+            return layers
+        case "nemotron_h":
+            return str(config.get("hybrid_override_pattern")).count("M")
+        case "bamba":
+            with_attention = config.get("attn_layer_indices")
+            return max(0, layers - len(with_attention)) if isinstance(with_attention, list) else layers
+        case "jamba":
+            return layers - layers // _size(config, "attn_layer_period", default=8)
+        case _ if "linear_num_value_heads" in config:
+            return layers - layers // _size(config, "full_attention_interval", default=4)
+        case _:
+            return 0
+
+
+def _mamba2(config: Config, count: int, inner_width: int) -> RecurrentLayers:
+    heads = _size(config, "mamba_n_heads", "mamba_num_heads", "n_mamba_heads", "num_heads", default=128)
+    inner_width = _size(config, "mamba_d_ssm", default=inner_width)
+    head_width = _size(config, "mamba_d_head", "mamba_head_dim", default=inner_width // heads)
+    state = _size(config, "mamba_d_state", "ssm_state_size", "state_size", default=128)
+    chunk = _size(config, "mamba_chunk_size", "chunk_size", default=256)
+    # Each head has a square matrix for every chunk of tokens, and its own copies of the state's projections.
+    float32_values = chunk + state + 6 * head_width
+    product_values = 2 * chunk + 4 * state + 4 * head_width + 2 * head_width * state // chunk
+    return RecurrentLayers(count, heads * float32_values, heads * product_values)
+
+
+def _gated_delta_net(config: Config, count: int) -> RecurrentLayers:
+    heads = _size(config, "linear_num_value_heads", "linear_num_heads", default=32)
+    key_width = _size(config, "linear_key_head_dim", "linear_head_dim", default=128)
+    value_width = _size(config, "linear_value_head_dim", "linear_head_dim", default=128)
+    state = key_width * value_width // _DELTA_CHUNK  # one for each chunk
+    float32_values = 2 * _DELTA_CHUNK + 6 * key_width + 5 * value_width + state
+    product_values = 3 * _DELTA_CHUNK + 6 * key_width + 3 * value_width + state
+    return RecurrentLayers(count, heads * float32_values, heads * product_values)
+
+
+def _size(config: Config, *names: str, default: int) -> int:
+    """Returns the first of these fields that is a positive integer."""
+    values = (config.get(name) for name in names)
+    return next((value for value in values if isinstance(value, int) and value > 0), default)
