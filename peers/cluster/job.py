@@ -35,6 +35,8 @@ MAX_JSON_BYTES = 2**26
 _BEAT_S, _SHORTEST_POLL_S, _LONGEST_POLL_S, _FIRST_NOTICE_S = 0.25, 0.002, 0.25, 10.0
 _FAILURES = (OSError, LookupError, TypeError, ValueError)
 """Of files and of orders. Any other error ends the job, because its ranks may be in different collectives."""
+_MOST_PADDING_ROWS = 64
+"""Padding for tensor parallelism adds fewer rows than there are ranks."""
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
@@ -320,9 +322,23 @@ def _check(held: Sequence[_Held], shapes: dict[str, list[int]], fixed: set[str])
         if in_run[first_name] != name:
             raise _OrderError(f"it ties {name} to {in_run[first_name]}, and the run does not: {advice}")
         if list(shape) != shapes[name]:
-            raise _OrderError(f"its {name} has the shape {list(shape)}, and the run's has {shapes[name]}: {advice}")
+            remedy = _padding_remedy(name, list(shape), shapes[name]) or advice
+            raise _OrderError(f"its {name} has the shape {list(shape)}, and the run's has {shapes[name]}: {remedy}")
         if name not in fixed and dtype != torch.float32:
             raise _OrderError(f"it holds {name} in {dtype}, which loses small steps: keep master weights in float32")
+
+
+def _padding_remedy(name: str, shape: list[int], run_shape: list[int]) -> str | None:
+    """Explains an embedding or a head whose only fault is a few extra rows; None for any other mismatch."""
+    if not (name.endswith(("embed_tokens.weight", "lm_head.weight")) and len(shape) == len(run_shape) == 2):
+        return None
+    vocabulary = run_shape[0]
+    if shape[1] != run_shape[1] or not 0 < shape[0] - vocabulary < _MOST_PADDING_ROWS:
+        return None
+    return (
+        f"if its config has the run's vocabulary of {vocabulary}, tensor parallelism has padded it. Choose a tensor "
+        f"parallel degree that divides {vocabulary}, or set spmd_backend=partial_dtensor in torchtitan"
+    )
 
 
 def _finite(loss: float | None) -> float | None:

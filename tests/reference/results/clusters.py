@@ -9,8 +9,8 @@ def clusters() -> Rows:
     tensor parallelism or both. The jobs run on CPUs in network namespaces without a route to the outside, so **no real
     cluster was involved**. Further runs requeue a job, apply guards to contiguous fragments, and kill real ranks and
     gateways beside a scripted node. torchtitan is tested against a scripted gateway with FSDP, HSDP, and tensor,
-    pipeline and expert parallelism. It needs `spmd_backend=partial_dtensor`, and its default backend and context
-    parallelism are untested.
+    pipeline and expert parallelism. These runs use `spmd_backend=partial_dtensor`. Context parallelism is untested,
+    and so is expert parallelism with the default backend.
     """
     names = [f"cluster/{name}.json" for name in ("quality", "requeue", "fragments", "kills", "titan")]
     quality, requeue, fragments, kills, titan = map(read, names)
