@@ -102,7 +102,9 @@ def first_weights(
             put_stop_tokens(tokenizer, checkpoint.config_json)
             files |= {name: (tokenizer / name).read_bytes() for name in (TEMPLATE_NAME, GENERATION_NAME)}
         head = None if lora is None else checkpoint.adapted.get_output_embeddings()
-        warnings = [] if head is None else end_warnings(tokenizer, head.weight, has_corpus=bool(corpora))
+        warnings = list(checkpoint.warnings)
+        if head is not None:
+            warnings += end_warnings(tokenizer, head.weight, has_corpus=bool(corpora))
     model = replace(
         draft.model,
         config_json=checkpoint.config_json,

@@ -13,7 +13,7 @@ from peers.models.files import CARD_NAME, front_matter
 from peers.models.hub import is_commit
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
-from swarm.charter.model import Model
+from swarm.charter.model import IMAGE_TEXT_TYPES, Model
 from swarm.printable import printable
 
 CHARTER_COPY = "tapestry-charter.toml"
@@ -125,14 +125,16 @@ def _content(model: Model, dtype: str, is_adapter: bool) -> str:
 
 def _use(model: Model) -> list[str]:
     """The section that says how to load an adapter."""
-    if hub_repository(model.origin):
+    needs_image_class = json.loads(model.config_json).get("model_type") in IMAGE_TEXT_TYPES
+    auto_class = "AutoModelForImageTextToText" if needs_image_class else "AutoModelForCausalLM"
+    if hub_repository(model.origin) and not needs_image_class:
         where = "peft takes the frozen model from the Hugging Face hub."
         loading = ["from peft import AutoPeftModelForCausalLM", "from transformers import AutoTokenizer", ""]
         loading += ['model = AutoPeftModelForCausalLM.from_pretrained("FOLDER")']
     else:
         where = "FROZEN is a folder with the frozen model, such as `frozen` in a peer's state folder."
-        loading = ["from peft import PeftModel", "from transformers import AutoModelForCausalLM, AutoTokenizer", ""]
-        loading += ['model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("FROZEN"), "FOLDER")']
+        loading = ["from peft import PeftModel", f"from transformers import {auto_class}, AutoTokenizer", ""]
+        loading += [f'model = PeftModel.from_pretrained({auto_class}.from_pretrained("FROZEN"), "FOLDER")']
     loading[1] += ", GenerationConfig"
     loading += ["# peft keeps the frozen model's settings, which may lack the token that ends an answer."]
     loading += ['model.generation_config = GenerationConfig.from_pretrained("FOLDER")']

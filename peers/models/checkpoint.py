@@ -1,6 +1,6 @@
 """Checks and digests a folder of open weights, as `transformers` writes it, and makes a run's state 0 from it.
 
-    config.json            any causal LM that AutoModelForCausalLM knows without code of its own
+    config.json            any causal LM that `transformers` builds without remote code
     *.safetensors          whole or in shards with their index; pickle files are never read
     tokenizer.json ...     the tokenizer; without one the tokens are bytes, and the vocabulary has to be 256
     LICENSE ...            other files that belong to the model (`peers.models.files`)
@@ -24,6 +24,7 @@ from transformers.pytorch_utils import Conv1D
 from peers.data.digests import files_digest
 from peers.data.tokenizer import TOKENIZER_NAME, tokenizer_digest_of, tokenizer_files
 from peers.data.tokens import read_tokenizer
+from peers.models.dequantise import require_unquantised
 from peers.models.dry_run import logits_of
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
@@ -31,6 +32,7 @@ from peers.models.lora.adapter import add_adapter, targets_in
 from peers.models.lora.frozen import forget_after_use, load_frozen
 from peers.models.lora.frozen_sources import contents_in
 from peers.models.lora.options import Lora
+from peers.models.mapped import DTYPE_NAMES
 from peers.models.model import (
     BYTE_VALUES,
     IN_MEMORY,
@@ -44,11 +46,15 @@ from peers.models.model import (
     state_of,
     vector_parameters,
 )
-from peers.models.weights import buffers_of, generation_settings, load_each, outline_of
+from peers.models.original_layout import layout_of
+from peers.models.pretrained import head_settings, lacks_causal_lm
+from peers.models.shard_writer import saved_tensors
+from peers.models.weights import buffers_of, generation_settings, load_each, outline_of, stored_tensors
 from swarm.charter.manifest import Outer, Reduce
-from swarm.charter.model import SHARES_BIAS, Adapter, Dtype
+from swarm.charter.model import SHARES_BIAS, Adapter, Dtype, text_config
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.corpora import contents, frozen
+from swarm.corpora.model_files import UNTRAINED_NAME, max_untrained_bytes
 from swarm.diloco.buffers import router_biases
 from swarm.diloco.sketch import SKETCH_NAME, sketch_of
 from swarm.errors import ModelError, UsageError
@@ -78,6 +84,7 @@ class Checkpoint:
     adapter: Adapter
     adapted: Any
     """The frozen model with its new adapter, as a peer loads it; None without an adapter."""
+    warnings: list[str]
 
 
 def adopt(
@@ -107,6 +114,7 @@ def adopt(
     if not weights:
         refuse_only_pickles(str(folder), (path.name for path in folder.iterdir()))
         raise ModelError(f"{folder} holds no safetensors file: give the folder with the weights, or a Hugging Face id")
+    fields |= head_settings(folder, fields["model_type"])
     tokenizer_digest = _check_tokenizer(folder, fields)
     files = read_files(folder)
     generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
@@ -124,6 +132,16 @@ def adopt(
         state = state_of(vector_parameters(model), outer, reduce, room)
         files |= about_frozen
     require_size(sum(map(len, files.values())), folder)
+    warnings: list[str] = []
+    if lora is None and "text_config" in fields and model.config.model_type != fields["model_type"]:
+        untrained = _untrained_file(folder, model, state.parameters)
+        if untrained is None:
+            warnings.append(
+                "the run keeps only this checkpoint's language model, so exports will lack its vision tower: "
+                "give --lora if you need it"
+            )
+        else:
+            files[UNTRAINED_NAME] = untrained
     embedded = int(model.get_input_embeddings().weight.shape[0])
     if tokenizer_digest and (count := read_tokenizer(folder).size) > embedded:
         raise ModelError(f"{folder}: its tokenizer has {count} tokens, its model {embedded}")
@@ -141,7 +159,20 @@ def adopt(
         logits_of(model) if lora is None else None,
         adapter,
         None if lora is None else model,
+        warnings,
     )
+
+
+def _untrained_file(folder: Path, language_model: Any, parameters: int) -> bytes | None:
+    """The file that restores a checkpoint's layout around its language model, or None if that is impossible."""
+    layout = layout_of(language_model, stored_tensors(folder))
+    hollow = {name: tensor.to("meta") for name, tensor in saved_tensors(language_model).items()}
+    exported_names = layout.converter(language_model)(hollow).keys()
+    has_plain_dtypes = all(tensor.dtype in DTYPE_NAMES for tensor in layout.untrained.values())
+    if not (exported_names <= layout.trained_names and has_plain_dtypes):
+        return None
+    encoded = layout.encode()
+    return encoded if len(encoded) <= max_untrained_bytes(parameters) else None
 
 
 def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, dict[str, bytes]]:
@@ -179,8 +210,12 @@ def _read_config(folder: Path) -> dict[str, Any]:
     if not isinstance(fields, dict) or not isinstance(fields.get("model_type"), str):  # pyright: ignore[reportUnknownMemberType]
         raise ModelError(f"{path} names no model_type")
     known = cast("dict[str, Any]", fields)
-    if "quantization_config" in known:
-        raise ModelError(f"{folder} holds quantised weights, which cannot be trained: adopt those they were made from")
+    if lacks_causal_lm(known["model_type"]):
+        raise ModelError(
+            f"{folder} holds a {known['model_type']} model, which is no causal language model. To train it in your own "
+            "loop, write its weights with safetensors.torch.save_model(model, FILE), and give --adopt FILE"
+        )
+    require_unquantised(folder, known)
     return {name: value for name, value in known.items() if name not in _OF_ITS_PLACE}
 
 
@@ -191,9 +226,10 @@ def _check_tokenizer(folder: Path, fields: dict[str, Any]) -> str:
             f"{folder} has a tokenizer but no {TOKENIZER_NAME}: load it once with transformers' AutoTokenizer and "
             "save it here with save_pretrained"
         )
-    if not digest and fields.get("vocab_size") != BYTE_VALUES:
+    vocabulary = text_config(fields).get("vocab_size")
+    if not digest and vocabulary != BYTE_VALUES:
         raise ModelError(
-            f"{folder} has no {TOKENIZER_NAME}, and its vocabulary of {fields.get('vocab_size')} is not that of bytes "
+            f"{folder} has no {TOKENIZER_NAME}, and its vocabulary of {vocabulary} is not that of bytes "
             f"({BYTE_VALUES}): put its tokenizer beside the weights"
         )
     return digest

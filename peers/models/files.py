@@ -32,7 +32,13 @@ CARD_NAME, ORIGINAL_CARD_NAME = "README.md", "ORIGINAL_README.md"
 ADAPTER_NAME, ADAPTER_CONFIG_NAME = "adapter_model.safetensors", "adapter_config.json"
 
 _LOOK_EVERY_S = 0.5
-_SETTINGS = (GENERATION_NAME, "chat_template.json", "preprocessor_config.json", "processor_config.json")
+_SETTINGS = (
+    GENERATION_NAME,
+    "chat_template.json",
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
+)
 _TEMPLATE = re.compile(r"additional_chat_templates/[\w-]{1,80}\.jinja", re.ASCII)
 _LEGAL = re.compile(
     r"[\w-]{0,40}(licen[cs]e|notice|copying|(use|usage)_policy)[\w-]{0,40}(\.\d)?(\.(txt|md|rst|pdf))?",

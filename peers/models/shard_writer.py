@@ -9,6 +9,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from transformers.core_model_loading import revert_weight_conversion
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
 from peers.models.mapped import header_of
 from peers.models.model import Say, progress
+from peers.models.original_layout import OriginalLayout
 from swarm.node.lifecycle.heap import return_freed
 from swarm.storage.disk import write_at
 from swarm.vector.flatten import check_length, named_parameters, places, put
@@ -30,9 +32,17 @@ _LAYER = re.compile(r".*?\.\d+\.|")
 
 
 def save_weights(
-    made: Any, base_N: Readable, folder: Path, dtype: torch.dtype, kept: Collection[str], say: Say
+    made: Any,
+    base_N: Readable,
+    folder: Path,
+    dtype: torch.dtype,
+    kept: Collection[str],
+    say: Say,
+    layout: OriginalLayout | None = None,
 ) -> None:
     """Writes a weightless model's buffers, and a base as its parameters. Those in `kept` stay float32.
+
+    With `layout`, they get the adopted checkpoint's names, and its untrained tensors are written beside them.
 
     Raises:
         ValueError: the base is another model's.
@@ -42,6 +52,7 @@ def save_weights(
     check_length(named, base_N)
     at = {id(place.whole): place for place in places(named)}
     saved = saved_tensors(made)
+    to_stored = partial(revert_weight_conversion, made) if layout is None else layout.converter(made)
 
     def empty(name: str, device: str) -> Tensor:
         tensor = saved[name]
@@ -58,16 +69,23 @@ def save_weights(
     def converted() -> Iterator[tuple[str, Tensor]]:
         yield from ((key, read(name)) for name, key in renamed.items())
         for names in layers.values():
-            yield from revert_weight_conversion(made, {name: read(name) for name in names}).items()
+            yield from to_stored({name: read(name) for name in names}).items()
+        for key, tensor in untrained.items():
+            yield key, tensor.to(planned[key].dtype)
 
     hollow = {name: empty(name, "meta") for name in saved}
-    planned: dict[str, Tensor] = revert_weight_conversion(made, hollow)
+    planned: dict[str, Tensor] = to_stored(hollow)
     keys = {id(tensor): key for key, tensor in planned.items()}
     renamed = {name: keys[id(tensor)] for name, tensor in hollow.items() if id(tensor) in keys}
     layers: dict[str, list[str]] = defaultdict(list)  # the others are split or fused, which stays within a layer
     for name in hollow:
         if name not in renamed:
             layers[_LAYER.findall(name)[0]].append(name)
+    untrained = {} if layout is None else {key: each for key, each in layout.untrained.items() if key not in planned}
+    for key, tensor in untrained.items():
+        # A 16-bit export keeps the types of the checkpoint, which may hold some tensors in float32.
+        is_widened = dtype == torch.float32 and tensor.is_floating_point()
+        planned[key] = torch.empty(tensor.shape, dtype=dtype if is_widened else tensor.dtype, device="meta")
     _write(folder, planned, converted(), say)
 
 

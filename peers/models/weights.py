@@ -25,6 +25,7 @@ from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
 from peers.models.model import Say, build, quiet, with_shared_bias
+from peers.models.original_layout import read_layout
 from peers.models.outline import Outline, Take, weightless
 from peers.models.pretrained import load_causal_lm, load_config, new_causal_lm
 from peers.models.shard_writer import save_weights
@@ -44,7 +45,7 @@ def load_model(folder: Path) -> Any:
 
 def load_mapped(folder: Path) -> Any:
     """The model whose weights are the pages of the folder's files, in the type of most of them. Raises ModelError."""
-    tensors, elements = _mapped(folder), Counter[torch.dtype]()
+    tensors, elements = stored_tensors(folder), Counter[torch.dtype]()
     for each in tensors.values():
         elements[each.dtype] += each.numel() * each.is_floating_point()
     return _load_from(folder, outline_of(folder), tensors, elements.most_common(1)[0][0])
@@ -65,7 +66,9 @@ def load_each(folder: Path, outline: Outline, take: Take) -> Any:
     before = os.environ.get(_IN_TURN)
     os.environ[_IN_TURN] = "1"
     try:
-        return outline.fill(lambda: with_shared_bias(_load_from(folder, outline, _mapped(folder), torch.float32)), take)
+        return outline.fill(
+            lambda: with_shared_bias(_load_from(folder, outline, stored_tensors(folder), torch.float32)), take
+        )
     except ValueError as error:
         raise ModelError(f"the config in {folder} does not give its weights' shapes ({error}): mend it") from None
     finally:
@@ -85,7 +88,8 @@ def buffers_in(folder: Path) -> dict[str, Tensor]:
     )
 
 
-def _mapped(folder: Path) -> dict[str, Tensor]:
+def stored_tensors(folder: Path) -> dict[str, Tensor]:
+    """The tensors of a folder's files, mapped into memory. Raises ModelError."""
     return {key: each for name in weight_names(folder) for key, each in mapped_tensors(folder / name).items()}
 
 
@@ -201,10 +205,12 @@ def save_model(
     listed = None if files is None else files / FLOAT32_NAME
     kept = json.loads(listed.read_bytes()) if listed and listed.exists() else ()
     made.save_pretrained(folder, state_dict={})  # the configs; it also removes shards of an earlier model
-    save_weights(made, base_N, folder, getattr(torch, dtype), kept, say)
+    layout = read_layout(files) if model.files_digest else None
+    save_weights(made, base_N, folder, getattr(torch, dtype), kept, say, layout)
     saved, original = json.loads((folder / CONFIG_NAME).read_bytes()), json.loads(model.config_json)
     # An adopted config stays in its authors' spelling, which older readers know.
-    is_kept = bool(model.checkpoint_digest) and original["model_type"] == saved["model_type"]
+    has_original_tensors = layout is not None or original["model_type"] == saved["model_type"]
+    is_kept = bool(model.checkpoint_digest) and has_original_tensors
     write_config({"architectures": saved["architectures"]} | original if is_kept else saved, folder, dtype)
     if files is not None:
         put_files(files, folder)

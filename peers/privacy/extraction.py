@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from swarm.charter.documents import read_limited
+from swarm.charter.model import IMAGE_TEXT_TYPES
 from swarm.errors import DataError, ModelError, UsageError
 
 REFERENCES = 1023
@@ -254,15 +255,24 @@ def score_of(folder: Path, model: Any = None) -> Score:
         ModelError: `transformers` cannot load the folder from safetensors.
     """
     from safetensors import SafetensorError
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
     from transformers.utils import logging as transformers_logging
 
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
     try:
         if model is None:
-            model = AutoModelForCausalLM.from_pretrained(
-                folder, local_files_only=True, use_safetensors=True, trust_remote_code=False, use_kernels=False
+            config: Any = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+            config._attn_implementation = config._experts_implementation = None  # either may name a Hub kernel
+            is_image_text = config.model_type in IMAGE_TEXT_TYPES
+            auto_class: Any = AutoModelForImageTextToText if is_image_text else AutoModelForCausalLM
+            model = auto_class.from_pretrained(
+                folder,
+                config=config,
+                local_files_only=True,
+                use_safetensors=True,
+                trust_remote_code=False,
+                use_kernels=False,
             )
         if not any((folder / name).exists() for name in _TOKENIZER_FILES):
             return causal_score(model, byte_tokens)

@@ -17,6 +17,8 @@ Config = dict[str, Any]
 _CONTEXT = ("max_position_embeddings", "n_positions", "max_seq_len")
 SHARES_BIAS = "share_router_bias"
 """A key of `config_json`. If it is true, the vector also holds the buffers by which routers balance their experts."""
+IMAGE_TEXT_TYPES = ("mistral3",)
+"""Causal LMs with a vision tower that `transformers` builds only through `AutoModelForImageTextToText`."""
 MAX_RANK = 1024
 MAX_ALPHA = 2**16
 MAX_TARGETS = 64

@@ -8,7 +8,7 @@ which comes from the run's first corpus.
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -27,6 +27,8 @@ from swarm.storage.disk import replace_file
 FOLDER_NAME = "model-files"
 MAX_BYTES = 512 * 10**6
 """Of all files together. The largest tokenizers have some 40 MB."""
+UNTRAINED_NAME = "untrained.safetensors"
+"""An adopted checkpoint's tensors outside its language model, such as a vision tower. It has a limit of its own."""
 _PREFIX = "files/"
 """Of their tensors' names in a state 0 file."""
 
@@ -43,6 +45,11 @@ def digest_over(files: Files) -> str:
     return contents.digest_of(_contents(files)) if files else ""
 
 
+def max_untrained_bytes(parameters: int) -> int:
+    """Returns the limit for `UNTRAINED_NAME`. Large models have large towers, so it grows to the size of the base."""
+    return max(MAX_BYTES, 4 * parameters)
+
+
 def as_tensors(files: Files) -> dict[str, np.ndarray]:
     """The files as uint8 tensors of a state 0 file."""
     return {_PREFIX + name: np.frombuffer(data, np.uint8) for name, data in files.items()}
@@ -55,15 +62,23 @@ def unpack(state0: Path, digest: str, state: Path) -> CorpusFolder | None:
     try:
         with safe_open(state0, "np") as opened:
             names: list[str] = opened.keys()
-            ours = (name for name in names if name.startswith(_PREFIX))
-            files = {name.removeprefix(_PREFIX): opened.get_tensor(name).tobytes() for name in ours}
-    except (SafetensorError, OSError) as error:
+            ours = sorted(name.removeprefix(_PREFIX) for name in names if name.startswith(_PREFIX))
+
+            def pieces(name: str) -> Iterator[bytes]:
+                """Reads a file piece by piece, because a vision tower may not fit a small server's memory."""
+                stored = opened.get_slice(_PREFIX + name)
+                size_bytes = stored.get_shape()[0]
+                for start in range(0, size_bytes, PIECE_BYTES):
+                    yield stored[start : min(start + PIECE_BYTES, size_bytes)].tobytes()
+
+            encoded = _encode_contents(ours, pieces)
+            if contents.digest_of(encoded) != digest:
+                return None
+            folder = CorpusFolder.begin(state / FOLDER_NAME, encoded)
+            for name in ours:
+                replace_file(folder.path / name, pieces(name))
+    except (SafetensorError, OSError, IndexError) as error:
         raise StateError(f"{state0} is not a state 0 file: {error}") from None
-    if digest_over(files) != digest:
-        return None
-    folder = CorpusFolder.begin(state / FOLDER_NAME, _contents(files))
-    for name, data in files.items():
-        replace_file(folder.path / name, [data])
     return folder
 
 
@@ -79,14 +94,17 @@ async def fetch(
     """Fetches the files that are missing or damaged in a state folder; None if the donors did not give them all.
 
     Raises:
-        ModelError: the files are larger than `MAX_BYTES`.
+        ModelError: the files are larger than their limits.
         StateError: the disk refuses.
     """
     folder = await fetch_contents(caller, donors, digest_of(charter), state / FOLDER_NAME, report)
     if folder is None:
         return None
     wanted = range(len(folder.files)) if charter.model.files_digest else folder.common
-    if sum(folder.files[number].bytes for number in wanted) > MAX_BYTES:
+    sizes = {folder.files[number].name: folder.files[number].bytes for number in wanted}
+    if sizes.pop(UNTRAINED_NAME, 0) > max_untrained_bytes(charter.model.parameters):
+        raise ModelError("the untrained tensors beside this run's weights are larger than its model")
+    if sum(sizes.values()) > MAX_BYTES:
         raise ModelError(f"the files beside this run's weights take more than {MAX_BYTES / 1e6:.0f} MB")
     liars = set[PeerId]()
     for number in wanted:
@@ -98,8 +116,13 @@ async def fetch(
 
 
 def _contents(files: Files) -> bytes:
-    def pieces(data: bytes) -> Iterator[bytes]:
+    def pieces(name: str) -> Iterator[bytes]:
+        data = files[name]
         return (data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES))
 
-    shard = tuple(contents.described(name, pieces(files[name])) for name in sorted(files))
+    return _encode_contents(sorted(files), pieces)
+
+
+def _encode_contents(names: Sequence[str], pieces: Callable[[str], Iterator[bytes]]) -> bytes:
+    shard = tuple(contents.described(name, pieces(name)) for name in names)
     return contents.encode(Contents(common=(), shards=(shard,)))

@@ -9,6 +9,7 @@ from transformers.generation.configuration_utils import GenerationConfig as Gene
 from transformers.modeling_utils import PreTrainedModel as PreTrainedModel
 from transformers.models.auto.configuration_auto import AutoConfig as AutoConfig
 from transformers.models.auto.modeling_auto import AutoModelForCausalLM as AutoModelForCausalLM
+from transformers.models.auto.modeling_auto import AutoModelForImageTextToText as AutoModelForImageTextToText
 from transformers.models.auto.tokenization_auto import AutoTokenizer as AutoTokenizer
 from transformers.processing_utils import ProcessorMixin as ProcessorMixin
 from transformers.tokenization_utils_base import PreTrainedTokenizerBase as PreTrainedTokenizerBase

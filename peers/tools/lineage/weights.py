@@ -98,13 +98,25 @@ def is_base(folder: Path, base_N: Readable) -> bool:
 
 
 def has_buffers(folder: Path, run: Run, state: Path) -> bool:
-    """Whether a model folder has the buffers that the run adopted. Raises ModelError if the state folder lacks them."""
+    """Whether a model folder has the buffers and untrained tensors that the run adopted.
+
+    Raises:
+        ModelError: the state folder lacks them.
+    """
     model = run.charter.model
     if not model.files_digest or model.is_adapter:  # frozen weights have their own buffers
         return True
+    from peers.models.original_layout import read_layout
     from peers.models.weights import adopted_buffers, buffers_in
 
-    adopted = adopted_buffers(model, files_of(state, model))
+    files = files_of(state, model)
+    layout = read_layout(files)
+    if layout is not None:
+        stored = _stored(folder)
+        for name, tensor in layout.untrained.items():
+            if name not in stored or not stored[name].equal(tensor.to(stored[name].dtype)):
+                return False
+    adopted = adopted_buffers(model, files)
     held = buffers_in(folder) if adopted else {}
     return all(name in held and held[name].equal(tensor) for name, tensor in adopted.items())
 

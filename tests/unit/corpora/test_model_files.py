@@ -42,4 +42,12 @@ def test_they_travel_and_damaged_ones_come_again(tmp_path: Path, monkeypatch: py
         with pytest.raises(ModelError, match="more than 1 MB"):
             await model_files.fetch(caller, donors, charter, state, town.report)
 
+        # A vision tower may exceed that limit, up to the size of the base.
+        largest = max(FILES, key=lambda name: len(FILES[name]))
+        monkeypatch.setattr(model_files, "UNTRAINED_NAME", largest)
+        small, large = (replace(charter, model=replace(charter.model, parameters=count)) for count in (1, 10**8))
+        with pytest.raises(ModelError, match="larger than its model"):
+            await model_files.fetch(caller, donors, small, state, town.report)
+        assert await model_files.fetch(caller, donors, large, state, town.report) is not None
+
     run_virtual(scenario())

@@ -1,11 +1,12 @@
 """Tiny checkpoints of today's architectures, with all that real ones have: trained buffers, BOS, a licence."""
 
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
-from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, PreTrainedTokenizerFast
 
 BOS, EOS = 256, 257
 TEMPLATE = "{% for m in messages %}<s>{{ m['content'] }}</s>{% endfor %}"
@@ -52,11 +53,51 @@ CONFIGS: dict[str, dict[str, Any]] = {
     | {"state_size": 8, "chunk_size": 16},
 }
 
+_QWEN3_5 = _DENSE | {
+    "layer_types": ["linear_attention", "full_attention"],
+    "linear_key_head_dim": 8,
+    "linear_value_head_dim": 8,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 2,
+    "rope_parameters": {
+        "rope_type": "default",
+        "rope_theta": 1e7,
+        "partial_rotary_factor": 0.5,
+        "mrope_section": [2, 1, 1],
+    },
+}
+_QWEN_EXPERTS = {
+    "num_experts": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 16,
+    "shared_expert_intermediate_size": 16,
+}
+_QWEN_VISION = {"depth": 1, "hidden_size": 16, "intermediate_size": 16, "num_heads": 2, "out_hidden_size": 32}
+_PATCHES = {"image_size": 28, "patch_size": 14}
 
-def make_model(name: str, folder: Path) -> Path:
+WITH_TOWERS: dict[str, dict[str, Any]] = {
+    "qwen3_5": {"text_config": _QWEN3_5, "vision_config": _QWEN_VISION | {"patch_size": 2}},
+    "qwen3_5_moe": {"text_config": _QWEN3_5 | _QWEN_EXPERTS, "vision_config": _QWEN_VISION | {"patch_size": 2}},
+    "llama4": {
+        "text_config": _DENSE | {"intermediate_size_mlp": 48, "num_local_experts": 2},
+        "vision_config": _VISION
+        | _PATCHES
+        | dict.fromkeys(("vision_output_dim", "projector_input_dim", "projector_output_dim"), 16),
+    },
+    "mistral3": {
+        "text_config": _DENSE | {"model_type": "ministral3"},
+        "vision_config": _VISION | _PATCHES | {"model_type": "pixtral", "head_dim": 8},
+    },
+}
+"""Models for text and images, of which `AutoModelForCausalLM` builds only a part, or nothing."""
+
+
+def make_model(name: str, folder: Path, **changes: Any) -> Path:
     """Writes a checkpoint in bfloat16. Its buffers differ from a fresh model's, and need float32."""
     torch.manual_seed(1)
-    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(name, **CONFIGS[name]), dtype=torch.bfloat16)
+    config = AutoConfig.for_model(name, **deepcopy((CONFIGS | WITH_TOWERS)[name] | changes))
+    auto_class = AutoModelForImageTextToText if name in WITH_TOWERS else AutoModelForCausalLM
+    model = auto_class.from_config(config, dtype=torch.bfloat16)
     for key, buffer in model.named_buffers():
         if key.endswith(("layer_scalar", "e_score_correction_bias")):
             buffer.data = torch.rand(buffer.shape)

@@ -115,6 +115,8 @@ def larger_tokenizer(folder: Path) -> None:
         (poison, "a NaN or an infinity"),
         (tear_config, "is not JSON"),
         (change_config(model_type=None), "names no model_type"),
+        (change_config(model_type="vit", vocab_size=None), r"no causal language model.*safetensors\.torch\.save_model"),
+        (change_config(quantization_config={"quant_method": "hqq"}), r"cannot convert \(hqq\).*base_model"),
         (change_config(model_type="no-such-model"), "cannot load"),
         (change_config(quantization_config={"quant_method": "bitsandbytes"}), "quantised weights"),
         (change_config(hidden_size=48), "cannot load|not whole"),

@@ -13,7 +13,6 @@ from safetensors.torch import load_file, save_file
 from peers.models.checkpoint import adopt
 from peers.models.dry_run import logits_of
 from peers.models.hub import weight_names
-from peers.models.lora import merge
 from peers.models.lora.adapter import add_adapter
 from peers.models.lora.adapter_folder import is_adapter_of, save_adapter
 from peers.models.lora.frozen import adapted
@@ -79,7 +78,7 @@ def test_a_checkpoint_without_the_prefix_is_merged_in_shards(tmp_path: Path, mon
     save_merged(model, base_N, frozen, None, tmp_path / "whole", "bfloat16")
     bare = {key.removeprefix("transformer."): each.clone() for key, each in _stored(frozen).items()}
     save_file(bare | {"h.0.attn.bias": torch.ones(4, 4, dtype=torch.bool)}, frozen / "model.safetensors")
-    monkeypatch.setattr(merge, "_SHARD_BYTES", 20_000)
+    monkeypatch.setattr("peers.models.tensor_files._SHARD_BYTES", 20_000)
 
     save_merged(model, base_N, frozen, None, tmp_path / "shards", "bfloat16")
 
