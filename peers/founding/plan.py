@@ -56,7 +56,8 @@ def asked(options: RunOptions) -> RunOptions:
 def has_gpu() -> bool:
     from peers.machine.drivers import builds, present
 
-    return present(Path("/"), builds()) is not None
+    gpu = present(Path("/"), builds())
+    return gpu is not None and not gpu.is_integrated
 
 
 def _answer(question: str, read: Callable[[str], _Number], least: float, most: float) -> _Number | None:

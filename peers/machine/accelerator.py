@@ -47,6 +47,10 @@ class Device:
     """Memory that was left when the driver had started, which takes some itself; None if unknown, and on a CPU."""
     headroom_bytes: int = 0
     """Memory that the trainer leaves free."""
+    uuids: tuple[str, ...] = ()
+    """The UUIDs of NVIDIA's cards, in the order in which ranks take them; empty for other devices."""
+    warning: str = ""
+    """Why the CPU trains although the machine has a GPU, with the remedy; empty otherwise."""
 
     @property
     def precision(self) -> Precision:
@@ -66,6 +70,7 @@ def together(cards: Sequence[Device]) -> Device:
         precisions=tuple(each for each in cards[0].precisions if all(each in card.precisions for card in cards)),
         count=len(cards),
         free_bytes=min(free, default=None),
+        uuids=tuple(uuid for card in cards for uuid in card.uuids),
     )
 
 

@@ -111,7 +111,10 @@ def _card(kind: str, index: int) -> Device:
     has_bf16, has_fp16 = _has_units(kind, index)
     has: dict[Precision, bool] = {"fp32": True, "bf16": has_bf16, "fp16": has_fp16}
     free_bytes, total_bytes = memory_info(kind, index)
-    return Device(kind, name, total_bytes, tuple(each for each in has if has[each]), free_bytes=free_bytes)
+    precisions = tuple[Precision, ...](each for each in has if has[each])
+    is_nvidia = kind == "cuda" and not torch.version.hip
+    uuids = (str(module.get_device_properties(index).uuid),) if is_nvidia else ()
+    return Device(kind, name, total_bytes, precisions, free_bytes=free_bytes, uuids=uuids)
 
 
 def _has_units(kind: str, index: int) -> tuple[bool, bool]:
@@ -163,6 +166,8 @@ def peak_bytes(device: Device) -> int | None:
 _OUT_OF_MEMORY = re.compile(
     r"can't allocate memory|(error:|\]:|backend) out of memory|OUT_OF_(DEVICE_)?MEMORY"
     r"|(BLAS|CUDNN)_STATUS_\w*(ALLOC\w*_FAILED|NOT_INITIALIZED)"
+    # Torch's allocator asks NVML who holds the memory, for its error message. A MIG slice refuses to answer.
+    r"|NVML_SUCCESS == r INTERNAL ASSERT FAILED at .*CUDACachingAllocator"
 )
 """Of plain RuntimeErrors, from the CPU's allocator and from libraries that ask an accelerator's driver directly."""
 

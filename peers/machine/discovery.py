@@ -1,24 +1,28 @@
 """Finds the device that this machine trains on, before anything is downloaded. Imports no torch.
 
-`tapestry peer`, `tapestry doctor` and `tapestry bench device` share `find`. Device files say whether there is an
+`tapestry peer`, `tapestry doctor` and `tapestry bench device` share `find`. The driver's files say whether there is an
 accelerator. A throwaway process tries whether it starts, and at which level of the trainer's sandbox. An accelerator
-that starts at no level is an error with its cause and remedy: the CPU never silently takes its place.
+that starts at no level is an error with its cause and remedy. The CPU takes the place only of integrated graphics and
+of a card without a driver, and never without a warning.
 """
 
 import sys
+import threading
 from collections.abc import Callable, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
 
+from peers.machine import nvidia
 from peers.machine.accelerator import Choice, Device, cpu
-from peers.machine.drivers import builds, hide_integrated, present, why_not
+from peers.machine.drivers import NO_DRIVER_REMEDY, builds, has_nvidia_card, hide_integrated, present, why_not
 from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.sandbox import levels
 
 LIMIT_S = 180.0
 """Enough to import torch from a cold disk and to start the driver."""
+_NOTICE_AFTER_S = 30.0
 PROBE = (sys.executable, "-P", "-m", "peers.machine.device")
 """Starts the accelerator that its argument names, and prints its description."""
 
@@ -57,13 +61,24 @@ def find(
     """
     builds_here = builds() if built_for is None else built_for
     here = present(root, builds_here)
-    if choice == "cpu" or (choice == "auto" and here is None):
+    if choice == "cpu":
         return cpu()
+    if choice == "auto" and here is None:
+        return _cpu_by_default(root)
     hide_integrated(root)
     came = attempt(choice) if attempt else start(choice, tuple(shown)).came
     if came.code == 0:
         return _described(came)
+    if choice == "auto" and here is not None and here.is_integrated:
+        return _cpu_by_default(root, f"the CPU trains, because {here.name} does not start: {here.remedy}")
     raise why_not(choice, here, builds_here, came, root)
+
+
+def _cpu_by_default(root: Path, warning: str = "") -> Device:
+    """Return the CPU for a user who did not ask for it. An unusable NVIDIA card matters more than any other warning."""
+    if has_nvidia_card(root):
+        warning = f"the CPU trains, because this machine's NVIDIA card has no device file: {NO_DRIVER_REMEDY}"
+    return replace(cpu(), warning=warning)
 
 
 def start(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
@@ -72,10 +87,19 @@ def start(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
     Cached, also under the kind that `auto` has found: an attempt takes seconds, and a command asks several times.
     """
     if (choice, shown) not in _started:
-        found = _started[choice, shown] = _try_levels(choice, shown)
+        notice = threading.Timer(_NOTICE_AFTER_S, _show_waiting)
+        notice.start()
+        try:
+            found = _started[choice, shown] = _try_levels(choice, shown)
+        finally:
+            notice.cancel()
         if found.came.code == 0:
             _started[_described(found.came).kind, shown] = found
     return _started[choice, shown]
+
+
+def _show_waiting() -> None:
+    print(f"waiting for the GPU to start: an attempt may take {LIMIT_S:.0f} s", file=sys.stderr, flush=True)
 
 
 def _described(came: SandboxResult) -> Device:
@@ -91,6 +115,9 @@ def _try_levels(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
 
     refused = attempt(levels.CONFINED)
     if refused.code == 0:
+        return StartAttempts(refused)
+    # After a timeout, another attempt helps if a cold disk was slow, but not if the driver hangs.
+    if refused.timed_out and nvidia.ask(Path("/")).problem == "timeout":
         return StartAttempts(refused)
     # A broken driver fails at all levels, and its user should not wait for each.
     bare = attempt(levels.NONE)

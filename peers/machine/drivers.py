@@ -12,8 +12,10 @@ from pathlib import Path
 
 from peers.machine import nvidia, torch_builds
 from peers.machine.accelerator import Choice
+from peers.machine.nvml import Load
 from peers.machine.sandboxed import SandboxResult
 from swarm.errors import DeviceError
+from swarm.node.lifecycle.driver_errors import is_driver_error, reset_remedy
 
 _LEAST_AMD_BYTES = 4 * 2**30
 """A chip with less memory of its own is a processor's graphics unit, which torch's usual build may not support."""
@@ -23,6 +25,13 @@ _AMD_RUNS_AS = {1003: "10.3.0", 1100: "11.0.0"}
 """RDNA 2 and 3: a chip for which torch has no code runs that of its generation's largest."""
 
 _NVIDIA_VENDOR, _INTEL_VENDOR = "0x10de", "0x8086"
+_PCI_DEVICES = "sys/bus/pci/devices"
+_CONTAINER_FILES = (".dockerenv", "run/.containerenv", "run/systemd/container", ".singularity.d")
+NVIDIA_REMEDY = "repair NVIDIA's driver, until `nvidia-smi` by itself lists the card"
+NO_DRIVER_REMEDY = (
+    f"install NVIDIA's driver {nvidia.BEST_DRIVER}, or reinstall it after a kernel update; a container needs "
+    "`docker run --gpus all`, a Slurm job `sbatch --gpus=1`"
+)
 _VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
@@ -44,16 +53,21 @@ class Present:
     """The build of torch that can use it."""
     remedy: str
     """The remedy where torch has that build and the accelerator does not start."""
+    is_integrated: bool = False
+    """Whether it is only a processor's graphics unit, which its owner does not expect to train."""
 
 
 def present(root: Path, built_for: Set[str]) -> Present | None:
-    """The accelerator that this machine has, by its device files; None if torch could use none."""
+    """The accelerator that this machine has, by its driver's files; None if torch could use none."""
     if backend := min(_out_of_tree(), default=None):  # torch prefers it to its own
         return Present(f"the backend {backend} of torch", backend, "see its maker's instructions")
     device = root / "dev"
-    files = [*device.glob("nvidia[0-9]*"), *device.glob("nvhost-gpu"), *device.glob("nvgpu")]
-    if files:
-        return Present(f"an NVIDIA GPU (/dev/{files[0].name})", "CUDA", "`nvidia-smi` by itself has to list the card")
+    if files := _nvidia_device_files(root):
+        return Present(f"an NVIDIA GPU (/dev/{files[0].name})", "CUDA", NVIDIA_REMEDY)
+    # Without a display, the device files may appear only when a program first uses the driver. A container also sees
+    # its host's kernel module, but has no card unless it was given the files.
+    if (root / nvidia.KERNEL_MODULE).exists() and not _is_container(root):
+        return Present("an NVIDIA GPU without device files", "CUDA", NVIDIA_REMEDY)
     if (device / "dxg").exists() and any((root / "usr/lib/wsl/lib").glob("libcuda.so*")):
         return Present("an NVIDIA GPU (/dev/dxg)", "CUDA", "update the NVIDIA driver of Windows, then `wsl --update`")
     groups = "its user has to be in the groups `render` and `video`"
@@ -64,14 +78,27 @@ def present(root: Path, built_for: Set[str]) -> Present | None:
         return Present("an AMD GPU (/dev/dxg)", "ROCm", bridge)
     if (device / "dxg").exists() and "XPU" in built_for:
         return Present("an Intel GPU (/dev/dxg)", "XPU", "install Intel's GPU driver in Windows, and its runtime here")
-    # A processor's graphics unit is no card. It lies on the first PCI bus.
-    if any((device / "dri").glob("renderD*")) and (
-        "XPU" in built_for or any(not address.startswith("0000:00:") for address in _cards_of(_INTEL_VENDOR, root))
-    ):
-        return Present("an Intel GPU (/dev/dri)", "XPU", f"install Intel's compute runtime (Level Zero); {groups}")
+    if any((device / "dri").glob("renderD*")):
+        runtime = f"install Intel's compute runtime (Level Zero); {groups}"
+        # A processor's graphics unit lies on the first PCI bus.
+        if any(not address.startswith("0000:00:") for address in _cards_of(_INTEL_VENDOR, root)):
+            return Present("an Intel GPU (/dev/dri)", "XPU", runtime)
+        # This build is no sign of the user's wish, because uv chooses it for any Intel graphics.
+        if "XPU" in built_for:
+            remedy = f"torch does not support UHD or Iris graphics; for an Arc, {runtime}"
+            return Present("an integrated Intel GPU (/dev/dri)", "XPU", remedy, is_integrated=True)
     if sys.platform == "darwin" and platform.machine() == "arm64":
         return Present("an Apple GPU", "MPS", "update macOS")
     return None
+
+
+def _nvidia_device_files(root: Path) -> list[Path]:
+    """Return the device files of NVIDIA's cards, including a Jetson's."""
+    return [file for pattern in ("nvidia[0-9]*", "nvhost-gpu", "nvgpu") for file in (root / "dev").glob(pattern)]
+
+
+def _is_container(root: Path) -> bool:
+    return "KUBERNETES_SERVICE_HOST" in os.environ or any((root / name).exists() for name in _CONTAINER_FILES)
 
 
 def builds() -> frozenset[str]:
@@ -82,6 +109,7 @@ def builds() -> frozenset[str]:
 def why_not(
     choice: Choice, here: Present | None, built_for: Set[str], came: SandboxResult, root: Path
 ) -> AcceleratorError:
+    """Return the error, with its remedy, for an attempt in which the accelerator did not start."""
     cause = came.cause
     if here is None:
         return AcceleratorError(
@@ -89,7 +117,10 @@ def why_not(
         )
     cuda = torch_builds.installed().get("CUDA", nvidia.USUAL_CUDA) if "CUDA" in built_for else None
     build = {"ROCm": torch_builds.ROCM, "XPU": torch_builds.XPU}.get(here.build)
-    if here.build == "CUDA" and (mismatch := nvidia.remedy(nvidia.ask(root, came.errors), cuda)):
+    driver = nvidia.ask(root, came.errors) if here.build == "CUDA" else nvidia.Driver()
+    if driver.restart_remedy:
+        remedy = driver.restart_remedy
+    elif here.build == "CUDA" and (mismatch := nvidia.remedy(driver, cuda)):
         remedy = mismatch
     elif build and here.build not in built_for:
         remedy = f"install the {here.build} build of torch with `{torch_builds.command(build)}`"
@@ -97,6 +128,14 @@ def why_not(
         remedy = f"unset {hidden}, which hides it"
     elif (root / "dev/nvidiactl").exists() and not (root / "dev/nvidia-uvm").exists():
         remedy = "run `nvidia-modprobe -u -c 0` as root, which makes the missing /dev/nvidia-uvm"
+    elif driver.cards and not _nvidia_device_files(root) and not (root / "dev/dxg").exists():
+        remedy = "run `nvidia-modprobe -u -c 0` as root, which makes its device files"
+    elif is_driver_error(cause):
+        remedy = f"its driver has stopped working, as it may after a suspend, so {reset_remedy(root)}"
+    elif came.timed_out:
+        remedy = f"try again, and if it still hangs, {reset_remedy(root)}"
+    elif driver.cards and _nvidia_device_files(root):  # `nvidia-smi` would show nothing wrong
+        remedy = reset_remedy(root)
     elif here.build == "ROCm" and re.search("invalid device function|no kernel image", cause):
         remedy = "torch has no code for one of its chips, so name the others in ROCR_VISIBLE_DEVICES"
         if alike := _AMD_RUNS_AS.get(max(_amd_chips(root), default=(0, 0))[1] // 100):
@@ -112,10 +151,23 @@ def has_nvidia_card(root: Path) -> bool:
     return bool(_cards_of(_NVIDIA_VENDOR, root))
 
 
+def are_nvidia_cards_suspended(root: Path) -> bool:
+    """Whether Linux has powered down all NVIDIA cards, as it does with a laptop's idle one. This does not wake them."""
+    addresses = _cards_of(_NVIDIA_VENDOR, root)
+    return bool(addresses) and all(_is_suspended(root / _PCI_DEVICES / address) for address in addresses)
+
+
+def _is_suspended(pci_device: Path) -> bool:
+    try:
+        return (pci_device / "power/runtime_status").read_text().strip() == "suspended"
+    except OSError:
+        return False
+
+
 def _cards_of(vendor: str, root: Path) -> list[str]:
     """The PCI addresses of a vendor's graphics and compute cards."""
     found: list[str] = []
-    for folder in (root / "sys/bus/pci/devices").glob("*"):
+    for folder in (root / _PCI_DEVICES).glob("*"):
         with suppress(OSError):
             if (folder / "vendor").read_text().strip() == vendor and (folder / "class").read_text().startswith("0x03"):
                 found.append(folder.name)
@@ -128,13 +180,15 @@ def _out_of_tree() -> set[str]:
     return set(entry_points(group="torch.backends").names) if loads else set()
 
 
-def amd_loads(root: Path = Path("/"), *, has_trainer: bool = False) -> list[nvidia.Load]:
-    """Of each AMD card. The driver does not say who keeps a card busy."""
-    found: list[nvidia.Load] = []
+def amd_loads(root: Path, *, has_trainer: bool = False) -> list[Load]:
+    """Return the load of each AMD card. The driver does not say who keeps a card busy."""
+    found: list[Load] = []
     for card in (root / "sys/class/drm").glob("card*/device"):
         used, total = _number(card / "mem_info_vram_used"), _number(card / "mem_info_vram_total")
         if total > _LEAST_AMD_BYTES:
-            found.append(nvidia.Load(used, total - used, 0 if has_trainer else _number(card / "gpu_busy_percent")))
+            # Reading the utilisation would wake a suspended card.
+            busy_percent = 0 if has_trainer or _is_suspended(card) else _number(card / "gpu_busy_percent")
+            found.append(Load(used, total - used, busy_percent))
     return found
 
 

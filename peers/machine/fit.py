@@ -171,9 +171,12 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         if free.fit(rules) is not Fit.TOO_SMALL:
             short.append(f"it fits on the {free.needs(rules).rung} rung: leave out --rung")
     if short and not planned.anyway:
-        raise DeviceError(f"{'; '.join(short)} (--anyway starts all the same)")
+        causes = filter(None, (*short, planned.room.accelerator_warning))
+        raise DeviceError(f"{'; '.join(causes)} (--anyway starts all the same)")
     tight = (each for each in found if each.fit is Fit.TIGHT)
     said = [each.sentence + (", which is tight" if each.least_share else f": {each.remedy}") for each in tight]
+    if planned.room.accelerator_warning:
+        said.append(planned.room.accelerator_warning)
     if rules.model.is_adapter and planned.choices.split == "parts":
         said.append("--split parts has no effect in an adapter run: each device holds all frozen weights")
     if not rules.model.is_adapter and planned.choices.frozen != "auto":

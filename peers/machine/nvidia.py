@@ -1,15 +1,14 @@
-"""Asks NVIDIA's driver for its cards and their load, and chooses the CUDA build of torch for them. Imports no torch."""
+"""Describes NVIDIA's driver and its cards, and chooses the CUDA build of torch for them. Imports no torch."""
 
 import os
 import platform
 import re
-import shutil
-import subprocess
-from contextlib import suppress
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 from peers.machine import torch_builds
+from peers.machine.nvml import Card, Nvml, Problem
 
 COMPILED_FOR: dict[str, dict[str, set[int]]] = {
     "13.0": {"x86_64": {75, 80, 86, 90, 100, 120}, "aarch64": {80, 90, 100, 110, 120}},
@@ -26,20 +25,14 @@ BEST_DRIVER = 580
 """The only series that runs both builds and every card that they have code for: later ones drop all before Turing."""
 _TURING = 75
 
-_LIMIT_S = 10.0
-_LONGEST_TEXT = 160
+KERNEL_MODULE = "proc/driver/nvidia/version"
+"""This file exists while the driver's kernel module is loaded, with or without device files."""
+_RESTART_REMEDIES: dict[Problem | None, str] = {
+    "version_mismatch": "restart the machine, because NVIDIA's driver was updated and the old one is still loaded",
+    "card_lost": "restart the machine, because NVIDIA's driver has lost the card",
+    "timeout": "restart the machine, because NVIDIA's driver has stopped answering",
+}
 _TORCH_WARNING = re.compile(r"Found GPU\d+ (.+?) which is of compute capability \(CC\) (\d+\.\d)")
-
-
-@dataclass(frozen=True)
-class Card:
-    name: str
-    capability: int | None
-    """None if the driver is too old to tell."""
-    uuid: str = ""
-
-    def __str__(self) -> str:
-        return self.name if self.capability is None else f"{self.name} (compute capability {self.capability / 10})"
 
 
 @dataclass(frozen=True)
@@ -49,53 +42,33 @@ class Driver:
     series: int | None = None
     """580 for version 580.65.06."""
     cards: tuple[Card, ...] = ()
-    failure: str = ""
-    """Continues a sentence that begins with "nvidia-smi"."""
+    problem: Problem | None = None
+    error: str = ""
+    """The problem in words."""
 
-
-@dataclass(frozen=True)
-class Load:
-    used_bytes: int
-    free_bytes: int
-    busy_percent: int
-    """Of other programs than the trainer; 0 if unknown."""
-
-
-def loads(*, has_trainer: bool) -> list[Load]:
-    """Of each visible card; empty if the driver does not tell."""
-    visible, rows, drawing = os.environ.get("CUDA_VISIBLE_DEVICES"), list[str](), list[str]()
-    program, chosen = _program(Path("/")) or "nvidia-smi", ("-i", visible) if visible else ()
-    with suppress(OSError, subprocess.SubprocessError):
-        rows = _query(program, "memory.used,memory.free,utilization.gpu", *chosen)
-        if has_trainer:  # it keeps the card busy itself, but draws nothing. The columns: card, pid, type, percent
-            drawing = re.findall(r"(?m)^\s*\d+\s+\d+\s+\S*G\s+(\d+)", _run(program, "pmon", "-c", "1", *chosen))
-    found = (map(int, match.groups("0")) for row in rows if (match := re.match(r"(\d+) MiB, (\d+) MiB, (\d+)?", row)))
-    return [Load(used << 20, free << 20, sum(map(int, drawing)) if has_trainer else busy) for used, free, busy in found]
-
-
-def _program(root: Path) -> str | None:
-    return shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=root / "usr/lib/wsl/lib")
+    @property
+    def restart_remedy(self) -> str:
+        """The remedy for a problem that takes a restart; empty for any other."""
+        return _RESTART_REMEDIES.get(self.problem, "")
 
 
 def ask(root: Path, torch_said: str = "") -> Driver:
-    """The driver's series and cards. Where nvidia-smi is missing or fails, /proc and torch's warnings tell a part."""
-    program = _program(root)
+    """Return the driver's series and cards. Where NVML is missing or fails, /proc and torch's warnings tell a part."""
+    with closing(Nvml(root)) as nvml:
+        answer = nvml.cards()
+    series = int(answer.version.partition(".")[0]) if answer.version else _series_of_kernel_module(root)
+    warned_cards = tuple(Card(name, int(text.replace(".", ""))) for name, text in _TORCH_WARNING.findall(torch_said))
+    if answer.problem == "no_library" and series is None:  # no driver is installed, so none is broken
+        return Driver(cards=warned_cards)
+    return Driver(series, answer.cards or warned_cards, answer.problem, answer.error)
+
+
+def _series_of_kernel_module(root: Path) -> int | None:
     try:
-        module = re.search(r"\s(\d{3,})\.\d+", (root / "proc/driver/nvidia/version").read_text())
+        version = re.search(r"\s(\d{3,})\.\d+", (root / KERNEL_MODULE).read_text())
     except OSError:
-        module = None
-    series = int(module[1]) if module else None
-    try:
-        told = _ask_program(program or "nvidia-smi") if program or series else Driver()
-    except subprocess.TimeoutExpired:
-        told = Driver(failure=f"does not answer within {_LIMIT_S:g} s")
-    except subprocess.CalledProcessError as error:
-        said = " ".join((error.stdout.strip() or error.stderr).split()) or f"exit status {error.returncode}"
-        told = Driver(failure=f"fails: {said[:_LONGEST_TEXT]}")
-    except OSError as error:
-        told = Driver(failure=f"cannot be run: {error.strerror}")
-    warned = tuple(Card(name, _capability(text)) for name, text in _TORCH_WARNING.findall(torch_said))
-    return Driver(told.series or series, told.cards or warned, told.failure)
+        return None
+    return int(version[1]) if version else None
 
 
 def remedy(driver: Driver, installed: str | None) -> str:
@@ -142,26 +115,3 @@ def has_code(cuda: str, card: Card) -> bool:
     return card.capability not in _JETSONS and any(
         code // 10 == card.capability // 10 and code <= card.capability for code in codes
     )
-
-
-def _ask_program(program: str) -> Driver:
-    try:
-        rows = _query(program, "driver_version,uuid,name,compute_cap")
-    except subprocess.CalledProcessError:  # old drivers do not know the last field
-        rows = [f"{row}, unknown" for row in _query(program, "driver_version,uuid,name")]
-    # Other lines are warnings, or "No devices were found".
-    found = [match for row in rows if (match := re.fullmatch(r"(\d+)[\d.]*, (\S+), (.+), (.+)", row.strip()))]
-    cards = tuple(Card(match[3], _capability(match[4]), match[2]) for match in found)
-    return Driver(int(found[0][1]) if found else None, cards)
-
-
-def _query(program: str, fields: str, *more: str) -> list[str]:
-    return _run(program, f"--query-gpu={fields}", "--format=csv,noheader", *more).splitlines()
-
-
-def _run(*words: str) -> str:
-    return subprocess.run(words, capture_output=True, text=True, errors="replace", timeout=_LIMIT_S, check=True).stdout
-
-
-def _capability(text: str) -> int | None:
-    return int(text.replace(".", "")) if re.fullmatch(r"\d+\.\d", text) else None

@@ -33,6 +33,8 @@ class Room:
     """Memory of the smallest accelerator that will train; None if the CPU trains."""
     accelerator_free_bytes: int | None = None
     """The least that other programs and the driver have left on one of them."""
+    accelerator_warning: str = ""
+    """Why the CPU trains although the machine has a GPU; empty otherwise."""
     disk_bytes: int | None = None
     """Free for the state folder, including what this peer has already written there."""
     link_bps: float | None = None
@@ -50,6 +52,7 @@ def room_here(state: Path, device: Device, granted_bytes: int | None = None) -> 
         _memory(granted_bytes),
         accelerator_bytes=None if device.kind == "cpu" else device.memory_bytes,
         accelerator_free_bytes=device.free_bytes,
+        accelerator_warning=device.warning,
         disk_bytes=_disk(state),
         link_bps=_link_bps(),
     )

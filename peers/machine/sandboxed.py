@@ -1,6 +1,7 @@
 """Runs one short program inside a trainer's sandbox, and returns its outcome."""
 
 import os
+import signal
 import socket
 import subprocess
 import tempfile
@@ -10,11 +11,12 @@ from pathlib import Path
 
 import msgspec
 
-from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
+from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_error
 from swarm.sandbox.levels import CONFINED
 from swarm.sandbox.start import Scratch, start_sandboxed
 
 _MAX_WORD_BYTES = 65536
+_EXIT_TIMEOUT_S = 5.0
 
 
 class _Word(msgspec.Struct, frozen=True):
@@ -35,11 +37,14 @@ class SandboxResult:
     detail: str
     output: str
     errors: str
+    timed_out: bool = False
 
     @property
     def cause(self) -> str:
         """Why the program, or its launcher, failed."""
-        return read_cause(self.errors.encode(), self.code) or f"the attempt {describe_exit(self.code)}"
+        if self.timed_out:
+            return "the attempt did not end in time"
+        return read_error(self.errors.encode(), self.code) or f"the attempt {describe_exit(self.code)}"
 
 
 def run_inside(
@@ -75,11 +80,7 @@ def run_inside(
                 highest=highest,
                 has_driver=has_driver,
             )
-            try:
-                output, errors = process.communicate(timeout=limit_s)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                output, errors = process.communicate()
+            output, errors, timed_out = _communicate(process, limit_s)
         finally:
             os.close(shared_fd)
         node.setblocking(False)
@@ -88,5 +89,25 @@ def run_inside(
         except BlockingIOError:
             said = b""
     word = msgspec.json.decode(said.splitlines()[0], type=_Word) if said else _Word("", "")
-    printed = (stream.decode(errors="replace") for stream in (output, errors))
-    return SandboxResult(process.returncode, word.isolation, word.detail, *printed)
+    code = -signal.SIGKILL if timed_out else process.returncode
+    return SandboxResult(
+        code, word.isolation, word.detail, output.decode(errors="replace"), errors.decode(errors="replace"), timed_out
+    )
+
+
+def _communicate(process: subprocess.Popen[bytes], limit_s: float) -> tuple[bytes, bytes, bool]:
+    """Return the process's output and errors, and whether it was killed for taking too long."""
+    try:
+        output, errors = process.communicate(timeout=limit_s)
+        return output, errors, False
+    except subprocess.TimeoutExpired:
+        process.kill()
+    try:
+        output, errors = process.communicate(timeout=_EXIT_TIMEOUT_S)
+    except subprocess.TimeoutExpired as expired:
+        # A program that is stuck in a driver survives SIGKILL, and keeps its pipes open.
+        output, errors = expired.stdout or b"", expired.stderr or b""
+        process.poll()
+        for pipe in filter(None, (process.stdout, process.stderr)):
+            pipe.close()
+    return output, errors, True

@@ -1,6 +1,6 @@
 """A game takes half of a peer's simulated card, and later only its time. The peer gives way and returns, both times.
 
-The game takes whatever is free until it has enough. `nvidia-smi` is a script that prints the simulated card's state.
+The game takes whatever is free until it has enough. A stand-in for NVML reports the simulated card's state.
 The trainer's session gets its normal share of the processors back, because it would starve beside other suites.
 """
 
@@ -26,7 +26,7 @@ from tests.processes.papers import MODEL, Papers
 from tests.processes.processes import Peer, command_line, descendants, wait_for
 from tests.simulated_device import Card, Machine
 from tests.simulated_device.machine import reserved_bytes
-from tests.simulated_device.smi import Smi
+from tests.simulated_device.nvml import NvmlCard, SimulatedNvml
 from tests.summary import report_bars
 
 CARD = Card(memory_bytes=2**26, precisions=())
@@ -40,7 +40,7 @@ class Game:
     def __init__(self) -> None:
         self.wanted_bytes = self.held_bytes = self.percent = self.trainer_bytes = 0
 
-    def run(self, machine: Machine, smi: Smi, peer: Peer) -> None:
+    def run(self, machine: Machine, nvml: SimulatedNvml, peer: Peer) -> None:
         while peer.is_running:
             trainers = [pid for pid in descendants(peer.pid) if "peers.training.trainer" in command_line(pid)]
             for pid in trainers:
@@ -50,7 +50,13 @@ class Game:
             self.held_bytes = min(self.wanted_bytes, CARD.memory_bytes - self.trainer_bytes)
             machine.fill(self.held_bytes)
             used_bytes = self.held_bytes + self.trainer_bytes
-            smi.show(used_bytes, CARD.memory_bytes - used_bytes, 100 if self.trainer_bytes else 0, self.percent)
+            card = NvmlCard(
+                used_bytes=used_bytes,
+                free_bytes=CARD.memory_bytes - used_bytes,
+                trainer_percent=100 if self.trainer_bytes else 0,
+                game_percent=self.percent,
+            )
+            nvml.show(card)
             time.sleep(0.5)
 
 
@@ -60,14 +66,15 @@ def measure(folder: Path) -> dict[str, Any]:
     papers.charter = replace(papers.charter, genesis=alone)
     papers.run_id = run_id(papers.charter)
     papers.sign(papers.charter, papers.charter_path)
-    machine, smi, game = Machine(folder, [CARD]), Smi(folder), Game()
+    machine, nvml, game = Machine(folder, [CARD]), SimulatedNvml(folder), Game()
+    environment = machine.environment | nvml.environment(machine.environment["PYTHONPATH"])
     with ExitStack() as stack:
         bootstrap = Bootstrap(papers, folder / "bootstrap")
         stack.callback(bootstrap.kill)
         words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--machine", "shared")
         words += ("--anyway", "--rung", "float32")  # a real card's driver alone takes more than this card has
-        peer = Peer(folder / "ada", *words, environment=machine.environment | {"PATH": smi.path})
-        (thread := threading.Thread(target=game.run, args=(machine, smi, peer))).start()
+        peer = Peer(folder / "ada", *words, environment=environment)
+        (thread := threading.Thread(target=game.run, args=(machine, nvml, peer))).start()
         stack.callback(thread.join)
         stack.callback(peer.kill)
         _counts_after_s(peer)

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from swarm import events
+from swarm.charter.signing import run_id
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
@@ -53,6 +54,34 @@ def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: 
         for peer in peers.values():
             assert peer.end() == 0, peer.stderr
             assert (peer.state / "shared-base" / "model.safetensors").exists()
+
+
+def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(tmp_path: Path) -> None:
+    papers = Papers(tmp_path / "papers")
+    alone = msgspec.structs.replace(papers.charter.genesis, peers=(papers.peers["ada"].peer_id,))
+    papers.charter = msgspec.structs.replace(papers.charter, genesis=alone)
+    papers.run_id = run_id(papers.charter)
+    papers.sign(papers.charter, papers.charter_path)
+    machine = Machine(tmp_path)
+    with ExitStack() as stack:
+        bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
+        stack.callback(bootstrap.kill)
+        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK)
+        first = Peer(tmp_path / "ada", *words, environment=machine.environment)
+        stack.callback(first.kill)
+        first.wait_for(events.RoundCommitted, lambda event: first.id in event.contributors)
+        machine.break_driver()
+        assert first.end() == 1
+        message = " ".join(first.stderr.split())
+        assert "driver has stopped working" in message and "restart the machine" in message
+
+        machine.fill(0)
+        last_round = first.round
+        second = Peer(tmp_path / "ada", *words, environment=machine.environment)
+        stack.callback(second.kill)
+        second.wait_for(
+            events.RoundCommitted, lambda event: event.round > last_round and second.id in event.contributors
+        )
 
 
 def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 
-from .machine import SHOWN, Card, Installed
+from .machine import BROKEN, SHOWN, Card, Installed
 
 
 class Driver:
@@ -37,6 +37,8 @@ class Driver:
     def memory_info(self, index: int) -> tuple[int, int]:
         """Free and total bytes of a card."""
         self._start()
+        if self.machine.taken_bytes(index) == BROKEN:
+            raise RuntimeError("CUDA error: unknown error\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1")
         total_bytes = self.machine.cards[index].memory_bytes
         own_bytes = self.reserved_bytes if index == self.index else 0
         return max(0, total_bytes - self.machine.taken_bytes(index) - own_bytes), total_bytes

@@ -16,6 +16,8 @@ SHOWN = "simulated-card-"
 _PACKAGE = "simulated_device"
 _CARDS, _TAKEN = "cards.json", "taken"
 _COUNT = struct.Struct("q")
+BROKEN = -1
+"""In place of the bytes that other programs hold: the driver has stopped working."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +60,10 @@ class Machine:
     def fill(self, size_bytes: int, card: int = 0) -> None:
         """Lets another program hold so much of a card's memory from now on; 0 ends that program."""
         fill(self._packages / _PACKAGE, size_bytes, card)
+
+    def break_driver(self) -> None:
+        """Makes every allocation on the first card fail, as after a suspend, until `fill` is called."""
+        self.fill(BROKEN)
 
 
 def reserved_bytes(pid: int) -> int:

@@ -22,7 +22,7 @@ import msgspec
 from swarm import events
 from swarm.clock import process_s
 from swarm.errors import NetworkError, PolicyError, TapestryError
-from swarm.node.lifecycle import sandbox
+from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.printable import one_line
 from swarm.sandbox import kernel, landlock, levels
@@ -256,10 +256,21 @@ def write_cause(error: TapestryError) -> None:
 
 
 def read_cause(stderr: bytes, code: int) -> str:
-    """The cause that a process printed with `write_cause`; without one, its last line if it failed by itself."""
+    """Return why a process failed, for its user: `read_error`, and the remedy if a GPU's driver is to blame."""
+    return driver_errors.with_remedy(read_error(stderr, code))
+
+
+def read_error(stderr: bytes, code: int) -> str:
+    """Return the cause that a process printed with `write_cause`, or else its last line if it failed by itself."""
     lines = stderr.decode(errors="replace").strip().splitlines()
     causes = [line.removeprefix(CAUSE) for line in lines if line.startswith(CAUSE)]
-    return causes[-1] if causes else lines[-1] if lines and code > 0 else ""
+    if causes:
+        return causes[-1]
+    # Torch follows a driver's error with lines of debugging hints, and aborts if the error occurs in a destructor.
+    driver_lines = [line for line in lines if driver_errors.is_driver_error(line) and "Warning: " not in line]
+    if driver_lines and code != 0:
+        return driver_lines[-1].strip()
+    return lines[-1] if lines and code > 0 else ""
 
 
 def describe_exit(code: int) -> str:

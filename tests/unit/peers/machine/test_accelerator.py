@@ -10,8 +10,12 @@ from peers.machine import discovery
 from peers.machine.accelerator import Choice, Device
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError, allocator_settings, builds, present
+from peers.machine.fit import Planned, check_fit
+from peers.machine.resources import room_here
 from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
+from tests.processes.papers import Papers
+from tests.simulated_device.nvml import SimulatedNvml
 
 CUDA, ROCM = frozenset({"CUDA"}), frozenset({"ROCm"})
 GPU = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"))
@@ -35,7 +39,7 @@ def never(choice: Choice) -> SandboxResult:
 
 
 @pytest.fixture(autouse=True)
-def on_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+def on_linux(nvml: SimulatedNvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.platform", "linux")
 
 
@@ -45,6 +49,8 @@ def on_linux(monkeypatch: pytest.MonkeyPatch) -> None:
         (("dev/nvidia0", "dev/nvidiactl"), CUDA, "/dev/nvidia0"),
         (("dev/nvidia0",), frozenset(), "/dev/nvidia0"),
         (("dev/nvidiactl", "dev/nvidia-uvm"), CUDA, ""),  # a driver without a card
+        (("proc/driver/nvidia/version",), CUDA, "without device files"),
+        (("proc/driver/nvidia/version", ".dockerenv"), CUDA, ""),  # the host's driver
         (("dev/nvhost-gpu", "dev/nvmap"), CUDA, "/dev/nvhost-gpu"),  # Jetson
         (("dev/dxg", "usr/lib/wsl/lib/libcuda.so.1"), CUDA, "/dev/dxg"),
         (("dev/dxg", "usr/lib/wsl/lib/libd3d12.so"), CUDA, ""),  # Windows has no NVIDIA driver
@@ -76,6 +82,37 @@ def test_without_an_accelerator_it_is_the_cpu_and_nothing_is_started(tmp_path: P
 
 def test_the_cpu_is_taken_where_it_is_asked_for(tmp_path: Path) -> None:
     assert find("cpu", root=machine(tmp_path, "dev/nvidia0"), built_for=CUDA, attempt=never).kind == "cpu"
+
+
+def with_pci_graphics(root: Path, address: str, vendor: str) -> Path:
+    folder = root / "sys/bus/pci/devices" / address
+    folder.mkdir(parents=True)
+    (folder / "vendor").write_text(f"{vendor}\n")
+    (folder / "class").write_text("0x030000\n")
+    return root
+
+
+def test_a_loaded_driver_is_tried_before_it_has_device_files(tmp_path: Path) -> None:
+    root = machine(tmp_path, "proc/driver/nvidia/version")
+    assert find(root=root, built_for=CUDA, attempt=lambda choice: STARTED) == GPU
+
+
+def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
+    root = with_pci_graphics(tmp_path, "0000:01:00.0", "0x10de")
+    device = find(root=root, built_for=CUDA, attempt=never)
+    assert device.kind == "cpu" and "NVIDIA card has no device file: install NVIDIA's driver" in device.warning
+    planned = Planned(room=room_here(tmp_path, device), anyway=True)
+    assert device.warning in check_fit(Papers(tmp_path / "papers").charter_path, planned)
+    assert not find("cpu", root=root, built_for=CUDA, attempt=never).warning
+
+
+def test_integrated_graphics_that_do_not_start_give_way_to_the_cpu(tmp_path: Path) -> None:
+    root = with_pci_graphics(machine(tmp_path, "dev/dri/renderD128"), "0000:00:02.0", "0x8086")
+    device = find(root=root, built_for={"XPU"}, attempt=lambda choice: refused())
+    assert device.kind == "cpu" and device.warning.startswith("the CPU trains, because an integrated Intel GPU")
+    assert find(root=root, built_for={"XPU"}, attempt=lambda choice: STARTED) == GPU
+    with pytest.raises(AcceleratorError, match="Level Zero"):
+        find("xpu", root=root, built_for={"XPU"}, attempt=lambda choice: refused())
 
 
 def test_what_starts_is_taken(tmp_path: Path) -> None:

@@ -1,16 +1,19 @@
 """A shared machine rests for a game and on battery, and never because of its own trainer."""
 
 import random
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
+import psutil
 import pytest
 
-from peers.machine import contention, nvidia
+from peers.machine import contention
 from peers.machine.contention import Contention
-from peers.machine.nvidia import Load
-from tests.simulated_device.smi import Smi
+from peers.machine.nvml import Load
+from tests.simulated_device.nvml import NvmlCard, SimulatedNvml
+from tests.unit.peers.machine.test_battery import MOUSE, PLUGGED, UNPLUGGED, battery, write_supplies
 
 MIB = 2**20
 CARD = 8192 * MIB
@@ -85,22 +88,94 @@ def test_of_two_users_services_on_one_card_one_ends_up_training(apart_s: int, mo
     assert set(training[600:]) in ({(True, False)}, {(False, True)})
 
 
-def test_a_laptop_rests_on_battery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contention, "pause_s", Mock(side_effect=InterruptedError))
-    seen = Contention()
-    for plugged in (None, False, True):
-        monkeypatch.setattr("psutil.sensors_battery", Mock(return_value=SimpleNamespace(power_plugged=plugged)))
-        with pytest.raises(InterruptedError):
-            seen.watch(tmp_path, tmp_path / "rests")
-        assert ("battery" in seen.reason) == (plugged is False)
+def watch(seen: Contention, root: Path, script: Callable[[], Iterator[None]]) -> None:
+    """Watch without a trainer until the script ends. Each of its `yield`s lets one second pass."""
+    (root / "rests").touch()
+    steps = script()
+    with (
+        patch.object(contention, "pause_s", lambda _: next(steps)),
+        patch("sys.platform", "linux"),
+        patch("peers.machine.drivers.builds", return_value={"CUDA"}),
+        suppress(StopIteration),
+    ):
+        seen.watch(root, root / "rests")
 
 
-def test_nvidias_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    smi = Smi(tmp_path)
-    monkeypatch.setenv("PATH", smi.path)
-    assert nvidia.loads(has_trainer=False) == [], "it fails"
-    smi.show(7 * MIB, MIB, 99, 60)
-    assert nvidia.loads(has_trainer=True) == [Load(7 * MIB, MIB, 60)]
-    assert nvidia.loads(has_trainer=False) == [Load(7 * MIB, MIB, 99)]
-    smi.program.write_text('#!/bin/sh\n[ "$1" != pmon ] && echo "7 MiB, 1 MiB, [N/A]"')  # as under WSL2
-    assert nvidia.loads(has_trainer=True) == nvidia.loads(has_trainer=False) == [Load(7 * MIB, MIB, 0)]
+def test_a_laptop_rests_on_battery_and_leaves_its_card_alone(nvml: SimulatedNvml, tmp_path: Path) -> None:
+    nvml.show(NvmlCard())
+    write_supplies(tmp_path, battery("Full") | PLUGGED | MOUSE)
+    seen = Contention(CARD, root=tmp_path)
+
+    def script() -> Iterator[None]:
+        assert not seen.reason
+        calls = nvml.calls()
+        write_supplies(tmp_path, battery("Discharging") | UNPLUGGED)
+        yield from [None] * 10
+        assert seen.reason == "resting while this machine runs on battery"
+        assert nvml.calls() == calls and not psutil.pid_exists(calls[0][0])
+        write_supplies(tmp_path, battery("Charging") | PLUGGED)
+        yield from [None] * 3
+        assert not seen.reason and len(nvml.calls()) > len(calls)
+
+    watch(seen, tmp_path, script)
+
+
+def test_a_game_that_began_during_a_pause_is_seen_before_a_trainer_starts(nvml: SimulatedNvml, tmp_path: Path) -> None:
+    nvml.show(NvmlCard(game_percent=90))
+    is_paused = Mock(return_value=True)
+    seen = Contention(CARD, rests_anyway=is_paused, root=tmp_path)
+
+    def script() -> Iterator[None]:
+        yield from [None] * 10
+        assert nvml.calls() == [] and not seen.reason
+        is_paused.return_value = False
+        for _ in range(3):
+            assert seen.reason == "checking whether another program uses the GPU"
+            yield
+        assert seen.reason == "resting while another program uses the GPU"
+
+    watch(seen, tmp_path, script)
+
+
+def test_a_suspended_card_is_not_woken(nvml: SimulatedNvml, tmp_path: Path) -> None:
+    nvml.show(NvmlCard())
+    card = tmp_path / "sys/bus/pci/devices/0000:01:00.0"
+    (card / "power").mkdir(parents=True)
+    for name, text in {"vendor": "0x10de", "class": "0x030200", "power/runtime_status": "suspended"}.items():
+        (card / name).write_text(f"{text}\n")
+    seen = Contention(CARD, root=tmp_path)
+
+    def script() -> Iterator[None]:
+        yield from [None] * 10
+        assert nvml.calls() == [] and not seen.reason
+        (card / "power/runtime_status").write_text("active\n")
+        yield
+        assert [call for _, call in nvml.calls()] == ["init", "shutdown"]
+
+    watch(seen, tmp_path, script)
+
+
+@pytest.mark.parametrize(("uuid", "rests"), [("idle", False), ("playing", True)])
+def test_only_a_game_on_the_trainers_card_counts(uuid: str, rests: bool, nvml: SimulatedNvml, tmp_path: Path) -> None:
+    nvml.show(NvmlCard(uuid="GPU-playing", game_percent=90), NvmlCard(uuid="GPU-idle"))
+    seen = Contention(CARD, [uuid], root=tmp_path)
+    watch(seen, tmp_path, lambda: iter([None] * 3))
+    assert bool(seen.reason) == rests
+
+
+def test_a_peer_rests_and_names_the_remedy_while_the_driver_hangs(nvml: SimulatedNvml, tmp_path: Path) -> None:
+    nvml.show(NvmlCard())
+    seen = Contention(CARD, root=tmp_path)
+
+    def script() -> Iterator[None]:
+        nvml.show(fault="hang")
+        with patch("peers.machine.nvml.TIMEOUT_S", 0.05):
+            yield from [None] * 2
+            assert not seen.reason, "it may only be slow"
+            yield
+        assert seen.reason.endswith("driver has stopped answering: restart the machine")
+        nvml.show(NvmlCard())
+        yield
+        assert not seen.reason
+
+    watch(seen, tmp_path, script)

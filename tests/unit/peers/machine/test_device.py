@@ -41,7 +41,7 @@ def fake_cuda(monkeypatch: pytest.MonkeyPatch, card: tuple[int, int] | str) -> N
     monkeypatch.setattr(device_file, "_compute_on", lambda kind, index: None)
     monkeypatch.setattr(torch.version, "hip", "7.1" if isinstance(card, str) else None)
     monkeypatch.setattr(torch.cuda, "get_device_name", {1: "Accelerator 9"}.get)
-    monkeypatch.setattr(torch.cuda, "get_device_properties", {1: SimpleNamespace(gcnArchName=card)}.get)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", {1: SimpleNamespace(gcnArchName=card, uuid="9a")}.get)
     monkeypatch.setattr(torch.cuda, "get_device_capability", {1: card}.get)
 
 
@@ -65,6 +65,7 @@ def test_a_process_describes_its_own_card(
         device = probe(choice)
         assert (device.kind, device.name) == ("cuda", "Accelerator 9")
         assert (device.free_bytes, device.memory_bytes, device.precision) == (2**33, 2**34, precision)
+        assert device.uuids == (() if isinstance(card, str) else ("9a",))
     assert probe("cpu").kind == "cpu"
 
 
@@ -72,6 +73,11 @@ def test_unequal_cards_count_as_the_least_of_them() -> None:
     new = Device("cuda", "New", 2**33, ("fp32", "bf16", "fp16"), free_bytes=2**32)
     old = Device("cuda", "Old", 2**34, ("fp32", "fp16"), free_bytes=2**31)
     assert together([new, old, new]) == Device("cuda", "New / Old", 2**33, ("fp32", "fp16"), 3, 2**31)
+
+
+def test_uuids_keep_the_order_of_the_ranks() -> None:
+    cards = [Device("cuda", "Card", 2**33, ("fp32",), uuids=(uuid,)) for uuid in ("fast", "slow")]
+    assert together(cards).uuids == ("fast", "slow")
 
 
 def test_an_accelerator_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:

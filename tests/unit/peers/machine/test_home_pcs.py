@@ -87,10 +87,15 @@ def test_a_users_choice_stays_and_a_radeon_without_code_gets_its_remedy(tmp_path
         "Triton Error [CUDA]: out of memory",
         "cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
         "UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY",
+        'NVML_SUCCESS == r INTERNAL ASSERT FAILED at "/pytorch/c10/cuda/CUDACachingAllocator.cpp":1154',  # MIG
     ],
 )
 def test_errors_of_a_full_card(text: str) -> None:
     assert is_out_of_memory(RuntimeError(text))
+
+
+def test_other_assertions_of_the_allocator_are_no_lack_of_memory() -> None:
+    assert not is_out_of_memory(RuntimeError('!block->allocated INTERNAL ASSERT FAILED at "CUDACachingAllocator.cpp"'))
 
 
 @pytest.mark.parametrize(("allowed", "quota", "threads"), [(16, "max", 7), (4, "max", 3), (16, "300", 2), (1, "50", 1)])

@@ -1,4 +1,4 @@
-"""The build of torch that `doctor` and `join` name, on machines made of stand-in files and a stand-in nvidia-smi."""
+"""The build of torch that `doctor` and `join` name, on machines made of stand-in files and a simulated NVML."""
 
 import os
 import re
@@ -23,44 +23,37 @@ from peers.tools.doctor import machine as doctor
 from peers.tools.doctor.finding import Finding, Verdict
 from swarm.errors import DeviceError
 from tests.long import LONG
+from tests.simulated_device.nvml import NvmlCard, SimulatedNvml
 from tests.unit.peers.machine.test_accelerator import refused
 
-CAPABILITIES = {"K80": "3.7", "GTX 980": "5.2", "P100": "6.0", "GTX 1080": "6.1", "V100": "7.0", "T4": "7.5"}
-CAPABILITIES |= {"Orin": "8.7", "RTX 4090": "8.9", "H100": "9.0", "RTX 5090": "12.0"}
+CAPABILITIES = {"K80": 37, "GTX 980": 52, "P100": 60, "GTX 1080": 61, "V100": 70, "T4": 75}
+CAPABILITIES |= {"Orin": 87, "RTX 4090": 89, "H100": 90, "RTX 5090": 120}
 CPU, CUDA_12, CUDA_13, ROCM, XPU = {}, {"cuda": "12.6"}, {"cuda": "13.0"}, {"hip": "7.2.53211"}, {"xpu": "20250302"}
 MODULE = "NVRM version: NVIDIA UNIX x86_64 Kernel Module  {}  Tue May 13 2025\nGCC version:  gcc version 12.2.0\n"
-NO_DRIVER = "NVIDIA-SMI has failed because it couldn't communicate with the NVIDIA driver."
 
 
 class Machine:
-    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.root, self.torch_says = root, ""
+    def __init__(self, root: Path, nvml: SimulatedNvml, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.root, self.nvml, self.torch_says = root, nvml, ""
         specs = {"torch": ModuleSpec("torch", None, origin=str(root / "torch/__init__.py")), "pip": object()}
         monkeypatch.setattr(torch_builds, "find_spec", specs.get)
         monkeypatch.setattr(torch_builds, "distributions", lambda name: ())
         monkeypatch.setattr(doctor, "find", partial(find, attempt=self._attempt))
         monkeypatch.setattr("platform.machine", lambda: "x86_64")
         monkeypatch.setattr("sys.platform", "linux")
-        monkeypatch.setenv("PATH", str(root / "bin"))
         monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 
     def write(self, name: str, text: str = "") -> None:
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(text)
 
-    def has_program(self, lines: str, folder: str = "bin") -> None:
-        self.write(f"{folder}/nvidia-smi", f"#!/bin/sh\n{lines}\n")
-        (self.root / folder / "nvidia-smi").chmod(0o755)
-
-    def has_cards(self, cards: Sequence[str], driver: str, folder: str = "bin") -> None:
-        """Drivers before 510 refuse the question for the compute capability."""
-        rows = [(f"{driver}, GPU-{number}a, {name}", CAPABILITIES[name]) for number, name in enumerate(cards)]
-        whole = "".join(f"echo '{row}, {capability}'; " for row, capability in rows)
-        if driver < "510":
-            whole = """echo 'Field "compute_cap" is not a valid field to query.'; exit 2"""
-        short = "".join(f"echo '{row}'; " for row, _ in rows)
-        asked = "--query-gpu=driver_version,uuid,name"
-        self.has_program(f"case $1 in {asked},compute_cap) {whole};; {asked}) {short};; *) exit 2;; esac", folder)
+    def has_cards(self, names: Sequence[str], driver: str) -> None:
+        """Here, drivers before 510 do not tell the compute capability."""
+        cards = [
+            NvmlCard(uuid=f"GPU-{number}a", name=name, capability=CAPABILITIES[name] if driver >= "510" else None)
+            for number, name in enumerate(names)
+        ]
+        self.nvml.show(*cards, version=driver)
 
     def has_pci(self, address: str, vendor: str, kind: str = "0x030000") -> None:
         self.write(f"sys/bus/pci/devices/{address}/vendor", f"{vendor}\n")
@@ -76,8 +69,8 @@ class Machine:
 
 
 @pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
-    return Machine(tmp_path, monkeypatch)
+def machine(tmp_path: Path, nvml: SimulatedNvml, monkeypatch: pytest.MonkeyPatch) -> Machine:
+    return Machine(tmp_path, nvml, monkeypatch)
 
 
 def builds_in(remedy: str) -> list[str]:
@@ -107,8 +100,8 @@ def builds_in(remedy: str) -> list[str]:
         (["GTX 1080", "T4", "RTX 5090"], "580.65.06", CUDA_13, None, "`export CUDA_VISIBLE_DEVICES=GPU-2a,GPU-1a`"),
         (["K80"], "510.47.03", CUDA_13, None, "no build of torch 2.13.0 has code for K80"),
         (["Orin"], "540.4.0", CUDA_13, None, "JetPack"),
-        (["RTX 4090"], "580.65.06", CUDA_13, None, "`nvidia-smi` by itself"),
-        (["RTX 4090"], "580.65.06", CUDA_12, None, "`nvidia-smi` by itself"),
+        (["RTX 4090"], "580.65.06", CUDA_13, None, "restart the machine"),
+        (["RTX 4090"], "580.65.06", CUDA_12, None, "restart the machine"),
     ],
 )
 def test_cards_and_driver_decide_the_cuda_build(
@@ -144,7 +137,7 @@ def test_a_card_that_the_user_has_hidden_does_not_count(machine: Machine, monkey
     assert builds_in(remedy) == ["cu126"] and "hide" not in remedy
 
 
-def test_without_nvidia_smi_the_kernel_and_torch_tell(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_nvml_the_kernel_and_torch_tell(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     machine.write("dev/nvidia0")
     for driver, builds in (("535.261.03", ["cu126"]), ("580.65.06", [])):
         machine.write("proc/driver/nvidia/version", MODULE.format(driver))
@@ -168,10 +161,11 @@ def test_the_table_of_builds_is_torchs_own(processor: str, monkeypatch: pytest.M
             assert nvidia.has_code(cuda, nvidia.Card("", capability)) == runs, (cuda, capability)
 
 
-def test_wsl2_has_nvidia_smi_outside_the_path(machine: Machine) -> None:
+def test_wsl2_has_nvml_outside_the_library_path(machine: Machine) -> None:
     machine.write("dev/dxg")
     machine.write("usr/lib/wsl/lib/libcuda.so.1")
-    machine.has_cards(["RTX 4090"], "560.94", "usr/lib/wsl/lib")
+    machine.nvml.library = machine.root / "usr/lib/wsl/lib/libnvidia-ml.so.1"
+    machine.has_cards(["RTX 4090"], "560.94")
     assert builds_in(machine.examined(CUDA_13).remedy) == ["cu126"]
 
 
@@ -187,8 +181,8 @@ AMD_CARD = {"dev/kfd": "", "sys/class/drm/card0/device/mem_info_vram_total": str
         ({"dev/dxg": ""}, ROCM, Verdict.WRONG, [], "HSA_ENABLE_DXG_DETECTION=1"),
         ({"dev/dxg": ""}, XPU, Verdict.WRONG, [], "Intel's GPU driver in Windows"),
         ({"dev/dxg": ""}, CUDA_13, Verdict.NOTE, ["rocm7.2", "xpu"], "for a Radeon card"),
-        ({}, CUDA_13, Verdict.NOTE, ["cpu"], "bench device"),
-        ({}, CPU, Verdict.NOTE, [], "bench device"),
+        ({}, CUDA_13, Verdict.NOTE, ["cpu"], "tapestry bench"),
+        ({}, CPU, Verdict.NOTE, [], "tapestry bench"),
     ],
 )
 def test_the_build_for_amd_for_wsl2_and_for_no_gpu(
@@ -205,9 +199,12 @@ def test_an_intel_card_needs_the_xpu_build_and_a_processors_graphics_do_not(mach
     machine.has_pci("0000:00:02.0", "0x8086")
     machine.has_pci("0000:05:00.0", "0x8086", "0x020000")  # a network card
     assert machine.examined(CPU).verdict is Verdict.NOTE
+    with_xpu_build = machine.examined(XPU)
+    assert with_xpu_build.verdict is Verdict.NOTE and "the CPU trains, because an integrated" in with_xpu_build.remedy
     machine.has_pci("0000:03:00.0", "0x8086")
     assert builds_in(machine.examined(CPU).remedy) == ["xpu"]
-    assert "Level Zero" in machine.examined(XPU).remedy
+    with_card = machine.examined(XPU)
+    assert with_card.verdict is Verdict.WRONG and "Level Zero" in with_card.remedy
 
 
 def test_an_nvidia_card_without_a_driver_is_noticed(machine: Machine) -> None:
@@ -217,32 +214,34 @@ def test_an_nvidia_card_without_a_driver_is_noticed(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("program", "found", "remedy"),
+    ("cards", "fault", "found", "remedy"),
     [
-        ("echo 580.1, GPU-a, H100, 9.0; echo 580.1, GPU-b, L4, 8.9", "the driver reports H100, L4", "+cu130"),
-        ("echo WARNING: infoROM is corrupted; echo 580.1, GPU-a, L4, [N/A]", "the driver reports L4", "+cu130"),
-        (f'echo "{NO_DRIVER}"; exit 9', f"and nvidia-smi fails: {NO_DRIVER}", "mend the NVIDIA driver"),
-        ("echo no libnvidia-ml.so >&2; exit 12", "and nvidia-smi fails: no libnvidia-ml.so", "mend the NVIDIA driver"),
-        ("exit 3", "and nvidia-smi fails: exit status 3", "mend the NVIDIA driver"),
-        ("exec /bin/sleep 60", "and nvidia-smi does not answer within 0.5 s", "mend the NVIDIA driver"),
-        ("echo No devices were found", "none: the CPU trains", "bench device"),
-        ("", "none: the CPU trains", "bench device"),
+        ([NvmlCard(name="H100", capability=90), NvmlCard(name="L4")], 0, "the driver reports H100, L4", "+cu130"),
+        ([NvmlCard(name="L4", capability=None)], 0, "the driver reports L4", "+cu130"),
+        ([], 9, "driver fails (Driver Not Loaded)", "repair NVIDIA's driver"),
+        ([], 18, "version mismatch", "restart the machine"),
+        ([], "crash", "the process that queries it has failed", "repair NVIDIA's driver"),
+        ([], "hang", "driver fails (no answer within 0.1 s)", "restart the machine"),
+        ([], 0, "none: the CPU trains", "tapestry bench"),
     ],
 )
 def test_what_the_nvidia_driver_says_where_there_are_no_device_files(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, program: str, found: str, remedy: str
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, cards: list[NvmlCard], fault: int, found: str, remedy: str
 ) -> None:
-    if "sleep" in program:
-        monkeypatch.setattr(nvidia, "_LIMIT_S", 0.5)
-    machine.has_program(program)
+    if fault == "hang":
+        monkeypatch.setattr("peers.machine.nvml.TIMEOUT_S", 0.1)
+    machine.nvml.show(*cards, fault=fault)
     said = machine.examined(CPU)
     assert said.verdict is Verdict.NOTE and said.found.startswith(("torch sees no CUDA device", "none"))
     assert found in said.found and remedy in said.remedy
 
 
-def test_a_driver_without_its_program_is_said(machine: Machine) -> None:
+def test_a_loaded_driver_without_device_files_is_a_problem_if_it_does_not_start(machine: Machine) -> None:
     machine.write("proc/driver/nvidia/version", MODULE.format("580.65.06"))
-    assert machine.examined(CUDA_13).found.endswith("nvidia-smi cannot be run: No such file or directory")
+    said = machine.examined(CUDA_13)
+    assert said.verdict is Verdict.WRONG and "repair NVIDIA's driver" in said.remedy
+    machine.has_cards(["RTX 4090"], "580.65.06")
+    assert "nvidia-modprobe" in machine.examined(CUDA_13).remedy
 
 
 def test_a_card_that_torch_sees_is_named_without_asking_the_driver(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,40 @@
+"""Tells whether this machine runs on battery."""
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+
+def is_on_battery(root: Path = Path("/")) -> bool:
+    """Whether the machine has a battery of its own and is unplugged. `root` is where sysfs is looked for."""
+    if sys.platform == "linux":
+        # On Linux, psutil takes the battery of a wireless mouse for the machine's.
+        return _sysfs_says_unplugged(root / "sys/class/power_supply")
+    with suppress(OSError, NotImplementedError):
+        battery = psutil.sensors_battery()
+        return battery is not None and battery.power_plugged is False
+    return False
+
+
+def _sysfs_says_unplugged(folder: Path) -> bool:
+    # The scope "Device" marks the power supply of a mouse, a gamepad or a headset.
+    supplies = [supply for supply in folder.glob("*") if _read(supply / "scope") != "Device"]
+    batteries = [each for each in supplies if _read(each / "type") == "Battery" and _read(each / "present") != "0"]
+    states = {_read(battery / "status") for battery in batteries}
+    if not batteries or "Charging" in states:
+        return False
+    # The adapter decides if there is one, because a battery with a charge limit may discharge while plugged in.
+    adapters = [supply for supply in supplies if _read(supply / "type") == "Mains"]
+    if adapters:
+        return all(_read(adapter / "online") == "0" for adapter in adapters)
+    return "Discharging" in states
+
+
+def _read(attribute: Path) -> str:
+    """Return a sysfs attribute, or an empty string if the driver does not provide it."""
+    try:
+        return attribute.read_text(errors="replace").strip()
+    except OSError:
+        return ""

@@ -1,0 +1,136 @@
+"""A stand-in for NVML's C library, below the real bindings. `nvml.py` installs this file under the name `pynvml`.
+
+Importing it gives the real `pynvml`, whose `CDLL` then searches LD_LIBRARY_PATH for a JSON file with the library's
+name. The file describes the machine, and is read again at each `nvmlInit`.
+"""
+
+import json
+import os
+import sys
+import threading
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
+from pathlib import Path
+from typing import Any
+
+_SUCCESS, _NOT_SUPPORTED, _NO_PERMISSION, _NOT_FOUND, _INSUFFICIENT_SIZE = 0, 3, 4, 6, 7
+_DESKTOP_PID, _TRAINER_PID, _GAME_PID = 900, 1000, 2000
+
+
+class Library:
+    """Each method has a C function's name, arguments and return code. A handle is a card's index plus one."""
+
+    def __init__(self, name: str) -> None:
+        folders = os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep)
+        files = [Path(folder, name) for folder in folders if Path(folder, name).exists()]
+        if not files:
+            raise OSError(f"{name}: cannot open shared object file")
+        self._file = files[0]
+        self._machine: dict[str, Any] = {}
+
+    def _log(self, call: str) -> None:
+        with self._file.with_name("calls").open("a") as log:
+            print(os.getpid(), call, file=log)
+
+    def _card(self, handle: Any) -> dict[str, Any]:
+        return self._machine["cards"][int.from_bytes(bytes(handle), sys.byteorder) - 1]
+
+    def _open(self, index: int, handle: Any) -> int:
+        if self._machine["cards"][index]["is_denied"]:
+            return _NO_PERMISSION
+        memoryview(handle._obj).cast("B")[:] = (index + 1).to_bytes(8, sys.byteorder)
+        return _SUCCESS
+
+    def nvmlInitWithFlags(self, flags: int) -> int:
+        self._machine = json.loads(self._file.read_text())
+        self._log("init")
+        if self._machine["fault"] == "hang":
+            threading.Event().wait()
+        if self._machine["fault"] == "crash":
+            os._exit(139)
+        return self._machine["fault"]
+
+    def nvmlShutdown(self) -> int:
+        self._log("shutdown")
+        return _SUCCESS
+
+    def nvmlSystemGetDriverVersion(self, text: Any, size: Any) -> int:
+        text.value = self._machine["version"].encode()
+        return _SUCCESS
+
+    def nvmlDeviceGetCount_v2(self, count: Any) -> int:
+        count._obj.value = sum(card["uuid"].startswith("GPU-") for card in self._machine["cards"])
+        return _SUCCESS
+
+    def nvmlDeviceGetHandleByIndex_v2(self, index: Any, handle: Any) -> int:
+        return self._open(index.value, handle)
+
+    def nvmlDeviceGetHandleByUUID(self, uuid: Any, handle: Any) -> int:
+        uuids = [card["uuid"].encode() for card in self._machine["cards"]]
+        return self._open(uuids.index(uuid.value), handle) if uuid.value in uuids else _NOT_FOUND
+
+    def nvmlDeviceGetName(self, handle: Any, text: Any, size: Any) -> int:
+        text.value = self._card(handle)["name"].encode()
+        return _SUCCESS
+
+    def nvmlDeviceGetUUID(self, handle: Any, text: Any, size: Any) -> int:
+        text.value = self._card(handle)["uuid"].encode()
+        return _SUCCESS
+
+    def nvmlDeviceGetCudaComputeCapability(self, handle: Any, major: Any, minor: Any) -> int:
+        capability = self._card(handle)["capability"]
+        if capability is None:
+            return _NOT_SUPPORTED
+        major._obj.value, minor._obj.value = divmod(capability, 10)
+        return _SUCCESS
+
+    def nvmlDeviceGetMigMode(self, handle: Any, current: Any, pending: Any) -> int:
+        if not self._card(handle)["is_partitioned"]:
+            return _NOT_SUPPORTED
+        current._obj.value = pending._obj.value = 1
+        return _SUCCESS
+
+    def nvmlDeviceGetMemoryInfo(self, handle: Any, memory: Any) -> int:
+        card = self._card(handle)
+        memory._obj.used, memory._obj.free = card["used_bytes"], card["free_bytes"]
+        return _SUCCESS
+
+    def nvmlDeviceGetUtilizationRates(self, handle: Any, rates: Any) -> int:
+        card = self._card(handle)
+        rates._obj.gpu = max(card["trainer_percent"], card["game_percent"])
+        return _SUCCESS if card["tells_utilisation"] else _NOT_SUPPORTED
+
+    def nvmlDeviceGetGraphicsRunningProcesses_v3(self, handle: Any, count: Any, processes: Any) -> int:
+        count._obj.value = 2
+        if processes is None:
+            return _INSUFFICIENT_SIZE
+        processes[0].pid, processes[1].pid = _DESKTOP_PID, _GAME_PID
+        return _SUCCESS
+
+    def nvmlDeviceGetProcessUtilization(self, handle: Any, samples: Any, count: Any, since_us: Any) -> int:
+        card = self._card(handle)
+        if not card["tells_utilisation"]:
+            return _NOT_SUPPORTED
+        percents = [(_TRAINER_PID, card["trainer_percent"]), (_GAME_PID, card["game_percent"])]
+        sampled = 2 * [(pid, percent) for pid, percent in percents if percent]  # a second has several samples
+        count._obj.value = len(sampled)
+        if not sampled:
+            return _NOT_FOUND
+        if samples is None:
+            return _INSUFFICIENT_SIZE
+        for sample, (pid, percent) in zip(samples, sampled, strict=True):
+            sample.pid, sample.smUtil = pid, percent
+        return _SUCCESS
+
+
+def _load_real_bindings() -> None:
+    other_folders = [folder for folder in sys.path if Path(folder) != Path(__file__).parent]
+    spec = PathFinder.find_spec("pynvml", other_folders)
+    assert spec is not None and spec.loader is not None, "nvidia-ml-py is not installed"
+    bindings = sys.modules["pynvml"] = module_from_spec(spec)
+    spec.loader.exec_module(bindings)
+    vars(bindings)["CDLL"] = Library
+
+
+if __name__ == "pynvml":
+    _load_real_bindings()

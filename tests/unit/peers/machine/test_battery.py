@@ -1,0 +1,54 @@
+"""Whether a machine runs on battery, on made-up power supplies."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from peers.machine.battery import is_on_battery
+
+MOUSE = {"hidpp_battery_0": {"type": "Battery", "scope": "Device", "status": "Discharging", "capacity": "80"}}
+PLUGGED, UNPLUGGED = {"ADP1": {"type": "Mains", "online": "1"}}, {"ADP1": {"type": "Mains", "online": "0"}}
+Supplies = dict[str, dict[str, str]]
+
+
+def battery(status: str, name: str = "BAT0", **more: str) -> Supplies:
+    return {name: {"type": "Battery", "status": status, **more}}
+
+
+def write_supplies(root: Path, supplies: Supplies) -> None:
+    for name, attributes in supplies.items():
+        folder = root / "sys/class/power_supply" / name
+        folder.mkdir(parents=True, exist_ok=True)
+        for attribute, value in attributes.items():
+            (folder / attribute).write_text(f"{value}\n")
+
+
+@pytest.mark.parametrize(
+    ("supplies", "expected"),
+    [
+        pytest.param({}, False, id="desktop"),
+        pytest.param(MOUSE, False, id="desktop with a mouse"),
+        pytest.param(MOUSE | UNPLUGGED, False, id="desktop whose firmware lists an adapter"),
+        pytest.param(battery("Unknown", present="0") | UNPLUGGED, False, id="empty battery bay"),
+        pytest.param(battery("Full") | MOUSE, False, id="charged laptop with a mouse"),
+        pytest.param(battery("Discharging") | PLUGGED, False, id="charge limit"),
+        pytest.param(battery("Charging") | UNPLUGGED, False, id="charging by USB"),
+        pytest.param(battery("Discharging") | UNPLUGGED | MOUSE, True, id="unplugged laptop"),
+        pytest.param(battery("Not charging") | battery("Discharging", "BAT1"), True, id="second battery"),
+        pytest.param(battery("Discharging", "CMB0", scope="System"), True, id="unusual name"),
+    ],
+)
+def test_only_the_machines_own_battery_counts(
+    supplies: Supplies, expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.platform", "linux")
+    write_supplies(tmp_path, supplies)
+    assert is_on_battery(tmp_path) is expected
+
+
+@pytest.mark.parametrize("plugged", [None, False, True])
+def test_a_mac_asks_psutil(plugged: bool | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.platform", "darwin")
+    monkeypatch.setattr("psutil.sensors_battery", lambda: SimpleNamespace(power_plugged=plugged))
+    assert is_on_battery() is (plugged is False)
