@@ -7,7 +7,6 @@ Shapes: N elements of the vector, F of a fragment, S steps, B sequences, L token
 """
 
 import math
-from pydoc_data.topics import topics
 from typing import Any
 
 import numpy as np
@@ -19,6 +18,7 @@ from torch.nn import functional
 from benchmarks.home.charters import TEXT
 from benchmarks.home.conduct import Conduct
 from benchmarks.home.day import Host
+from benchmarks.python_reference import reference_pages
 from peers.training.muon import Muon
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
@@ -37,7 +37,8 @@ _AUDIT_SLOWDOWN = 1.25
 """Assumed time of a sequence in an audit, over that of one in a step."""
 _IDLE_CLAIMS = 16
 """An idle PC claims this many times the tokens of its GPU: the most that a guarded run weighs."""
-_TEXT = np.frombuffer(" ".join(" ".join(topics.values()).upper().split()).encode(), np.uint8) % _VOCABULARY
+_WORDS = " ".join(reference_pages()).upper().split()
+_TEXT = np.frombuffer(" ".join(_WORDS).encode(), np.uint8) % _VOCABULARY
 _APART_LL = torch.arange(_LENGTH) - torch.arange(_LENGTH)[:, None]
 _ALIBI_HLL = (_APART_LL * 0.4 ** torch.arange(_HEADS)[:, None, None]).masked_fill(_APART_LL > 0, -math.inf)
 

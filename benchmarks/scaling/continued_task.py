@@ -17,7 +17,6 @@ import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from pydoc_data.topics import topics
 from typing import Any, NamedTuple
 
 import msgspec
@@ -28,6 +27,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.harness import Say
+from benchmarks.python_reference import reference_pages
 from benchmarks.scaling.jobs import Task
 from benchmarks.scaling.setting import cache_folder, corpus_with
 from benchmarks.scaling.training import Batch
@@ -133,7 +133,7 @@ def documents_of(language: str, cache: Path, say: Say) -> tuple[dict[str, list[s
         "held_out_new": corpus.held_out[language].read_text("utf-8").splitlines(),
         "held_out_replay": english[:_HELD_OUT_FORTUNES],
         # No trained text has line breaks or indents: forgetting those would hide all other forgetting.
-        "held_out_old": [" ".join(text.split()) for text in dict.fromkeys(topics.values())],
+        "held_out_old": [" ".join(text.split()) for text in dict.fromkeys(reference_pages())],
     }, corpus.source
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Self
 from unittest.mock import patch
 
+from benchmarks.python_reference import reference_pages
 from peers.running.state_folders import bootstrap_folder, place_of
 from swarm.charter import files
 from swarm.net.invite import decode
@@ -19,6 +20,9 @@ from tests.pages import runnable
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
 from tests.processes.processes import ENVIRONMENT, LIMIT_S, Peer, Running, Terminal, in_process, wait_for
+
+_PYDOC_LINE = re.compile(r"python3? -m pydoc (?P<modules>[\w ]+) > (?P<file>\S+)")
+_CHARACTERS_PER_MODULE = 40_000
 
 
 class Reader(ExitStack):
@@ -31,6 +35,7 @@ class Reader(ExitStack):
     def __init__(self, page: Path, folder: Path, values: Mapping[str, str] | None = None) -> None:
         super().__init__()
         self._lines, self._folder, self.values = runnable(page), folder, dict(values or {})
+        self._unused_text = "\n".join(reference_pages())
 
     def __enter__(self) -> Self:
         self.enter_context(chdir(self._folder))
@@ -104,6 +109,16 @@ class Reader(ExitStack):
             if line.startswith(beginning):
                 return f"{typed} {shlex.join(map(str, more))}"
             _run(typed)
+            if pydoc := _PYDOC_LINE.fullmatch(typed):
+                self._replace_with_fixed_text(Path(pydoc["file"]), len(pydoc["modules"].split()))
+
+    def _replace_with_fixed_text(self, path: Path, modules: int) -> None:
+        """Overwrite pydoc's output, which differs between Python's releases, with about as much text that does not."""
+        assert path.stat().st_size > 0
+        length = modules * _CHARACTERS_PER_MODULE
+        assert len(self._unused_text) >= length
+        path.write_text(self._unused_text[:length], "utf-8")
+        self._unused_text = self._unused_text[length:]
 
     def _check_all_ran(self, error: object, *_: object) -> None:
         assert error or not self._lines, f"not run: {self._lines}"

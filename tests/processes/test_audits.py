@@ -2,11 +2,11 @@
 
 from contextlib import ExitStack
 from pathlib import Path
-from pydoc_data.topics import topics
 from unittest.mock import patch
 
 import pytest
 
+from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.processes.papers import MODEL, write_data
 from tests.processes.processes import Peer, digests_of, done
@@ -27,7 +27,7 @@ def audited_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
 @pytest.mark.timeout(900)
 def test_a_trainer_audits_the_others_for_the_server(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        server, *pcs = audited_run(tmp_path, stack, "\n".join(topics.values()))
+        server, *pcs = audited_run(tmp_path, stack, "\n".join(reference_pages()))
         for pc in pcs:
             pc.wait_for(events.FirstCounted)
         audit = server.wait_for(events.Audited, limit_s=600)

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
-from pydoc_data.topics import topics
 from typing import Any
 
 import pytest
 
+from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL
@@ -83,10 +83,10 @@ class Consortium:
 
 
 def write_text(name: str) -> Path:
-    """A third of Python's language reference, which every installation has."""
+    """A third of Python's language reference."""
     folder = Path(f"{name}-text")
     folder.mkdir()
-    pages = list(topics.values())[list(COUNTRIES).index(name) :: len(COUNTRIES)]
+    pages = reference_pages()[list(COUNTRIES).index(name) :: len(COUNTRIES)]
     (folder / "text.txt").write_text("\n".join(pages), "utf-8")
     (folder / "policy.toml").write_text(_POLICY.format(country=COUNTRIES[name]) + _PRIVACY * (name == PRIVATE))
     return folder

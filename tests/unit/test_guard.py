@@ -110,6 +110,12 @@ def test_only_swarm_clock_calls_time() -> None:
             assert owner not in ("time", "datetime") or name not in WAITS_AND_CLOCKS, f"{name_of(path)}:{line}"
 
 
+def test_no_test_or_benchmark_reads_the_documentation_of_the_installed_python() -> None:
+    """That text differs between patch releases. `benchmarks.python_reference` has a fixed copy."""
+    for path in (*SHIPPED, *(ROOT / "tests").rglob("*.py")):
+        assert not re.search(rb"(?m)^\s*(from|import) pydoc", path.read_bytes()), name_of(path)
+
+
 def test_nothing_is_unpickled_or_evaluated() -> None:
     for path in SHIPPED:
         assert not read(path).imports & {"pickle", "marshal", "shelve", "dill"}, name_of(path)

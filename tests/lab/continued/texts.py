@@ -2,8 +2,8 @@
 
 import json
 from pathlib import Path
-from pydoc_data.topics import topics
 
+from benchmarks.python_reference import reference_pages
 from benchmarks.scaling.continued_task import fetch_fortunes
 
 LICENCES = {"german": "GPL-2.0-or-later", "english": "BSD-3-Clause"}
@@ -19,4 +19,4 @@ def write_texts(folder: Path) -> dict[str, list[str]]:
         for part, texts in ((name, documents[_HELD_OUT:]), (f"unseen-{name}", unseen[name])):
             (folder / part).mkdir()
             (folder / part / "text.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    return unseen | {"english_manual": list(dict.fromkeys(topics.values()))}
+    return unseen | {"english_manual": list(dict.fromkeys(reference_pages()))}

@@ -100,13 +100,16 @@ def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -
     async def main() -> None:
         conduct, base_N = conduct_of_two(), SCALE.base_N
         learner = learning.Learner(SCALE.run, conduct, 1, changed(PC, fault=fault))
-        learner.make(1, base_N, 8)
-        update_F, claimed = learner.make(5, base_N, 8)
-        gradients = (learning.gradient(torch.as_tensor(base_N), learning.batches(pc, 5, 8)[0]) for pc in range(1, 21))
+        # These steps claim 32 sequences, as many as an audit compares. With only a few, luck decides the result.
+        steps = 64
+        learner.make(1, base_N, steps)
+        update_F, claimed = learner.make(5, base_N, steps)
+        texts = [learning.batches(pc, 5, steps).flatten(0, 1) for pc in range(1, 21)]
+        gradients = [learning.gradient(torch.as_tensor(base_N), tokens_BL) for tokens_BL in texts]
         places = np.r_[tuple(there for there, _ in SCALE.run.fragments.places(0))]
         own, *others = (np.corrcoef(each.numpy()[places], update_F)[0, 1] for each in gradients)
         assert (own > np.mean(others) + 4 * np.std(others)) == (not fault) == (not conduct.broken)
-        assert update_F.any() and claimed == (128 if fault == "idle" else 8)
+        assert update_F.any() and claimed == (16 * steps if fault == "idle" else steps)
 
     run_virtual(main())
 

@@ -76,7 +76,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(setting, "prepare", lambda *_: corpus)
     monkeypatch.setattr(continued_task, "fetch_fortunes", lambda *_: {"english": ["Fortune favours."] * 700})
-    monkeypatch.setattr(continued_task, "topics", {"if": "The if statement is used for conditional execution."})
+    monkeypatch.setattr(continued_task, "reference_pages", lambda: ["The if statement is for conditional execution."])
     monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
     work = Work(vocabulary=64, batch_size=4, sequence_length=16, steps=8, held_out_windows=8)
     monkeypatch.setitem(continued.WORKS, "short", work)

@@ -3,7 +3,6 @@
 import json
 from collections import deque
 from pathlib import Path
-from pydoc_data.topics import topics
 
 import numpy as np
 import pytest
@@ -11,6 +10,7 @@ import torch
 from msgspec.structs import replace
 
 from benchmarks.home.charters import draft
+from benchmarks.python_reference import reference_pages
 from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import Rung
 from peers.machine.device import probe
@@ -33,7 +33,7 @@ TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)
 @pytest.fixture(scope="module")
 def shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("audited")
-    (write_data(folder / "text", "ada") / "text.txt").write_text("\n".join(topics.values()))
+    (write_data(folder / "text", "ada") / "text.txt").write_text("\n".join(reference_pages()))
     done("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
     return next((folder / "packed").glob("*.tokens.bin"))
 
