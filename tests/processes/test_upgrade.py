@@ -34,7 +34,7 @@ from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done
 
 ROOT = Path(growing.__file__).parents[1]
 KERNELS = Path("swarm/vector/_kernels.c")
-RELEASE_0_8, RELEASE_0_9 = "7b796c8", "4de837a"
+RELEASE_0_8, RELEASE_0_9, RELEASE_0_10 = "7b796c8", "4de837a", "ba25376"
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
 """The script has no `.py`, so that refactoring tools leave its imports of the first release's modules alone."""
 NAMES = ("ada", "bo", "cy")
@@ -159,12 +159,13 @@ def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_
 
 
 @pytest.mark.parametrize("finishes", [False, pytest.param(True, marks=LAB)])
+@pytest.mark.parametrize(("release", "commit"), [("0.10", RELEASE_0_10), ("0.9", RELEASE_0_9)])
 def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
-    finishes: bool, older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, commit: str, finishes: bool, older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stand_in = "tests/processes/stand_in.py"
-    release_0_9, old_stand_in = install(RELEASE_0_9, older, stand_in), shlex.join(["python", str(older / stand_in)])
-    run, peers = StoredRun.unpack(f"{RELEASE_0_9}-found", tmp_path), dict[str, Peer]()
+    old_command, old_stand_in = install(commit, older, stand_in), shlex.join(["python", str(older / stand_in)])
+    run, peers = StoredRun.unpack(f"{commit}-found", tmp_path), dict[str, Peer]()
     monkeypatch.chdir(run.folder)
     address = f"/ip4/127.0.0.1/tcp/{free_port()}"
 
@@ -180,7 +181,7 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
 
     with run.alone(), ExitStack() as stack:
         for name in run.commands:
-            start(name, release_0_9)
+            start(name, old_command)
         trainers = [peers[name].id for name in ("ada", "bo")]
         wait_for_updates(peers.values(), trainers)
         for name in ("ada", SERVER, "bo"):  # so the server leads a mixed round with either release
@@ -195,7 +196,9 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
                 assert {(each.round, each.is_final) for each in ends} == {(last, True)}
                 return
             if name == SERVER:
-                observe([entrance_of(peers[SERVER])["invite"]], COMMAND, f"1 on 0.9, 2 on {growing.THIS}", telling=2)
+                observe(
+                    [entrance_of(peers[SERVER])["invite"]], COMMAND, f"1 on {release}, 2 on {growing.THIS}", telling=2
+                )
         check_one_chain(list(peers.values()))
     for peer in peers.values():
         assert not stored_events(peer, events.FrameRefused)

@@ -73,6 +73,11 @@ class Stored:
         lines = (self.folder / state / "events.jsonl").read_text().splitlines()
         return [event for event in (json.loads(line)["event"] for line in lines) if event["event"] == kind]
 
+    def attended(self, state: str) -> set[int]:
+        """Return the committed rounds whose roster included the peer of this state folder."""
+        peer = self.peers[state].peer_id
+        return {event["round"] for event in self.told(state, "RoundCommitted") if peer in event["peers"]}
+
     def committed(self, state: str) -> dict[int, str]:
         """State digests by round, as a peer of the release has told them.
 

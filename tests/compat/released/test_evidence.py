@@ -16,7 +16,7 @@ from tests.compat.released.stored import Stored
 
 STAYS = {
     *("addresses", "download", "events.jsonl", "fingerprints.json", "ledger.tree", "lock", "residual"),
-    *("given.json", "rests", "trainer", "trainer.root"),
+    *("given.json", "rests", "trainer", "trainer.root", "names"),
 }
 """Files of a state folder that are in no bundle: they are of use on that machine only, or are made again."""
 

@@ -56,7 +56,9 @@ def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_pat
     for state in run.peers:
         made = done("export", run.folder / state, "--out", tmp_path / state, "--format", run.export_format)
         assert_same(made, run.expected["export"][state], "round", "state_digest")
-        assert made["round"] > 0 and made["state_digest"] == run.committed(state)[made["round"]]
+        # Rounds in which leaving peers only hand over their votes do not change the model.
+        digests = run.committed(state)
+        assert made["round"] >= max(digests) > 0 and made["state_digest"] == digests[max(digests)]
     (weights,) = (run.folder / "export").glob("*.safetensors")
     np.testing.assert_equal(load_file(tmp_path / "ada" / weights.name), load_file(weights))
 

@@ -17,7 +17,7 @@ from peers.data.fingerprint import CACHE_NAME, data_used
 from peers.tools.lineage.weights import is_base
 from swarm import events
 from swarm.chain.position import kept_chain
-from swarm.chain.records import Record, Value
+from swarm.chain.records import Record, Value, packed
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.net import invite, wire
@@ -38,6 +38,7 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
+from swarm.storage.name_book import NAMES_FILE, kept_names, read_name
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.policies import kept_policies, policies_of
@@ -51,7 +52,7 @@ from tests.compat.released.stored import PEERS, WITNESS, Stored
 READ_HERE = {
     *("acceptor", "addresses", "charter.toml", "events.jsonl", "fingerprints.json", "governance", "heads.jsonl"),
     *("ledger.jsonl", "ledger.tree", "policies", "receipts", "records", "residual", "results", "shared-base"),
-    *("snapshots", "trained.jsonl", "witness", "invite"),
+    *("snapshots", "trained.jsonl", "witness", "invite", "names"),
 }
 OF_PROCESSES = {"download", "given.json", "lock", "rests", "trainer", "trainer.root"}
 """Files that only a running peer uses."""
@@ -80,6 +81,14 @@ def test_a_kept_invite_leads_to_the_run(stored: Stored) -> None:
     assert all(invite.decode(path.read_text()).run_id == stored.run.id for path in stored.folder.glob("*/invite"))
 
 
+def test_kept_names_are_signed_by_the_peers(stored: Stored, peer: Path) -> None:
+    """Releases before 0.10 keep none."""
+    statements = kept_names(peer)
+    assert bool(statements) == (peer / NAMES_FILE).exists()
+    assert {sealed.author for sealed in statements} <= {key.peer_id for key in stored.peers.values()}
+    assert all(read_name(sealed, stored.run.id).country in ("DE", "FR", "JP") for sealed in statements)
+
+
 def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: Stored, state: Path) -> None:
     store = DiskStore(state)
     chain = list(kept_chain(stored.run, store.load_record))
@@ -106,7 +115,8 @@ def test_what_is_written_today_is_what_the_release_reads(state: Path) -> None:
         assert joins and votes
         signed = [value.roster.payload, *(sealed.payload for sealed in (*roster.joins, *record.votes))]
         assert [wire.encode(frame) for frame in (roster, *joins, *votes)] == signed
-        assert (wire.encode(value), wire.encode(record)) == (record.value, data)
+        assert record.value in (wire.encode(value), packed(value)), "0.10 introduced the packed form"
+        assert wire.encode(record) == data
 
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
@@ -134,7 +144,9 @@ def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
     last, newest = max(decided), acceptor.state.round
     votes = {number: vote for number in decided if (vote := acceptor.accepted_in(number)) is not None}
     assert votes and all(blake3.blake3(vote.value).digest() == decided[number] for number, vote in votes.items())
-    assert newest in (last, last + 1)
+    # A peer that hands over its vote before it leaves still learns the record of the round after that.
+    last_attended = last if state.name == WITNESS else max(stored.attended(state.name))
+    assert last_attended <= newest <= last + 1
     assert newest > last or state.name != "state3", "its peer was killed in the middle of a round"
     promised = acceptor.promised_in(newest)
     assert promised is not None and promised.attempt > 0
@@ -215,7 +227,7 @@ def test_the_folder_belongs_to_its_run(stored: Stored, peer: Path) -> None:
 def test_what_was_trained_on_is_on_record(stored: Stored, peer: Path) -> None:
     trail = read_trail(peer)
     assert not trail.faults
-    assert stored.committed(peer.name).keys() <= {decision.round for _, decision in trail.updates}
+    assert stored.attended(peer.name) <= {decision.round for _, decision in trail.updates}
     (session,) = trail.sessions
     assert policies_of([session]) == kept_policies(peer).keys()
     (artefact,) = session.data
