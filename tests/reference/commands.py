@@ -30,7 +30,7 @@ def _name(parameter: Any) -> str:
     names = ", ".join((*parameter.opts, *parameter.secondary_opts))
     if parameter.is_flag:
         return names
-    kind = parameter.bare_type().removeprefix("list[").removesuffix("]")
+    kind = parameter.bare_type().removeprefix("list[").removesuffix("]").removeprefix("pathlib.")
     return f"{names} {parameter.metavar or _PLACEHOLDERS.get(kind, 'VALUE')}"
 
 

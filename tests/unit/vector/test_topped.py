@@ -23,7 +23,8 @@ SCALES = {"int2": (1, 4), "int3": (1, 3, 6, 10)}
 GUESSES = {"int2": (1.2,), "int3": (0.6, 1.3, 2.3)}
 each_codec = pytest.mark.parametrize("codec", CODECS, ids=lambda codec: codec.name)
 SIZES = st.sampled_from((64, 128, 256))
-VALUES = st.floats(-(2.0**98), 2.0**98, width=32) | st.floats(-2, 2, width=32) | st.sampled_from([0.0, -0.0, 1e-40])
+SUBNORMAL = 2.0**-133
+VALUES = st.floats(-(2.0**98), 2.0**98, width=32) | st.floats(-2, 2, width=32) | st.sampled_from([0.0, -0.0, SUBNORMAL])
 
 
 def as_bfloat16(value: float) -> float:

@@ -84,7 +84,7 @@ def test_scorers_call_a_streamed_model_like_any_other() -> None:
     ("config", "why"),
     [
         ({}, "its layers take learned values"),
-        ({"hidden_size_per_layer_input": 0}, "a layer fails by itself"),
+        ({"hidden_size_per_layer_input": 0}, "a layer does not simply take the output of the one before it"),
     ],
 )
 def test_layers_that_are_no_chain_are_refused(config: dict[str, Any], why: str) -> None:
