@@ -1,4 +1,4 @@
-# CI runs `check`, `docs`, `test` and `processes`. Every target sets up what it needs, from a bare clone.
+# CI runs `check`, `docs`, `test`, `processes` and `newest`. Every target sets up what it needs, from a bare clone.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -24,7 +24,7 @@ listed = awk -F ':.* \#$(1) ' '/^[a-z_]+:/ && NF == 2 { printf "  %-11s %s\n", $
 NAME :=
 SUITES := $(shell $(call listed,:) | awk '{ print $$1 }')
 
-.PHONY: help setup check test processes reference docs demo bench gpu released clean lab $(SUITES)
+.PHONY: help setup check test processes newest reference docs demo bench gpu released clean lab $(SUITES)
 
 setup: $(READY) ## installs Tapestry and its tools into .venv
 	@$(BIN)/python -m compileall -q swarm peers bootstrap benchmarks
@@ -54,6 +54,16 @@ test: setup ## unit, simulated and compatibility tests, and one swarm of real pr
 
 processes: setup ## the other tests of real processes, and the long cases that `test` leaves out
 	$(PYTEST) -m "long and not lab"
+
+# The newest torch that users can get hides the one in .venv, whose other packages are found behind it.
+.cache/cuda/.ready: tests/lab/cuda/requirements.txt | $(READY)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	$(BIN)/uv pip install --quiet --no-cache --python $(@D) --requirement $<
+	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/*/site-packages)')" > $$(echo $(@D)/lib/*/site-packages)/tapestry.pth
+	@touch $@
+
+newest: setup .cache/cuda/.ready ## the training tests again, with the newest torch that users can get (6 GB of disk)
+	.cache/cuda/bin/python -m pytest -n 2 -m "$(MARKED)" tests/unit/diloco tests/unit/peers/training tests/unit/peers/models
 
 reference: setup ## regenerates docs/reference and the README's figures from the code and the result files
 	$(BIN)/python -m tests.reference
@@ -167,13 +177,6 @@ cluster: setup .cache/titan/.ready #: a consortium of three clusters in network 
 	for part in quality requeue fragments; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
 	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
 
-# Torch's CUDA build hides the one in .venv, whose other packages are found behind it.
-.cache/cuda/.ready: tests/lab/cuda/requirements.txt
-	$(BIN)/python -m venv $(@D)
-	$(@D)/bin/pip install --quiet --no-compile --requirement $<
-	echo "$(CURDIR)"/$(VENV)/lib/*/site-packages > $$(echo $(@D)/lib/*/site-packages)/tapestry.pth
-	@touch $@
-
 cuda: setup .cache/cuda/.ready #: all rungs and adapters on fake CUDA tensors, their kernels, and predicted speeds (no GPU; 6 GB of disk)
 	.cache/cuda/bin/python -m tests.lab.cuda --out benchmarks/results/rungs/cuda.json
 
@@ -198,6 +201,9 @@ nat: setup #: peers behind NATs and firewalls, port forwarding and IPv6, in netw
 
 python: setup #: `make setup` in a fresh clone on Python 3.14, then real peers, an export and tests there (10 GB of disk)
 	$(BIN)/python -m tests.lab.python --version 3.14 --out benchmarks/results/systems/python-3.14.json
+
+install: setup #: the README's install line with the newest allowed libraries, then its consortium example and the training tests (twenty minutes)
+	$(BIN)/python -m tests.lab.install --out benchmarks/results/systems/install.json
 
 service: setup #: a new user's two lines from the page to a service, with kills, a reboot and an upgrade, in a container
 	$(BIN)/python -m tests.lab.service --out benchmarks/results/systems/service.json

@@ -15,7 +15,7 @@ RUN_BY = {
 }
 """Each of these tests fails unless it has run all of its page's `runnable` lines."""
 COVERED_ELSEWHERE = {
-    "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+URL": "tests/lab/service",
+    "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+URL": "tests/lab/install.py",
     "tapestry service install INVITE": "tests/lab/service",
     "tapestry service remove": "tests/lab/service",
     "torchrun ... -m cluster.titan shared/ --module llama3 --config llama3_70b --training.steps 1000000000": (

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,12 @@ PINS = {
     canonicalize_name(name): Version(version)
     for name, version in re.findall(r"^([\w.-]+)==([\w.]+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
 }
+NEWEST_TORCH = Version((ROOT / "tests/lab/cuda/requirements.txt").read_text().partition("torch==")[2])
+"""The release that `make newest` tests."""
+USED_INTERNALS = (
+    *("torch", "transformers", "peft", "trl", "bitsandbytes", "huggingface-hub"),
+    *("datasets", "opacus", "lm-eval", "hivemind", "typer"),
+)
 AS_WINDOWS = """
 import ctypes, runpy, sys
 sys.platform, ctypes.CDLL = "win32", None
@@ -38,6 +45,22 @@ def test_every_lower_bound_is_the_version_that_the_tests_run_with() -> None:
     for needed in map(Requirement, (*SETTINGS["build-system"]["requires"], *project["dependencies"], *extras)):
         lowest = [Version(each.version) for each in needed.specifier if each.operator in (">=", "==")]
         assert lowest == [PINS[canonicalize_name(needed.name)]], f"{needed}: write the version of constraints.txt"
+
+
+def test_libraries_whose_internals_we_use_are_bounded_to_the_tested_releases() -> None:
+    """Installers ignore constraints.txt, so nothing else keeps an untested minor release from users."""
+    project = SETTINGS["project"]
+    lines = [*project["dependencies"], *chain.from_iterable(project["optional-dependencies"].values())]
+    allowed = {canonicalize_name(needed.name): needed.specifier for needed in map(Requirement, lines)}
+    for name in USED_INTERNALS:
+        tested = {PINS[name].minor}
+        if name == "torch":
+            tested.add(NEWEST_TORCH.minor)
+        major = PINS[name].major
+        # A high patch number finds a minor release also where the lower bound lies within it.
+        releases = [PINS[name], *(Version(f"{major}.{minor}.999") for minor in range(100))]
+        assert {release.minor for release in allowed[name].filter(releases)} == tested, name
+        assert Version(f"{major + 1}.0") not in allowed[name], name
 
 
 def test_all_places_name_one_version_of_torch() -> None:
