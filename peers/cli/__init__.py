@@ -5,15 +5,20 @@ import gc
 import os
 import sys
 
-from swarm.hub_code import forbid_hub_kernels
+from peers.cli.name_clashes import name_clash
 
 
 def main() -> None:
     """Entry point of the installed command."""
     open_standard_streams()
-    forbid_hub_kernels()
     atexit.register(_before_last_collections)
-    from peers.cli.app import app  # here, so that `import peers.cli` stays fast
+    if clash := name_clash("swarm"):  # every command imports it
+        sys.exit(f"tapestry: {clash}")
+    # These are imported here, after the check and so that `import peers.cli` stays fast.
+    from swarm.hub_code import forbid_hub_kernels
+
+    forbid_hub_kernels()
+    from peers.cli.app import app
 
     app()
 

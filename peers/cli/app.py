@@ -13,15 +13,16 @@ from typing import Annotated, Any, cast
 
 import typer
 
-from benchmarks import cli as bench
 from peers.cli import data, found, invite, keys, passport, pause, peer, run, service
 from peers.cli.bootstrap import commands as bootstrap
 from peers.cli.charter import commands as charter
 from peers.cli.corpus import commands as corpus
+from peers.cli.name_clashes import REINSTALL, name_clash, pin_benchmarks, pin_benchmarks_for_workers
 from peers.cli.output import TapestryGroup
 from peers.demo.cli import demo
 from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, watch
 from peers.tools.cli.export import final_model
+from swarm.errors import TapestryError, first_line
 
 _HELP = """Usage: tapestry COMMAND [OPTIONS]
 
@@ -61,8 +62,30 @@ def _exporting(command: Callable[..., None]) -> Callable[..., None]:
     return bound
 
 
+def _bench() -> typer.Typer:
+    """Return the `bench` commands, or a stand-in that explains why they cannot be loaded.
+
+    Many projects have a package named `benchmarks`, and it must not break the other commands.
+    """
+    pin_benchmarks()
+    try:
+        from benchmarks.cli import app as bench
+    except ImportError as error:  # an installed package of the same name has replaced or removed some of the files
+        cause = f"Tapestry's package `benchmarks` is damaged ({first_line(error)}): {REINSTALL}"
+    else:
+        return bench
+
+    def refuse(words: Annotated[list[str] | None, typer.Argument(hidden=True)] = None) -> None:
+        """Measure this machine and the engine."""
+        raise TapestryError(cause)
+
+    stand_in = typer.Typer(context_settings={"ignore_unknown_options": True, "help_option_names": []})
+    stand_in.callback(invoke_without_command=True)(refuse)
+    return stand_in
+
+
 _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
-    "To try it": {"demo": demo, "doctor": doctor.doctor, "bench": bench.app},
+    "To try it": {"demo": demo, "doctor": doctor.doctor, "bench": _bench()},
     "For volunteers": {
         "join": _exporting(peer.join),
         "service": service.app,
@@ -111,8 +134,14 @@ def _print_version(is_typed: bool) -> None:
 
 @app.callback()
 def options(
+    context: typer.Context,
     version: Annotated[bool, typer.Option("--version", callback=_print_version, help="Show the version.")] = False,
-) -> None: ...
+) -> None:
+    if context.invoked_subcommand == "bench":
+        pin_benchmarks_for_workers()
+    # No other command imports the server's package.
+    if context.invoked_subcommand == "bootstrap" and (clash := name_clash("bootstrap")):
+        raise TapestryError(clash)
 
 
 for commands in _GROUPS.values():
