@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from benchmarks.harness import save, say, show
 from swarm.errors import UsageError
 
-app = typer.Typer(name="bench", help="Measure this machine and the engine.", no_args_is_help=True)
+app = typer.Typer(name="bench")
 
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout.")]
 InputMb = Annotated[int, typer.Option(min=1, max=4096, help="Float32 input, in 10^6 bytes.")]
@@ -30,6 +30,37 @@ CurveCodec = StrEnum("CurveCodec", "float32 bfloat16 int8 int4 int2")
 CurvePart = StrEnum("CurvePart", "codecs pacing faults million crews")
 
 
+@app.callback(invoke_without_command=True)
+def speed(
+    context: typer.Context,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            "--model", metavar="MODEL", help="A config.json, its folder or a Hugging Face id. Default: SmolLM2-135M."
+        ),
+    ] = None,
+    on: Device = "auto",
+    threads: Annotated[
+        int | None, typer.Option(min=1, max=1024, help="CPU threads. Default: all cores but one, as for a volunteer.")
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Measure how fast this machine trains, or run one of the other benchmarks.
+
+    Without a subcommand, this prints the tokens per second of real training steps and compares them with a typical
+    GPU. With the default model, it takes under a minute and downloads nothing.
+    """
+    if context.invoked_subcommand is not None:
+        if model is not None or on != "auto" or threads is not None or json:
+            raise UsageError(f"write the options of `{context.invoked_subcommand}` after its name")
+        return
+    say("loading PyTorch")
+    from benchmarks.device.speed import lines, run
+
+    document = run(model, on, threads, say)
+    show(document, lines(document), as_json=json)
+
+
 @app.command()
 def allreduce(
     peers: Annotated[int, typer.Option(min=2, max=64, help="Peers, each a process of its own.")] = 4,
@@ -39,6 +70,10 @@ def allreduce(
         typer.Option(help="Wire format; secagg16: secure aggregation. Baselines take their nearest."),
     ] = "int8",
     rounds: Annotated[int, typer.Option(min=1, max=1000, help="Counted rounds, after two of warm-up.")] = 5,
+    repetitions: Annotated[
+        int | None,
+        typer.Option(min=1, max=100, help="Repeat all rounds with new processes. Default: 3 with a baseline, else 1."),
+    ] = None,
     baseline: Annotated[list[Baseline] | None, typer.Option(help="Measure this library too; repeatable.")] = None,
     fragments: Annotated[
         int, typer.Option(min=1, max=64, help="Measure our memory with so many fragments (Streaming DiLoCo).")
@@ -53,13 +88,18 @@ def allreduce(
     ] = None,
     json: Json = False,
 ) -> None:
-    """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory."""
+    """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory.
+
+    The engines take turns round by round. Tapestry's speed-up over each of the others is reported as the median and
+    range of the repetitions.
+    """
     from benchmarks.allreduce.run import OURS, run, table
 
     others = [*map(str, baseline or []), *(f"{OURS}-{one}" for one in variant or [])]
-    document = run(peers, mb, codec, rounds, others, say, fragments, chunk_elements or 0)
+    repetitions = repetitions or (3 if baseline else 1)
+    document = run(peers, mb, codec, rounds, others, say, fragments, chunk_elements or 0, repetitions)
     say(str(document.machine))
-    show(document, [table(document.results)], as_json=json)
+    show(document, [table(document.results), *map(str, document.speedups)], as_json=json)
 
 
 @app.command()
@@ -294,11 +334,17 @@ def device(
     ] = "all",
     json: Json = False,
 ) -> None:
-    """Measure the trainer's step on this machine: rungs, memory, dtypes, tokens per second, optimizer memory."""
+    """Measure the trainer's step on this machine: rungs, memory, dtypes, tokens per second, optimizer memory.
+
+    This takes several minutes. After Ctrl+C, it prints the measurements that have finished.
+    """
+    say("loading PyTorch")
     from benchmarks.device.measure import lines, run
 
     document = run(charter, on, largest, say, () if rung == "all" else (rung,))
     show(document, lines(document), as_json=json)
+    if document.interrupted:
+        raise KeyboardInterrupt
 
 
 @app.command()

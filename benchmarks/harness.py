@@ -13,6 +13,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -33,6 +34,8 @@ _NOT_CODE = (":!benchmarks/results", ":!docs", ":!*.md")
 Say = Callable[[str], None]
 Sample = Mapping[str, float]
 """The figures of one repetition, by their names in the result."""
+Play = Callable[[int], Sample | None]
+"""Plays the round with this number, counted from 1. Returns None if the round was incomplete."""
 Spread = dict[str, tuple[float, float]]
 """The least and the greatest value of figures over the repetitions."""
 AnyDocument = msgspec.Struct | Mapping[str, object]
@@ -62,7 +65,9 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
 def fingerprint() -> Machine:
     commit()  # read before the measurement, during which the checkout may move on
-    model = re.search(r"(?m)^(?:model name|Model|cpu model)\s*:(.*)", Path("/proc/cpuinfo").read_text())
+    cpuinfo = Path("/proc/cpuinfo")
+    description = cpuinfo.read_text() if cpuinfo.exists() else ""  # macOS has no such file
+    model = re.search(r"(?m)^(?:model name|Model|cpu model)\s*:(.*)", description)
     return Machine(
         cpu=model[1].strip() if model else platform.machine(),  # Arm kernels give no model name
         cores=os.cpu_count() or 1,
@@ -100,31 +105,45 @@ def commit() -> str:
     return commit_of(Path(__file__).parents[1])
 
 
-def repeat(
-    name: str, play: Callable[[int], Sample | None], progress: str, *, rounds: int, warm_up: int, say: Say
-) -> tuple[list[Sample], int]:
-    """Plays rounds from 1 on until `rounds` after the warm-up are complete. Also counts the incomplete ones.
+@dataclass
+class Rounds:
+    """The rounds of one engine after its warm-up."""
+
+    samples: list[Sample] = field(default_factory=list[Sample])
+    incomplete: int = 0
+    """Further rounds that gave no sample."""
+
+
+def take_turns(plays: Mapping[str, Play], progress: str, *, rounds: int, warm_up: int, say: Say) -> dict[str, Rounds]:
+    """Play one round of each engine in turn, until each has so many complete `rounds` after the warm-up.
+
+    A machine's speed drifts, and taking turns lets that affect all engines alike.
 
     Args:
-        play: returns None for an incomplete round.
-        progress: a format string for a sample.
+        progress: A format string for a sample.
 
     Raises:
-        BenchError: more rounds were incomplete than asked for.
+        BenchError: An engine had more incomplete rounds than `rounds`.
     """
-    samples: list[Sample] = []
-    for index in range(1, warm_up + 2 * rounds + 1):
-        taken, title = play(index), "warm-up" if index <= warm_up else f"round {len(samples) + 1}/{rounds}"
-        words = "incomplete, not every peer was averaged" if taken is None else progress.format_map(taken)
-        say(f"{name}: {title}: {words}")
-        if taken is not None and index > warm_up:
-            samples.append(taken)
-        incomplete = index - warm_up - len(samples)
-        if len(samples) == rounds:
-            return samples, incomplete
-        if incomplete > rounds:
-            break
-    raise BenchError(f"{name}: only {len(samples)} of {len(samples) + rounds + 1} rounds were complete")
+    played = {name: Rounds() for name in plays}
+    index = 0
+    while unfinished := [name for name in plays if len(played[name].samples) < rounds]:
+        index += 1
+        for name in unfinished:
+            so_far = played[name]
+            sample = plays[name](index)
+            title = "warm-up" if index <= warm_up else f"round {len(so_far.samples) + 1}/{rounds}"
+            outcome = "incomplete, not every peer was averaged" if sample is None else progress.format_map(sample)
+            say(f"{name}: {title}: {outcome}")
+            if index <= warm_up:
+                continue
+            if sample is None:
+                so_far.incomplete += 1
+            else:
+                so_far.samples.append(sample)
+            if so_far.incomplete > rounds:
+                raise BenchError(f"{name}: only {len(so_far.samples)} of {index - warm_up} rounds were complete")
+    return played
 
 
 def median_of(samples: Sequence[Sample], name: str) -> float:
@@ -140,9 +159,9 @@ def spread(samples: Sequence[Sample], *names: str) -> Spread:
 def summary(kind: type[_Result], samples: Sequence[Sample], **given: Any) -> _Result:
     """A result with the `given` fields. Each other field is the median of the samples' figure of that name."""
     others = (
-        field
-        for field in msgspec.structs.fields(kind)
-        if field.name not in given and (field.required or field.name in samples[0])
+        one
+        for one in msgspec.structs.fields(kind)
+        if one.name not in given and (one.required or one.name in samples[0])
     )
     medians = {one.name: (round if one.type is int else float)(median_of(samples, one.name)) for one in others}
     return kind(**medians, **given)

@@ -1,4 +1,4 @@
-"""Measures one engine from outside: N worker processes that all begin a round at once.
+"""Measures engines from outside. Each has N worker processes that all begin a round at once.
 
 Measured for each round, in the same way for every engine:
 
@@ -42,12 +42,13 @@ second term is the protocol's fixed cost, which is nothing beside the two billio
 Linux only (/proc, netlink).
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from statistics import mean, median
 
-from benchmarks.harness import Sample, Say, repeat
+from benchmarks.harness import Play, Rounds, Sample, Say, take_turns
 from benchmarks.workers import process_group
 from benchmarks.workers.control import PROGRESS, Workers, started
 from benchmarks.workers.interface import Plan, RoundFigures
@@ -59,14 +60,27 @@ _MEMORY_ROUNDS = 8
 """For each fragment. In one of them the state is written to the disk."""
 
 
+def measure_in_turns(plans: Mapping[str, Plan], rounds: int, say: Say) -> dict[str, Rounds]:
+    """Start the engines of all named plans, and let them play so many rounds in turn. Raises BenchError."""
+    with ExitStack() as stack:
+        engines: list[Workers] = []
+        plays: dict[str, Play] = {}
+        for name, plan in plans.items():
+            say(f"{name}: starting {len(plan.sites)} peers")
+            workers = stack.enter_context(started(plan))
+            engines.append(workers)
+            resting_bytes = [process_group.memory_bytes(pids) for pids in workers.pids()]
+            plays[name] = partial(_round, workers, resting_bytes)
+        played = take_turns(plays, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, say=say)
+        for workers in engines:
+            workers.ask("close")
+    return played
+
+
 def measure(plan: Plan, rounds: int, say: Say) -> tuple[list[Sample], int]:
-    """Returns the samples of so many rounds, and the number of incomplete ones. Raises BenchError."""
-    say(f"{plan.worker}: {len(plan.sites)} peers, preparing")
-    with started(plan) as workers:
-        play = partial(_round, workers, [process_group.memory_bytes(pids) for pids in workers.pids()])
-        measured = repeat(plan.worker, play, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, say=say)
-        workers.ask("close")
-    return measured
+    """Return the samples of so many rounds of one engine, and the number of incomplete ones. Raises BenchError."""
+    played = measure_in_turns({plan.worker: plan}, rounds, say)[plan.worker]
+    return played.samples, played.incomplete
 
 
 def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample | None:

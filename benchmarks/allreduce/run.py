@@ -1,26 +1,31 @@
-"""`tapestry bench allreduce`: our engine and its competitors, one after the other, on the same vectors.
+"""`tapestry bench allreduce`: our engine and its competitors, taking turns on the same vectors.
 
-Engines never run at the same time. They are imported by name in the worker processes only, so that a bench
-without a baseline does not load it.
+A repetition starts new processes for all engines, which then play their rounds in turn while the others are idle. Each
+repetition gives one ratio between the engines, and the result has the median and range of these ratios.
+
+Engines are imported by name in the worker processes only, so that a bench without a baseline does not load it.
 """
 
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from statistics import median
 
 import msgspec
 from rich.table import Table
 
 from benchmarks import report
-from benchmarks.allreduce.rounds import bytes_per_parameter, measure, ns_per_parameter
+from benchmarks.allreduce.rounds import bytes_per_parameter, measure_in_turns, ns_per_parameter
 from benchmarks.harness import (
     ELEMENTS_PER_MB,
     Machine,
+    Rounds,
     Sample,
     Say,
     Spread,
     available_memory_bytes,
     fingerprint,
+    median_of,
     spread,
     summary,
 )
@@ -33,10 +38,6 @@ OURS = "tapestry"
 SECURE = "secagg16"
 """Not a codec of results but a way to send updates: masked, 16 bits per element; results come back in int8."""
 CODECS = ("int8", "int4", "int2", "bfloat16", "float32", SECURE)
-_FIXED_BYTES_PER_PEER = 600_000_000
-"""Three processes with torch and a libp2p daemon, measured on the hivemind baseline, which needs the most."""
-_VECTORS_PER_PEER = 4
-"""The input, and the vectors that an engine may hold besides it at its peak."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,10 @@ class Engine:
     """The codec that the engine runs, by the codec that the user asks for."""
     memory_worker: str = ""
     """The worker whose memory is measured, if it is another one."""
+    fixed_bytes: int = 600_000_000
+    """A peer's memory without vectors. The default suffices for hivemind's three processes and its libp2p daemon."""
+    vectors: int = 4
+    """The input, and the vectors that a peer may hold besides it at its peak."""
 
 
 _OUR_WORKERS, _OUR_CODECS = "benchmarks.engines.tapestry_worker", {codec: codec for codec in CODECS}
@@ -56,12 +61,17 @@ ENGINES = {
     "hivemind": Engine(
         "benchmarks.engines.hivemind_baseline:HivemindWorker", dict.fromkeys(CODECS, "int8") | {"float32": "float32"}
     ),
-    "gloo": Engine("benchmarks.engines.gloo_baseline:GlooWorker", dict.fromkeys(CODECS, "float32")),
+    "gloo": Engine(
+        "benchmarks.engines.gloo_baseline:GlooWorker",
+        dict.fromkeys(CODECS, "float32"),
+        fixed_bytes=300_000_000,
+        vectors=1,
+    ),
 }
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """Medians over the counted rounds; `rounds.py` defines every figure."""
+    """Medians over the counted rounds of all repetitions; `rounds.py` defines every figure."""
 
     engine: str
     codec: str
@@ -71,6 +81,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     chunk_elements: int = 0
     """Of our engines in the timed rounds."""
     rounds: int
+    """Counted rounds in each repetition."""
+    repetitions_whole_s: tuple[float, ...] = ()
+    """`whole_s` of each repetition. Empty in results of releases up to 0.10, which made one."""
     form_s: float
     data_s: float
     round_s: float
@@ -107,9 +120,29 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         return self.cpu_s_per_peer + self.commit_cpu_s_per_peer
 
 
+class Speedup(msgspec.Struct, frozen=True, kw_only=True):
+    """Another engine's time for a whole round divided by ours."""
+
+    engine: str
+    median: float
+    min: float
+    max: float
+    ratios: tuple[float, ...]
+    """One for each repetition."""
+
+    def __str__(self) -> str:
+        if len(self.ratios) == 1:
+            basis = "one repetition"
+        else:
+            basis = f"median of {len(self.ratios)} repetitions, from {self.min:.2f} to {self.max:.2f}"
+        return f"A whole round is {self.median:.2f} times as fast as {self.engine}'s ({basis})."
+
+
 class Document(msgspec.Struct, frozen=True, kw_only=True):
     machine: Machine
     results: tuple[Result, ...]
+    speedups: tuple[Speedup, ...] = ()
+    """Of the first result over each of the others."""
 
 
 def run(
@@ -121,8 +154,9 @@ def run(
     say: Say,
     fragments: int = 1,
     chunks: int = 0,
+    repetitions: int = 1,
 ) -> Document:
-    """Times all engines, then measures their memory. Our memory is measured in a run with so many `fragments`.
+    """Time all engines, then measure their memory. Our memory is measured in a run with so many `fragments`.
 
     `chunks` are the elements of our chunks in the timed rounds; by default as `found` plans for clusters.
 
@@ -134,32 +168,46 @@ def run(
         raise UsageError(
             f"secure aggregation takes {SECURE_MEMBERS} peers: of two, each can compute the other's update"
         )
-    check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes())
-    machine, results = fingerprint(), list[Result]()
+    engines = {name: ENGINES[name] for name in (OURS, *baselines)}
+    check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes(), engines=tuple(engines))
+    machine = fingerprint()
+
+    sites = (Site(),) * peers
+    elements = mb * ELEMENTS_PER_MB
     threads = max(1, (os.cpu_count() or 1) // peers)  # the cores are shared out evenly, the same for every engine
-    chunks, timings = chunks or chunk_elements(mb * ELEMENTS_PER_MB, peers), list[tuple[str, Plan, list[Sample], int]]()
-    for name in (OURS, *dict.fromkeys(baselines)):  # back to back, since a shared machine's speed drifts
-        engine, sites, elements = ENGINES[name], (Site(),) * peers, mb * ELEMENTS_PER_MB
-        plan = Plan(worker=engine.worker, sites=sites, codec=engine.codecs[codec], elements=elements, threads=threads)
-        timings.append((name, plan, *measure(replace(plan, chunk_elements=chunks), rounds, say)))
-    for name, plan, samples, incomplete in timings:
-        engine, timed = ENGINES[name], replace(plan, chunk_elements=chunks)
-        # Seconds and bytes are always those of whole vectors.
-        peak = bytes_per_parameter(replace(plan, worker=engine.memory_worker or plan.worker, fragments=fragments), say)
-        results.append(result(name, timed, samples, incomplete, peak))
+    plans = {
+        name: Plan(worker=engine.worker, sites=sites, codec=engine.codecs[codec], elements=elements, threads=threads)
+        for name, engine in engines.items()
+    }
+    chunks = chunks or chunk_elements(elements, peers)
+    timed_plans = {name: replace(plan, chunk_elements=chunks) for name, plan in plans.items()}
+    timings: list[dict[str, Rounds]] = []
+    for number in range(1, repetitions + 1):
+        say(f"repetition {number} of {repetitions}")
+        timings.append(measure_in_turns(timed_plans, rounds, say))
+
+    results: list[Result] = []
+    for name, plan in plans.items():
+        stored_plan = replace(plan, worker=engines[name].memory_worker or plan.worker)
+        # Only memory is measured with fragments. Seconds and bytes are always those of whole vectors.
+        peak = bytes_per_parameter(replace(stored_plan, fragments=fragments), say)
+        measured = result(name, timed_plans[name], [timing[name] for timing in timings], peak)
         if name == OURS:
-            node_ns, loop_ns = ns_per_parameter(replace(plan, worker=engine.memory_worker), rounds, say)
-            results[0] = msgspec.structs.replace(
-                results[0], node_ns_per_parameter=node_ns, loop_ns_per_parameter=loop_ns
-            )
-    return Document(machine=machine, results=tuple(results))
+            node_ns, loop_ns = ns_per_parameter(stored_plan, rounds, say)
+            measured = msgspec.structs.replace(measured, node_ns_per_parameter=node_ns, loop_ns_per_parameter=loop_ns)
+        results.append(measured)
+    ours, *others = results
+    return Document(machine=machine, results=tuple(results), speedups=tuple(speedup(ours, other) for other in others))
 
 
-def result(
-    engine: str, plan: Plan, samples: Sequence[Sample], incomplete: int, peak_bytes_per_parameter: float
-) -> Result:
-    """Reduces the rounds of one engine to medians and spread."""
-    samples = [{**one, "wire_bps_per_peer": one["wire_bytes_per_peer"] * 8 / one["data_s"]} for one in samples]
+def result(engine: str, plan: Plan, repetitions: Sequence[Rounds], peak_bytes_per_parameter: float) -> Result:
+    """Reduce the rounds of one engine to medians and spread."""
+    samples: list[Sample] = [
+        {**sample, "wire_bps_per_peer": sample["wire_bytes_per_peer"] * 8 / sample["data_s"]}
+        for repetition in repetitions
+        for sample in repetition.samples
+    ]
+    whole_s = [median_of(each.samples, "round_s") + median_of(each.samples, "commit_s") for each in repetitions]
     return summary(
         Result,
         samples,
@@ -168,31 +216,43 @@ def result(
         peers=len(plan.sites),
         mb=plan.elements // ELEMENTS_PER_MB,
         chunk_elements=plan.chunk_elements if engine.startswith(OURS) else 0,
-        rounds=len(samples),
+        rounds=len(repetitions[0].samples),
+        repetitions_whole_s=tuple(whole_s),
         peak_bytes_per_parameter=peak_bytes_per_parameter,
         threads_per_peer=plan.threads,
-        incomplete_rounds=incomplete,
+        incomplete_rounds=sum(each.incomplete for each in repetitions),
         spread=spread(samples),
     )
 
 
-def check_memory(*, peers: int, mb: int, available_bytes: int) -> None:
-    """Refuses a bench that would drive the machine out of memory.
+def speedup(ours: Result, other: Result) -> Speedup:
+    """Compare two engines within each repetition, where both met the same conditions."""
+    our_times_s = ours.repetitions_whole_s or (ours.whole_s,)
+    other_times_s = other.repetitions_whole_s or (other.whole_s,)
+    ratios = tuple(other_s / our_s for our_s, other_s in zip(our_times_s, other_times_s, strict=True))
+    return Speedup(engine=other.engine, median=median(ratios), min=min(ratios), max=max(ratios), ratios=ratios)
+
+
+def check_memory(*, peers: int, mb: int, available_bytes: int, engines: Sequence[str] = (OURS,)) -> None:
+    """Refuse a bench that would drive the machine out of memory. All its engines are loaded at once.
 
     Raises:
         UsageError: the machine has too little free memory.
     """
-    needed_bytes = peers * (_VECTORS_PER_PEER * mb * 1_000_000 + _FIXED_BYTES_PER_PEER)
+    peer_bytes = sum(ENGINES[name].vectors * mb * 1_000_000 + ENGINES[name].fixed_bytes for name in engines)
+    needed_bytes = peers * peer_bytes
     if needed_bytes > available_bytes:
+        or_fewer_engines = ", or compare fewer engines" if len(engines) > 1 else ""
         raise UsageError(
             f"{peers} peers x {mb} MB need about {needed_bytes / 1e9:.1f} GB of memory, "
-            f"{available_bytes / 1e9:.1f} GB are free: take fewer peers or a smaller --mb"
+            f"{available_bytes / 1e9:.1f} GB are free: take fewer peers or a smaller --mb{or_fewer_engines}"
         )
 
 
 def table(results: Sequence[Result]) -> Table:
     """One column per engine, ours first. One row per figure: median, spread, and the ratio to ours."""
     ours = results[0]
+    rounds = ours.rounds * len(ours.repetitions_whole_s)
 
     def row(title: str, field: str, digits: int = 2, unit: float = 1.0, *, is_compared: bool = True) -> list[str]:
         cells, base = [title], getattr(ours, field)
@@ -207,7 +267,7 @@ def table(results: Sequence[Result]) -> Table:
         row("data s", "data_s"),
         row("all-reduce s", "round_s"),
         row("vote+step s", "commit_s", is_compared=False),
-        row("whole round s", "whole_s"),
+        row("whole round s", "whole_s", is_compared=False),  # `speedup` compares these
         row("CPU s / peer", "cpu_s_per_peer"),
         row("CPU s of step", "commit_cpu_s_per_peer", is_compared=False),
         row("whole CPU s", "whole_cpu_s"),
@@ -223,7 +283,7 @@ def table(results: Sequence[Result]) -> Table:
     return report.table(
         ["", *(f"{one.engine}, {one.codec}" for one in results)],
         rows,
-        title=f"all-reduce, {ours.peers} peers x {ours.mb} MB, median of {ours.rounds} rounds \\[min-max]",
+        title=f"all-reduce, {ours.peers} peers x {ours.mb} MB, median of {rounds} rounds \\[min-max]",
         caption="whole: with vote and outer step, which only Tapestry has; a sum of medians",
         show_lines=True,
     )

@@ -14,6 +14,7 @@ from typing import Any, get_args
 import msgspec
 import torch
 
+from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME
 from benchmarks.device.rungs import Job, RungFacts, compared, measure_apart
 from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
 from benchmarks.harness import Machine, Say, fingerprint
@@ -22,6 +23,7 @@ from peers.founding.recipe import usual_recipe
 from peers.machine.accelerator import Choice, Device, Precision, Rung
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory
 from peers.machine.discovery import find
+from peers.models.weights import weightless
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter import files
@@ -46,6 +48,8 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     source: str
+    name: str = ""
+    """Of the sample model; empty for a charter's."""
     parameters: int
     sequence_length: int
     batch_size: int
@@ -87,6 +91,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     rungs: tuple[RungFacts, ...] = ()
     link: Link | None = None
     """None on a CPU."""
+    interrupted: bool = False
+    """Whether Ctrl+C ended the benchmark. The document then holds the measurements that had finished."""
 
 
 def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, rungs: Sequence[Rung] = ()) -> Document:
@@ -106,28 +112,53 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, run
     if found.kind == "cpu" and "streamed" in rungs:
         raise UsageError("the streamed rung needs an accelerator: on a CPU, take --rung float32 or --rung lean")
     config_json, training, source = chosen or sample_model(found)
-    say(f"{found.kind}: {found.name}, {source} model")
+    with weightless():
+        outline: Any = model_for(config_json)
+    model_facts = ModelFacts(
+        source=source,
+        name="" if chosen else _sample_name(found),
+        parameters=sum(parameter.numel() for parameter in outline.parameters()),
+        sequence_length=training.sequence_length,
+        batch_size=training.batch_size,
+        vocabulary=len(outline.get_input_embeddings().weight),
+    )
+    say(f"{found.kind}: {found.name}; {_model_line(model_facts)}")
     rungs = rungs or (("float32", "lean") if found.kind == "cpu" else get_args(Rung))
     jobs = [
         Job(kind=found.kind, config_json=config_json, training=each, rung=rung)
         for each in ((training,) if chosen else with_each_optimizer(training))
         for rung in rungs
     ]
-    of_rungs = compared([measure_apart(job, say) for job in jobs])
-    working = {each.rung for each in of_rungs if not each.cause}
-    has_float32 = "float32" in (working or rungs)
-    device = probe(found.kind)
-    limit_memory(device)
-    link = None if device.kind == "cpu" else link_of(device)
-    model = model_for(config_json, rung="float32" if has_float32 else "lean")
+
+    machine, device = fingerprint(), found
+    of_rungs: list[RungFacts] = []
     results: list[Throughput] = []
-    for precision in device.precisions if has_float32 else ():
-        # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
-        compiles = device.kind != "cpu" and precision == device.precision
-        say(f"{precision}: {'compiling, which can take minutes, and ' * compiles}making steps")
-        results.append(measure(model, device, precision, training, largest, compiles=compiles))
+    of_optimisers: tuple[OptimiserFacts, ...] = ()
+    link = None
+    interrupted = False
+    try:
+        for number, job in enumerate(jobs, start=1):
+            say(f"measurement {number} of {len(jobs)}")
+            of_rungs.append(measure_apart(job, say))
+        working = {each.rung for each in of_rungs if not each.cause}
+        device = probe(found.kind)  # not earlier, because the driver would take memory from the jobs
+        limit_memory(device)
+        link = None if device.kind == "cpu" else link_of(device)
+        if "float32" in (working or rungs):
+            model = model_for(config_json)
+            for precision in device.precisions:
+                # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
+                compiles = device.kind != "cpu" and precision == device.precision
+                say(f"{precision}: {'compiling, which can take minutes, and ' * compiles}timing steps")
+                results.append(measure(model, device, precision, training, largest, compiles=compiles))
+            say("timing the optimizers")
+            of_optimisers = optimisers(model, device, training)
+    except KeyboardInterrupt:
+        if not of_rungs:
+            raise
+        interrupted = True
     return Document(
-        machine=fingerprint(),
+        machine=machine,
         device=DeviceFacts(
             kind=device.kind,
             name=device.name,
@@ -135,17 +166,12 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, run
             dtypes=device.precisions,
             chosen_dtype=device.precision,
         ),
-        model=ModelFacts(
-            source=source,
-            parameters=sum(parameter.numel() for parameter in model.parameters()),
-            sequence_length=training.sequence_length,
-            batch_size=training.batch_size,
-            vocabulary=len(model.get_input_embeddings().weight),
-        ),
+        model=model_facts,
         results=tuple(results),
-        optimisers=optimisers(model, device, training) if has_float32 else (),
-        rungs=of_rungs,
+        optimisers=of_optimisers,
+        rungs=compared(of_rungs),
         link=link,
+        interrupted=interrupted,
     )
 
 
@@ -238,10 +264,13 @@ def sample_model(device: Device) -> tuple[str, Training, str]:
     config = PILOT_MODEL | {"vocab_size": WORDS}
     training = Training(recipe=usual_recipe("diloco", "adamw", Training().inner_steps, None))
     if device.kind != "cpu":
-        config |= {"hidden_size": 576, "intermediate_size": 1536, "num_hidden_layers": 30}
-        config |= {"num_attention_heads": 9, "num_key_value_heads": 3, "max_position_embeddings": 2048}
+        config = SMOLLM2
         training = msgspec.structs.replace(training, sequence_length=2048, batch_size=8)
     return json.dumps(config), training, "a sample"
+
+
+def _sample_name(device: Device) -> str:
+    return "the demo's Llama with SmolLM2's vocabulary" if device.kind == "cpu" else SMOLLM2_NAME
 
 
 def charter_model(charter: Path | None) -> tuple[str, Training, str]:
@@ -255,16 +284,21 @@ def charter_model(charter: Path | None) -> tuple[str, Training, str]:
 
 
 def lines(document: Document) -> list[str]:
-    device, model = document.device, document.model
+    device = document.device
     return [
         f"{device.kind}: {device.name}, {device.memory_bytes / _GIB:.1f} GiB, computes {', '.join(device.dtypes)}",
-        f"{model.source} model: {model.parameters:,} parameters, batches of {model.batch_size} x "
-        f"{model.sequence_length} tokens, {model.vocabulary:,} words",
+        _model_line(document.model),
         *(_throughput(result, device.chosen_dtype) for result in document.results),
         *(_optimiser_line(optimiser) for optimiser in document.optimisers),
         *(() if document.link is None else (_link(document.link),)),
         *(line for facts in document.rungs for line in _rung(facts)),
     ]
+
+
+def _model_line(model: ModelFacts) -> str:
+    name = model.name or f"{model.source} model"
+    batch = f"{model.batch_size} x {model.sequence_length} tokens"
+    return f"{name}: {model.parameters:,} parameters, batches of {batch}, {model.vocabulary:,} words"
 
 
 def _link(link: Link) -> str:

@@ -7,10 +7,10 @@ weights, and repeat the same batch. Steps are not compiled, since the streamed r
 import os
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any
 from unittest.mock import patch
 
 import msgspec
@@ -18,26 +18,33 @@ import psutil
 import torch
 from msgspec.structs import replace
 
-from benchmarks.device.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of, without_copies
+from benchmarks.device.stepping import (
+    BOUNDARY,
+    documents,
+    fill_weights,
+    limit_memory,
+    reset_peak,
+    seconds_of,
+    without_copies,
+)
 from benchmarks.harness import Say, available_memory_bytes
 from benchmarks.workers import process_group
 from peers.machine.accelerator import Device, Rung
 from peers.machine.device import NoMemoryError, peak_bytes, probe
 from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
-from peers.models.model import build
+from peers.models.model import build, quiet
 from peers.models.weights import weightless
 from peers.training.step import InnerStep, StepOptions, model_for
 from peers.training.streamed.accumulator import StreamedAccumulator
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable, Training
 from swarm.charter.model import Model
-from swarm.vector import corrected
 
 MEASURED_S = 1.0
 """Each timed part of a step is repeated for so long."""
 _COMPARED_STEPS = 3
-_PIECE_ELEMENTS = 2**22
 _WATCH_S = 0.02
+_PROGRESS_PREFIX = "progress: "
 _REFUSED = "this measurement refuses pinned memory"
 
 
@@ -81,24 +88,42 @@ class RungFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def measure_apart(job: Job, say: Say) -> RungFacts:
-    """As `measure`, in a new process. If that fails, the result names the cause."""
-    say(f"{job.rung} rung, {job.training.recipe.optimizer}: making steps")
+    """As `measure`, in a new process. If that fails, the result names the cause.
+
+    The process prints lines of progress, and then its result as the last line.
+    """
+    say(f"{job.rung} rung, {job.training.recipe.optimizer}: starting")
     command = [sys.executable, "-P", "-m", __name__]
-    done = subprocess.run(command, input=msgspec.json.encode(job), capture_output=True, check=False)
-    if done.returncode == 0:
-        return msgspec.json.decode(done.stdout.splitlines()[-1], type=RungFacts)
-    said = done.stderr.decode(errors="replace").strip().splitlines() if done.returncode > 0 else []
-    return _failed(job, said[-1] if said else f"its process ended with {done.returncode}")
+    with tempfile.TemporaryFile() as job_file, tempfile.TemporaryFile() as errors:
+        job_file.write(msgspec.json.encode(job))
+        job_file.seek(0)
+        last_line = ""
+        with subprocess.Popen(command, stdin=job_file, stdout=subprocess.PIPE, stderr=errors) as process:
+            assert process.stdout is not None
+            try:
+                for line in process.stdout:
+                    last_line = line.decode(errors="replace").rstrip()
+                    if last_line.startswith(_PROGRESS_PREFIX):
+                        say(f"  {last_line.removeprefix(_PROGRESS_PREFIX)}")
+            except KeyboardInterrupt:
+                process.kill()
+                process.wait()
+                raise
+        if process.returncode == 0:
+            return msgspec.json.decode(last_line, type=RungFacts)
+        errors.seek(0)
+        said = errors.read().decode(errors="replace").strip().splitlines() if process.returncode > 0 else []
+    return _failed(job, said[-1] if said else f"its process ended with {process.returncode}")
 
 
-def measure(job: Job, device: Device) -> RungFacts:
+def measure(job: Job, device: Device, say: Say = quiet) -> RungFacts:
     needs = _predicted(job, device)
     if needs.trainer_bytes > _host_bytes() + available_memory_bytes():
         return _failed(job, f"it needs about {needs.trainer_bytes / 1e9:.1f} GB of the machine's memory")
     no_pinning = patch.object(torch.Tensor, "pin_memory", side_effect=RuntimeError(_REFUSED))
     try:
         with _watching_host() as seen_bytes, no_pinning if job.refuses_pinning else nullcontext():
-            facts = _steps(job, device)
+            facts = _steps(job, device, say)
     except NoMemoryError as error:
         return _failed(job, f"no memory for {error.what}")
     predicted_bytes = max(0, needs.accelerator_bytes - DRIVER_BYTES)
@@ -119,12 +144,16 @@ def compared(results: Sequence[RungFacts]) -> tuple[RungFacts, ...]:
     return tuple(replace(each, loss_gap=gap(each)) for each in results)
 
 
-def _steps(job: Job, device: Device) -> RungFacts:
+def _steps(job: Job, device: Device, say: Say) -> RungFacts:
     training, model = job.training, model_for(job.config_json, rung=job.rung)
     step = InnerStep(model, training, device, StepOptions(rung=job.rung, boundary=BOUNDARY))
-    _fill(model, device.kind)
+    fill_weights(model, device.kind)
     accumulator, tokens_BL = step.accumulator, documents(model, training.batch_size, training.sequence_length)
-    losses = tuple(float(step(tokens_BL)) for _ in range(_COMPARED_STEPS))
+    losses: list[float] = []
+    for number in range(1, _COMPARED_STEPS + 1):
+        say(f"step {number} of {_COMPARED_STEPS}, to compare losses")
+        losses.append(float(step(tokens_BL)))
+    say("timing whole steps")
     reset_peak(device)  # the attempts that failed have filled the device
     step_s = seconds_of(lambda: step(tokens_BL), device, MEASURED_S)
     facts = RungFacts(
@@ -134,14 +163,16 @@ def _steps(job: Job, device: Device) -> RungFacts:
         micro_batch=accumulator.micro_batch,
         step_s=step_s,
         peak_bytes=peak_bytes(device),
-        losses=losses,
+        losses=tuple(losses),
     )
+    say(f"{facts.tokens_per_s:,.0f} tokens/s; timing the passes without the optimizer")
     passes_s = seconds_of(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
     if isinstance(accumulator, StreamedAccumulator):
         with without_copies():
             computing_s = seconds_of(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
         share = max(0.0, passes_s - computing_s) / step_s
         facts = replace(facts, copy_wait_share=share, pinning_refusal=accumulator.copies.refusal)
+    say("measuring the step that needs least memory")
     accumulator.setting = (1, True)
     reset_peak(device)
     step(tokens_BL[:1])
@@ -150,23 +181,6 @@ def _steps(job: Job, device: Device) -> RungFacts:
 
 def _failed(job: Job, cause: str) -> RungFacts:
     return RungFacts(rung=job.rung, optimizer=job.training.recipe.optimizer, cause=cause)
-
-
-@torch.no_grad()
-def _fill(model: Any, kind: str) -> None:
-    """Gives a model the same random weights on every rung, piece by piece. The device draws them: a CPU is slow."""
-    torch.manual_seed(0)
-    for name, parameter in model.named_parameters():
-        if parameter.ndim < 2:
-            parameter.fill_(0.0 if name.endswith("bias") else 1.0)
-            continue
-        for first in range(0, parameter.numel(), _PIECE_ELEMENTS):
-            part = slice(first, min(first + _PIECE_ELEMENTS, parameter.numel()))
-            values_n = torch.empty(part.stop - first, device=kind).normal_(std=0.02)
-            if corrected.correction_of(parameter) is None:
-                parameter.view(-1)[part].copy_(values_n)
-            else:
-                corrected.assign(parameter, values_n, part)
 
 
 def _predicted(job: Job, device: Device) -> Needs:
@@ -211,7 +225,8 @@ def main() -> None:
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=Job)
     device = probe(job.kind)
     limit_memory(device)
-    print(msgspec.json.encode(measure(job, device)).decode(), flush=True)
+    facts = measure(job, device, lambda text: print(_PROGRESS_PREFIX + text, flush=True))
+    print(msgspec.json.encode(facts).decode(), flush=True)
 
 
 if __name__ == "__main__":

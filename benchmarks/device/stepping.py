@@ -1,6 +1,7 @@
-"""Parts of the benches of the trainer's step: tokens, timing, limits on memory, and copies to the accelerator."""
+"""Parts of the benches of the trainer's step: weights, tokens, timing, limits on memory, and copies to the device."""
 
 import resource
+import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -16,6 +17,7 @@ from peers.machine.accelerator import Device
 from peers.machine.device import cause_of, keep_within_free, peak_bytes, wait_for
 from peers.training.copies import Copies, Upload
 from swarm.clock import process_s
+from swarm.vector import corrected
 
 BOUNDARY = 0
 _DOCUMENT_TOKENS = 500
@@ -26,6 +28,24 @@ bench.
 """
 _MOST_BYTES = 2**28
 _MEASURED_S = 0.3
+_PIECE_ELEMENTS = 2**22
+
+
+@torch.no_grad()
+def fill_weights(model: Any, kind: str) -> None:
+    """Gives a model the same random weights on every rung, piece by piece. The device draws them: a CPU is slow."""
+    torch.manual_seed(0)
+    for name, parameter in model.named_parameters():
+        if parameter.ndim < 2:
+            parameter.fill_(0.0 if name.endswith("bias") else 1.0)
+            continue
+        for first in range(0, parameter.numel(), _PIECE_ELEMENTS):
+            part = slice(first, min(first + _PIECE_ELEMENTS, parameter.numel()))
+            values_n = torch.empty(part.stop - first, device=kind).normal_(std=0.02)
+            if corrected.correction_of(parameter) is None:
+                parameter.view(-1)[part].copy_(values_n)
+            else:
+                corrected.assign(parameter, values_n, part)
 
 
 def documents(model: Any, rows: int, length: int) -> torch.Tensor:
@@ -40,21 +60,31 @@ def reset_peak(device: Device) -> None:
         torch.accelerator.reset_peak_memory_stats()
 
 
-def seconds_of(work: Callable[[], object], device: Device, least_s: float) -> float:
-    """The mean time of work that is repeated for `least_s`."""
+def seconds_of(
+    work: Callable[[], object],
+    device: Device,
+    least_s: float,
+    progress: Callable[[int, float], None] = lambda count, mean_s: None,
+) -> float:
+    """The mean time of work that is repeated for `least_s`. `progress` gets the count and the mean so far."""
     wait_for(device)
     began_s, count = process_s(), 0
-    while count == 0 or process_s() - began_s < least_s:
+    while True:
         work()
         wait_for(device)
         count += 1
-    return (process_s() - began_s) / count
+        elapsed_s = process_s() - began_s
+        progress(count, elapsed_s / count)
+        if elapsed_s >= least_s:
+            return elapsed_s / count
 
 
 def limit_memory(device: Device) -> None:
     """Limits this process to the free memory of a device. Then running out raises an error, also on a CPU."""
     if device.kind != "cpu":
         keep_within_free(device)
+        return
+    if sys.platform != "linux":  # only Linux applies this limit to mapped memory
         return
     held = psutil.Process().memory_info().data
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from benchmarks.harness import ELEMENTS_PER_MB, Sample, Say, Spread, median_of, repeat, spread, summary
+from benchmarks.harness import ELEMENTS_PER_MB, Sample, Say, Spread, median_of, spread, summary, take_turns
 from benchmarks.wan.lab import Lab, Meter, Traffic, with_workers
 from benchmarks.wan.machine_load import SATURATED
 from benchmarks.wan.scenarios import AnyScenario, Scenario
@@ -103,7 +103,8 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
             return _round(lab, workers, index)
 
         progress = PROGRESS + ", machine {cpu_busy:.0%} busy"
-        samples, incomplete = repeat(scenario.name, play, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, say=say)
+        played = take_turns({scenario.name: play}, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, say=say)
+        samples, incomplete = played[scenario.name].samples, played[scenario.name].incomplete
         workers.ask("close")
     return result(scenario, samples, mb=mb, rest_s=rest_s, encoded_bytes=encoded_bytes, incomplete_rounds=incomplete)
 

@@ -1,8 +1,9 @@
-"""`tapestry bench allreduce` typed by hand: two real peers with a libp2p daemon each, our engine only."""
+"""`tapestry bench` typed by hand: the training speed, and the all-reduce of two real peers with our engine."""
 
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 _COMMAND = [sys.executable, "-c", "from peers.cli import main; main()", "bench", "allreduce"]
 _ELEMENT_BYTES = 4
@@ -36,3 +37,17 @@ def test_two_peers_average_with_the_whole_protocol() -> None:
     # A peer of two sends half its codes and half the result: one byte per element, a scale per block, little else.
     codes_bytes = 4 * _MB / _ELEMENT_BYTES
     assert codes_bytes < result["wire_bytes_per_peer"] < 1.2 * codes_bytes
+
+
+def test_bare_bench_trains_the_real_model_beside_a_users_packages(tmp_path: Path) -> None:
+    for name in ("benchmarks", "bootstrap", "peers", "swarm"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit('this file belongs to the user')\n")
+    command = [sys.executable, "-P", "-m", "peers", "bench", "--device", "cpu", "--json"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False)
+    assert done.returncode == 0, done.stderr
+
+    document = json.loads(done.stdout)
+    assert (document["model"], document["parameters"]) == ("SmolLM2-135M", 134_515_008)
+    assert round(document["gpu"]["predicted_tokens_per_s"]) == 12_390
+    assert 0 < document["gpu_share"] < 1
+    assert done.stderr.startswith("loading PyTorch\n") and "timing steps of 256 tokens" in done.stderr

@@ -73,11 +73,16 @@ def _usage(path: str, parameters: list[Any]) -> Blocks:
 def _command(path: str, command: Any) -> Blocks:
     yield f"{'#' * len(path.split())} `{path}`"
     yield from prose(command.help)
-    if isinstance(command, TyperGroup):
+    is_group = isinstance(command, TyperGroup)
+    if not is_group or command.invoke_without_command:
+        yield from _parameters(path, command)
+    if is_group:
         for name, inner in command.commands.items():
             if not inner.hidden:
                 yield from _command(f"{path} {name}", inner)
-        return
+
+
+def _parameters(path: str, command: Any) -> Blocks:
     shown = [parameter for parameter in command.params if not parameter.hidden]
     yield fenced(" ".join(_usage(path, shown)))
     panels: dict[str, list[tuple[str, str]]] = {"Arguments": []}

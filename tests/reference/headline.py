@@ -36,9 +36,12 @@ def _rows() -> Iterator[tuple[str, str, str]]:
         _basis("training", race.race, "4 peers, scaled-down model and links"),
     )
 
+    ratio = allreduce.over_hivemind()
+    runs = len(ratio.ratios)
+    spread = "one run" if runs == 1 else f"median of {runs} runs, {ratio.min:.1f} to {ratio.max:.1f}"
     yield (
         "Averaging 128 MB among 4 peers",
-        f"**{allreduce.times_hivemind():.1f} times** as fast as hivemind",
+        f"**{ratio.median:.1f} times** as fast as hivemind ({spread})",
         _basis("network", allreduce.whole_round, "one machine, large chunks"),
     )
 

@@ -17,10 +17,9 @@ def commands() -> dict[str, Any]:
 
 def _leaves(command: Any, words: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
     below = getattr(command, "commands", None)
-    if below is None:
+    if below is None or command.invoke_without_command:
         yield " ".join(words), command
-        return
-    for name, each in below.items():
+    for name, each in (below or {}).items():
         yield from _leaves(each, (*words, name))
 
 

@@ -195,6 +195,7 @@ def _results() -> dict[str, Any]:
     from benchmarks.allreduce import run as allreduce
     from benchmarks.curves import report as curves
     from benchmarks.device import measure as device
+    from benchmarks.device import speed
     from benchmarks.overlap import measure as overlap
     from benchmarks.quantise import blocks
     from benchmarks.quantise import measure as quantise
@@ -205,6 +206,7 @@ def _results() -> dict[str, Any]:
 
     return {
         "audit extraction": Verdict,
+        "bench": speed.Document,
         "bench allreduce": allreduce.Document,
         "bench blocks": blocks.Blocks,
         "bench curves": curves.Document,

@@ -3,6 +3,9 @@
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from benchmarks.allreduce.run import Result, Speedup, speedup
 from tests.reference.results.table import Rows, Source, matching, read, table, verdict
 
 _HEADLINE = "allreduce/4x128.json"
@@ -15,12 +18,14 @@ def _source(name: str) -> Source:
     ours, *others = read(name)["results"]
     options = "".join(f" --baseline {one['engine']}".replace("baseline tapestry-", "variant ") for one in others)
     sizes = f"--peers {ours['peers']} --mb {ours['mb']} --rounds {ours['rounds']}"
+    if repetitions := len(ours.get("repetitions_whole_s", ())):
+        sizes += f" --repetitions {repetitions}"
     return Source(name, f"tapestry bench allreduce {sizes}{options}")
 
 
-def times_hivemind() -> float:
-    ours, hivemind, *_ = read(_HEADLINE)["results"]
-    return hivemind["round_s"] / (ours["round_s"] + ours["commit_s"])
+def over_hivemind() -> Speedup:
+    ours, hivemind, *_ = msgspec.convert(read(_HEADLINE)["results"], list[Result])
+    return speedup(ours, hivemind)
 
 
 def _spread(one: Any, field: str) -> str:
@@ -36,9 +41,9 @@ def _whole_s(one: Any) -> str:
 def whole_round() -> Rows:
     """Four processes average 128 MB of float32 over loopback, so this table shows the cost in CPU time rather than
     bandwidth. The all-reduce includes forming the group, and only Tapestry also votes and takes an outer step. Tapestry
-    signs its means here, but runs without guards, ledger and outer momentum. The engines are timed one after another,
-    so on a busy machine a single run can miss the target. Nodes run under `SCHED_BATCH`, which helps when processes
-    share a core, while hivemind uses the default scheduler.
+    signs its means here, but runs without guards, ledger and outer momentum. The engines take turns round by
+    round, and each repetition starts new processes and gives one ratio. The ratio also depends on the processor. Nodes
+    run under `SCHED_BATCH`, which helps when processes share a core, while hivemind uses the default scheduler.
     """
     ours, hivemind, gloo, *_ = read(_HEADLINE)["results"]
     assert (ours["engine"], hivemind["engine"], gloo["engine"]) == ("tapestry", "hivemind", "gloo")
@@ -48,11 +53,8 @@ def whole_round() -> Rows:
     for name, one in (("Tapestry, int8", ours), ("hivemind, int8", hivemind), ("gloo, float32, unencrypted", gloo)):
         sent_mb = round(one["wire_bytes_per_peer"] / 1e6)
         yield f"{name}: all-reduce alone", f"{one['round_s']:.2f}", f"{one['cpu_s_per_peer']:.2f}", sent_mb
-    ratio = times_hivemind()
-    yield (
-        f"The whole round is {ratio:.2f} times as fast as hivemind's averaging "
-        f"(target {_ROUND_BAR}: {verdict(ratio >= _ROUND_BAR)})."
-    )
+    ratio = over_hivemind()
+    yield f"{ratio} The target of {_ROUND_BAR} is {verdict(ratio.median >= _ROUND_BAR)}."
     node_ns, loop_ns = ours["node_ns_per_parameter"], ours["loop_ns_per_parameter"]
     yield (
         f"In a separate run with guards, ledger and disk, a node takes {node_ns:.1f} ns of CPU time per parameter, "
@@ -80,7 +82,8 @@ def allreduce() -> Rows:
     """Compare rows only within one result file, because the files come from different commits and processors. The error
     is the relative root mean square against the exact mean. `tapestry-disk` adds outer momentum and writes votes,
     results and checkpoints to disk, and `tapestry-files` also keeps its vectors in files, which fit the page cache at
-    this size. These runs have one fragment, so a node holds its state twice.
+    this size. These runs have one fragment, so a node holds its state twice. Where a command below has no
+    `--repetitions`, the engines were timed once, one after another.
     """
     times = "all-reduce, s", "vote and outer step, s", "whole round, s"
     yield "file (peers x MB)", "engine", *times, "error", "outer step, CPU s", "peak bytes a parameter"

@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
+from typer.testing import CliRunner
 
 from benchmarks.device import measure as bench
 from benchmarks.device import rungs
 from benchmarks.harness import fingerprint, to_json
+from peers.cli.app import app
 from peers.demo.settings import PILOT_MODEL
 from peers.machine.device import Device
 from peers.training.step import model_for
@@ -90,6 +92,32 @@ def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pyt
     found = rungs.measure(rungs.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, rung="lean"), CPU)
     assert "GB of the machine's memory" in found.cause
     assert bench._rung(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
+
+
+def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
+    def measure_apart(job: rungs.Job, say: object) -> rungs.RungFacts:
+        if job.rung == "lean":
+            raise KeyboardInterrupt
+        return rungs.RungFacts(rung=job.rung, optimizer="adamw", tokens_per_s=1234.0, step_s=1.0)
+
+    monkeypatch.setattr(bench, "measure_apart", measure_apart)
+    for_people = CliRunner().invoke(app, ["bench", "device", "--device", "cpu"])
+    assert for_people.exit_code == 1 and for_people.stderr.endswith("tapestry: interrupted\n")
+    assert "float32 rung, adamw: 1,234 tokens/s" in for_people.stdout
+    assert "the demo's Llama with SmolLM2's vocabulary: 6,885,248 parameters" in for_people.stdout
+
+    document = json.loads(CliRunner().invoke(app, ["bench", "device", "--device", "cpu", "--json"]).stdout)
+    assert document["interrupted"] and [each["tokens_per_s"] for each in document["rungs"]] == [1234.0]
+
+
+@LONG
+def test_a_job_in_its_own_process_shows_progress() -> None:
+    job = rungs.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, rung="float32")
+    said: list[str] = []
+    facts = rungs.measure_apart(job, said.append)
+    assert facts.cause == "" and len(facts.losses) == 3
+    assert "  step 2 of 3, to compare losses" in said
+    assert any(f"{facts.tokens_per_s:,.0f} tokens/s" in line for line in said)
 
 
 def test_a_cpu_has_no_streamed_rung() -> None:

@@ -4,6 +4,7 @@ import io
 import json
 import os
 import platform
+from functools import partial
 
 import pytest
 from rich.console import Console
@@ -16,6 +17,7 @@ from benchmarks.cli import app
 from benchmarks.harness import to_json
 from benchmarks.workers.interface import Plan, Site
 from swarm.errors import UsageError
+from tests.reference import headline
 
 
 def _sample(data_s: float) -> harness.Sample:
@@ -33,9 +35,63 @@ def _sample(data_s: float) -> harness.Sample:
     }
 
 
-def _result(engine: str, *seconds: float) -> run.Result:
+def _repeated(engine: str, *repetitions: tuple[float, ...]) -> run.Result:
     plan = Plan(sites=(Site(),) * 4, codec="int8", elements=32_000_000)
-    return run.result(engine, plan, [_sample(one) for one in seconds], incomplete=1, peak_bytes_per_parameter=21.5)
+    played = [harness.Rounds([_sample(one) for one in seconds], incomplete=1) for seconds in repetitions]
+    return run.result(engine, plan, played, peak_bytes_per_parameter=21.5)
+
+
+def _result(engine: str, *seconds: float) -> run.Result:
+    return _repeated(engine, seconds)
+
+
+def test_engines_take_turns_and_an_incomplete_round_is_made_up() -> None:
+    order: list[str] = []
+
+    def play(name: str, index: int) -> harness.Sample | None:
+        order.append(f"{name}{index}")
+        return None if order[-1] == "b2" else {"index": index}
+
+    plays = {name: partial(play, name) for name in "ab"}
+    played = harness.take_turns(plays, "", rounds=2, warm_up=1, say=lambda _: None)
+
+    assert order == ["a1", "b1", "a2", "b2", "a3", "b3", "b4"]
+    assert played["a"] == harness.Rounds([{"index": 2}, {"index": 3}], incomplete=0)
+    assert played["b"] == harness.Rounds([{"index": 3}, {"index": 4}], incomplete=1)
+
+
+def test_the_speedup_compares_engines_within_each_repetition() -> None:
+    # A whole round takes 0.3 s more than its data phase. The machine is slow in the second repetition.
+    ours = _repeated("tapestry", (0.7, 0.7, 9.0), (1.7, 1.7, 1.7), (0.7, 0.7, 0.7))
+    theirs = _repeated("hivemind", (3.7, 3.7, 3.7), (8.7, 8.7, 8.7), (5.7, 5.7, 5.7))
+    assert (ours.rounds, ours.incomplete_rounds) == (3, 3)
+
+    speedup = run.speedup(ours, theirs)
+    assert speedup.ratios == pytest.approx((4.0, 4.5, 6.0))
+    assert str(speedup).endswith("4.50 times as fast as hivemind's (median of 3 repetitions, from 4.00 to 6.00).")
+
+
+def test_a_comparison_is_repeated_three_times_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    hivemind_s = iter([4.7, 3.7, 6.7])
+
+    def measure_in_turns(plans: dict[str, Plan], rounds: int, say: harness.Say) -> dict[str, harness.Rounds]:
+        assert list(plans) == ["tapestry", "hivemind"]
+        seconds = {"tapestry": 0.7, "hivemind": next(hivemind_s)}
+        return {name: harness.Rounds([_sample(seconds[name])] * rounds) for name in plans}
+
+    monkeypatch.setattr(run, "measure_in_turns", measure_in_turns)
+    monkeypatch.setattr(run, "bytes_per_parameter", lambda plan, say: 20.0)
+    monkeypatch.setattr(run, "ns_per_parameter", lambda plan, rounds, say: (30.0, 3.0))
+    monkeypatch.setattr(run, "available_memory_bytes", lambda: 10**11)
+    outcome = CliRunner().invoke(app, ["allreduce", "--baseline", "hivemind", "--rounds", "2", "--json"])
+
+    document = json.loads(outcome.stdout)
+    (speedup,) = document["speedups"]
+    assert [speedup[name] for name in ("median", "min", "max")] == pytest.approx([5.0, 4.0, 7.0])
+    assert [result["rounds"] for result in document["results"]] == [2, 2]
+
+    monkeypatch.setattr("tests.reference.results.allreduce.read", lambda name: document)
+    assert "**5.0 times** as fast as hivemind (median of 3 runs, 4.0 to 7.0)" in headline.table()
 
 
 def test_medians_and_spread() -> None:
@@ -82,6 +138,8 @@ def test_memory_that_is_not_there_is_a_usage_error() -> None:
     check_memory(peers=4, mb=128, available_bytes=8_000_000_000)
     with pytest.raises(UsageError, match="take fewer peers or a smaller --mb"):
         check_memory(peers=4, mb=128, available_bytes=1_000_000_000)
+    with pytest.raises(UsageError, match=r"need about 8\.9 GB .* compare fewer engines"):
+        check_memory(peers=4, mb=128, available_bytes=8_000_000_000, engines=("tapestry", "hivemind"))
 
 
 @pytest.mark.parametrize(

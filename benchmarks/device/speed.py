@@ -1,0 +1,221 @@
+"""`tapestry bench` without a subcommand: how many tokens a second this machine trains, measured within a minute.
+
+It times the trainer's own step on random weights and tokens. The device, precision, rung and threads are those that
+`join` would choose for a volunteer, and the batch is the one that `found` plans for this kind of device. Steps are not
+compiled, because that takes minutes.
+
+The GPU in the comparison is the one that `found` and `join` plan with, so all three commands use the same scale.
+"""
+
+import json
+import os
+from pathlib import Path
+
+import msgspec
+import torch
+
+from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME, read_config
+from benchmarks.device.stepping import BOUNDARY, documents, fill_weights, limit_memory, seconds_of
+from benchmarks.harness import BenchError, Machine, Say, available_memory_bytes, fingerprint
+from peers.founding.first_model import run_of_config
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_settings
+from peers.founding.recipe import gpu_seconds
+from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Choice, Device
+from peers.machine.device import probe
+from peers.machine.discovery import find
+from peers.machine.drivers import allocator_settings
+from peers.machine.needs import needs_of
+from peers.machine.resources import spare_cores
+from peers.machine.trainer_memory import Choices
+from peers.terminal.figures import counted, in_bytes, in_percent, in_words
+from peers.training.rungs import Rungs
+from peers.training.step import InnerStep, StepOptions, model_for
+from swarm.charter.manifest import Charter
+from swarm.clock import process_s
+from swarm.printable import shell_word
+
+MEASURED_S = 8.0
+"""Steps are repeated until this time has passed."""
+TYPICAL_GPU = "RTX 3060"
+"""Of the cards in benchmarks/results/rungs/cuda.json, the one whose predicted speed is nearest to `GPU_TFLOPS`."""
+_PROGRESS_EVERY_S = 2.0
+
+
+class Gpu(msgspec.Struct, frozen=True, kw_only=True):
+    """The typical GPU that this machine is compared with."""
+
+    name: str
+    tflops: float
+    predicted_tokens_per_s: float
+
+
+class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of the measurement."""
+
+    machine: Machine
+    model: str
+    parameters: int
+    device_kind: str
+    device_name: str
+    devices: int
+    """The number of such devices in this machine. One of them was measured."""
+    threads: int
+    dtype: str
+    rung: str
+    batch_size: int
+    sequence_length: int
+    tokens_per_s: float
+    tflops: float
+    """The same speed in the unit of `found --tflops`: six operations for each parameter and token."""
+    gpu_share: float
+    """The speed as a fraction of the typical GPU's."""
+    gpu: Gpu
+
+
+def run(model: str | None, choice: Choice, threads: int | None, say: Say) -> Document:
+    """Measure the training speed of one device.
+
+    Args:
+        model: A config file, a folder or a Hugging Face id. The default is SmolLM2-135M.
+        threads: CPU threads. The default is that of a volunteer's peer.
+
+    Raises:
+        UsageError, ModelError: The model cannot be found or built.
+        DeviceError: The accelerator does not start, or has no room for the model.
+        BenchError: The machine has too little free memory for the model.
+    """
+    machine = fingerprint()
+    name = SMOLLM2_NAME if model is None else model
+    config_json = json.dumps(SMOLLM2) if model is None else read_config(model)
+
+    say("looking for a GPU")
+    found = find(choice)
+    os.environ.update(allocator_settings(Path("/")) | os.environ)
+    device = probe(found.kind)
+    threads = threads or (spare_cores() if device.kind == "cpu" else 1)
+    torch.set_num_threads(threads)
+
+    say(f"building {name} on the {_device_text(device.kind, device.name, threads)}")
+    charter = planned_run(config_json, device)
+    step = _inner_step(name, charter, device)
+    tokens_per_s = _measure(step, say)
+
+    parameters = charter.model.parameters
+    gpu = Gpu(name=TYPICAL_GPU, tflops=GPU_TFLOPS, predicted_tokens_per_s=1 / gpu_seconds(parameters, 1))
+    gpu_share = tokens_per_s / gpu.predicted_tokens_per_s
+    return Document(
+        machine=machine,
+        model=name,
+        parameters=parameters,
+        device_kind=device.kind,
+        device_name=device.name,
+        devices=found.count,
+        threads=threads,
+        dtype=device.precision,
+        rung=step.rung,
+        batch_size=charter.training.batch_size,
+        sequence_length=charter.training.sequence_length,
+        tokens_per_s=tokens_per_s,
+        tflops=gpu_share * gpu.tflops,
+        gpu_share=gpu_share,
+        gpu=gpu,
+    )
+
+
+def planned_run(config_json: str, device: Device) -> Charter:
+    """Return the run that `found` plans for peers with this kind of device, with AdamW as for an open model."""
+    tflops = CPU_TFLOPS if device.kind == "cpu" else GPU_TFLOPS
+    draft = run_of_config(config_json, "adamw")
+    return with_settings(draft, RunOptions(tflops=tflops, inner_optimizer="adamw"))
+
+
+def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
+    """Build the model on the rung that a peer would choose, unless the machine lacks the memory."""
+    free_bytes = available_memory_bytes()
+    choices = Choices(
+        on_accelerator=device.kind != "cpu",
+        device_bytes=device.memory_bytes,
+        device_free_bytes=device.free_bytes or 0,
+        has_bf16="bf16" in device.precisions,
+        memory_bytes=free_bytes,
+    )
+    needed_bytes = needs_of(charter, choices).trainer_bytes
+    if needed_bytes > free_bytes:
+        raise BenchError(
+            f"training {name} needs about {in_bytes(needed_bytes)} of memory, and {in_bytes(free_bytes)} are free: "
+            "close other programs, or name a smaller model with --model"
+        )
+
+    limit_memory(device)
+    rungs = Rungs(charter, choices, device)
+    model = model_for(charter.model.config_json, rung=rungs.rung)
+    is_weightless = rungs.rung != "float32"
+    options = StepOptions(rungs=rungs, host_bytes=rungs.host_bytes, boundary=BOUNDARY)
+    step = InnerStep(model, charter.training, device, options)
+    if is_weightless:
+        fill_weights(model, device.kind)
+    return step
+
+
+def _measure(step: InnerStep, say: Say) -> float:
+    """Return the tokens a second of whole steps, after a short one that warms up."""
+    training = step.training
+    tokens_BL = documents(step.model, training.batch_size, training.sequence_length)
+    step_tokens = training.batch_size * training.sequence_length
+
+    # The first step allocates the optimizer's state. On an accelerator it also finds the micro-batch that fits, which
+    # takes two of them because the second one runs beside the gradients of the first.
+    say("warming up")
+    warm_up_rows = 1 if step.device.kind == "cpu" else 2 * step.accumulator.micro_batch
+    step(tokens_BL[:warm_up_rows])
+
+    say(f"timing steps of {step_tokens:,} tokens for about {MEASURED_S:.0f} seconds")
+    reported_s = process_s()
+
+    def report(steps: int, step_s: float) -> None:
+        nonlocal reported_s
+        if process_s() - reported_s >= _PROGRESS_EVERY_S:
+            reported_s = process_s()
+            say(f"  step {steps}: {_rate_text(step_tokens / step_s)} tokens/s")
+
+    return step_tokens / seconds_of(lambda: step(tokens_BL), step.device, MEASURED_S, report)
+
+
+def lines(document: Document) -> list[str]:
+    """Return the result for people."""
+    gpu = document.gpu
+    share = in_percent(document.gpu_share) if document.gpu_share < 1 else f"{document.gpu_share:,.0%}"
+    device = _device_text(document.device_kind, document.device_name, document.threads)
+    details = [
+        f"Model:    {document.model}, {in_words(document.parameters)} parameters, "
+        f"steps of {document.batch_size} x {document.sequence_length:,} tokens",
+        f"Device:   {device}, {document.dtype}",
+        f"Compared: {gpu.tflops:g} TFLOP/s, roughly an {gpu.name}: "
+        f"{_rate_text(gpu.predicted_tokens_per_s)} tokens/s (predicted, not measured)",
+    ]
+    if document.rung != "float32":
+        details.append(f"The model is on the slower {document.rung} rung, which saves memory.")
+    if document.device_kind != "cpu":
+        details.append("A peer also compiles its steps, which usually makes a GPU faster than this.")
+    if document.devices > 1:
+        details.append(f"These figures are for one of this machine's {document.devices} devices. A peer uses all.")
+
+    tflops = f"{max(0.001, float(f'{document.tflops:.2g}')):g}"
+    return [
+        f"This machine trains {document.model} at {_rate_text(document.tokens_per_s)} tokens/s.",
+        f"That is {share} of the predicted speed of a typical gaming GPU.",
+        "",
+        *details,
+        "",
+        f"To plan a run for devices like this one, use `tapestry found --tflops {shell_word(tflops)}`.",
+        "`tapestry bench device` measures more, and `tapestry bench --help` lists all benchmarks.",
+    ]
+
+
+def _device_text(kind: str, name: str, threads: int) -> str:
+    return f"CPU ({name}) with {counted(threads, 'thread')}" if kind == "cpu" else name
+
+
+def _rate_text(tokens_per_s: float) -> str:
+    return f"{tokens_per_s:,.0f}" if tokens_per_s >= 10 else f"{tokens_per_s:.2g}"
