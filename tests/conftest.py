@@ -15,6 +15,7 @@ from typer.main import get_command
 
 from tests.hash_seed import hold_hash_seed
 from tests.long import IS_THOROUGH, LONG, example_count
+from tests.no_buses import NO_BUSES
 
 PROCESSES = Path(__file__).with_name("processes")
 LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks", "test_on_device", "test_schedules")
@@ -28,6 +29,9 @@ for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
 
 # Tests share the processors, so a trainer of low priority would starve. On a laptop's battery it would rest.
 os.environ["TAPESTRY_DEDICATED"] = "1"
+
+# A peer would inhibit sleep on the developer's own desktop. Tests of that start a bus of their own.
+os.environ.update(NO_BUSES)
 
 # Visits of the tests' runs leave nothing in the user's cache.
 _RECORDS = tempfile.TemporaryDirectory()

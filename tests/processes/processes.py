@@ -20,12 +20,14 @@ from peers.cli.app import app
 from swarm import events
 from swarm.net.lifeline import tie_to_parent
 from swarm.node.lifecycle.spawn import make_shared_fd
+from tests.no_buses import NO_BUSES
 
 LIMIT_S = 240.0
 """Longest wait for anything; only a machine in trouble comes near it."""
 MAX_OUTPUT_BYTES = 1_000_000
 _INHERITED = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
 ENVIRONMENT = {**_INHERITED, "OMP_NUM_THREADS": "1", "TAPESTRY_DEDICATED": "1", "COLUMNS": "200", "TERM": "xterm"}
+ENVIRONMENT |= NO_BUSES  # labs run without conftest.py
 COMMAND = (sys.executable, "-m", "peers")
 PARTS = ("swarm.node", "peers.training.trainer", "p2pd")
 """Processes of a peer, by words in their command lines."""
