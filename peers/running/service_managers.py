@@ -4,7 +4,6 @@ The manager's file is the only record of the service. Its working directory is t
 """
 
 import os
-import platform
 import plistlib
 import re
 import subprocess
@@ -16,6 +15,7 @@ from xml.parsers.expat import ExpatError
 
 from platformdirs.unix import Unix
 
+from peers.running.power.advice import is_wsl
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError
 from swarm.printable import shell_word
@@ -24,7 +24,7 @@ RESTART_S = 10
 START_AGAIN = os.EX_TEMPFAIL
 """The exit code of a peer that a signal has stopped. Unless the manager has sent that signal, it starts the peer."""
 _STOP_S = 900
-"""A voter needs its libp2p daemon, and up to a round, to hand its vote over."""
+"""A voter needs its libp2p daemon, and up to a round, to hand its vote over. A shutdown allows less: see `power`."""
 _WSL = """Windows ends WSL2 when its last terminal closes. To keep it running, put this into %UserProfile%\\.wslconfig:
   [general]
   instanceIdleTimeout=-1
@@ -37,7 +37,7 @@ class Systemd:
 
     def __init__(self) -> None:
         self.file = Unix().user_config_path / "systemd/user/tapestry.service"
-        self._is_wsl = "microsoft" in platform.release().lower()
+        self._is_wsl = is_wsl()
 
     def check(self) -> None:
         if failure := _failure("systemctl", "--user", "show", "--property=Version"):
@@ -100,10 +100,11 @@ WantedBy=default.target
 
 
 class Launchd:
+    label = "tapestry.peer"
     log = "service.log in its state folder"
 
     def __init__(self) -> None:
-        self.file = Path.home() / "Library/LaunchAgents/tapestry.peer.plist"
+        self.file = Path.home() / f"Library/LaunchAgents/{self.label}.plist"
         self._domain = f"gui/{os.getuid()}"
 
     def check(self) -> None:
@@ -112,12 +113,14 @@ class Launchd:
 
     def definition(self, command: Sequence[str], environment: Mapping[str, str], state: Path) -> bytes:
         agent = {
-            "Label": self.file.stem,
+            "Label": self.label,
             "ProgramArguments": list(command),
             "EnvironmentVariables": dict(environment),
             "WorkingDirectory": str(state),
             "KeepAlive": {"SuccessfulExit": False},  # this also starts it at login
             "ThrottleInterval": RESTART_S,
+            # launchd throttles the CPU and disk of every other type. The trainer lowers its own priority instead.
+            "ProcessType": "Interactive",
             "ExitTimeOut": _STOP_S,
             **dict.fromkeys(("StandardOutPath", "StandardErrorPath"), str(state / "service.log")),
         }
@@ -129,13 +132,13 @@ class Launchd:
         return None
 
     def is_active(self) -> bool:
-        return not _failure("launchctl", "print", f"{self._domain}/{self.file.stem}")
+        return not _failure("launchctl", "print", f"{self._domain}/{self.label}")
 
     def enable(self) -> None:
         _call("launchctl", "bootstrap", self._domain, str(self.file))
 
     def stop(self) -> None:
-        _failure("launchctl", "bootout", f"{self._domain}/{self.file.stem}")  # may return before the peer has ended
+        _failure("launchctl", "bootout", f"{self._domain}/{self.label}")  # may return before the peer has ended
         until_s = process_s() + _STOP_S
         while self.is_active() and process_s() < until_s:
             pause_s(0.5)

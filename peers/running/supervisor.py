@@ -122,9 +122,10 @@ class Peer:
         self._stopping = False
         self._stopped_s = 0.0
         self._is_hurried = False
-        """Whether the user has asked twice."""
+        """Whether the user has asked twice, or the node's time is up."""
         self._asked_s: float | None = None
         self._trainer_until_s = math.inf
+        self._node_until_s = math.inf
         self._trainer: subprocess.Popen[bytes] | None = None
         self._scratch: Scratch | None = None
         self._output_fd: int | None = None
@@ -142,12 +143,21 @@ class Peer:
         With a limit, the trainer is ended after so many seconds, whatever it does: then its memory and devices are
         free.
         """
-        if trainer_limit_s is not None:
-            self._trainer_until_s = process_s() + trainer_limit_s
+        self.limit_stop(trainer_limit_s)
         if not self._stopping:
             self._stopping, self._stopped_s = True, process_s()
         elif process_s() - self._stopped_s > AGAIN_AFTER_S:
             self._is_hurried = True
+
+    def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
+        """Sets the seconds from now after which a stop kills the trainer and the node. Earlier limits stay in force.
+
+        It neither asks for a stop nor counts as a second request, so it also suits a peer that is already stopping.
+        """
+        if trainer_limit_s is not None:
+            self._trainer_until_s = min(self._trainer_until_s, process_s() + trainer_limit_s)
+        if node_limit_s is not None:
+            self._node_until_s = min(self._node_until_s, process_s() + node_limit_s)
 
     def begin(self) -> None:
         """Starts the trainer while the scout still examines the run: imports take seconds, then the trainer waits for a
@@ -231,6 +241,8 @@ class Peer:
             if self._asked_s is None and (self._stopping or has_failed):
                 self._asked_s = process_s()
                 node.ask_to_stop()
+            if self._stopping and process_s() >= self._node_until_s:
+                self._is_hurried = True
             if self._asked_s is None or (node.is_saving and not self._is_hurried):
                 continue
             if self._is_too_long(process_s() - self._asked_s - node.hand_over_s):
@@ -240,7 +252,7 @@ class Peer:
 
     @property
     def _is_trainer_overdue(self) -> bool:
-        return process_s() >= self._trainer_until_s
+        return self._stopping and process_s() >= self._trainer_until_s
 
     def _is_too_long(self, since_asked_s: float) -> bool:
         """Whether to end a node that was asked to stop. It may still wait for its trainer's step."""

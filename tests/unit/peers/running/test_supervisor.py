@@ -23,7 +23,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s
 from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.spawn import NodeProcess
+from swarm.node.lifecycle.spawn import CUT_OFF, NodeProcess
 from swarm.node.lifecycle.state_lock import StateLock
 from tests.simulation import make_charter
 
@@ -155,3 +155,31 @@ def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
     peer._asked_s, peer._is_hurried = process_s() - 60, is_hurried
     peer._follow(cast(NodeProcess, node), None)
     assert node.looks == killed_at
+
+
+class VotingNode:
+    """A node whose hand-over does not end by itself."""
+
+    ended, is_saving, is_handing_over, hand_over_s = False, False, True, 900.0
+
+    def next_event(self, timeout_s: float) -> None:
+        """It has nothing to report."""
+
+    def ask_to_stop(self) -> None:
+        """It goes on voting."""
+
+    def kill(self) -> None:
+        self.ended = True
+
+
+def test_the_earliest_limit_of_a_stop_cuts_a_hand_over_off(tmp_path: Path) -> None:
+    seen: list[events.Stamped] = []
+    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
+    peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
+    peer.limit_stop(0.0, 0.0)
+    assert not peer._is_trainer_overdue, "a limit alone stops nothing"
+    peer.limit_stop(900.0, 900.0)
+    peer.stop(900.0)
+    assert peer._is_trainer_overdue
+    peer._follow(cast(NodeProcess, VotingNode()), None)
+    assert [stamped.event for stamped in seen] == [CUT_OFF]

@@ -1,0 +1,136 @@
+"""Connects a running peer to the machine's power management.
+
+While the peer works, the machine does not sleep for lack of input. When the machine is about to sleep or shut down all
+the same, the peer leaves the run and ends its trainer, because CUDA often stays broken after a suspend that finds it in
+use. All of this runs in daemon threads, so a desktop that does not answer never holds up the peer.
+"""
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
+from typing import Protocol
+
+from peers.running.pausing import Hours
+from peers.running.power import advice
+from peers.running.power.transition import Transition
+from peers.running.service_managers import Launchd
+
+TRAINER_LIMIT_S = 1.5
+"""The time that a trainer gets before it is killed. Freeing the GPU must fit into the rest of logind's five seconds."""
+LAUNCHD_TRAINER_LIMIT_S = 10.0
+_JOIN_LIMIT_S = 1.0
+
+
+class Stoppable(Protocol):
+    """The part of `supervisor.Peer` that this module uses."""
+
+    def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None: ...
+
+
+class PowerManager:
+    """Its caller runs each peer inside `attending`, all within `watching`, and rests while there is a `reason`."""
+
+    def __init__(self, warn: Callable[[Iterable[str]], None] = lambda _: None, hours: Hours | None = None) -> None:
+        self._warn = warn
+        self._hours = hours
+        self._warned: set[str] = set()
+        self._changed = threading.Condition()
+        self._peer: Stoppable | None = None
+        self._transition: Transition | None = None
+
+    @property
+    def reason(self) -> str:
+        """Why the peer must rest; empty unless the machine is suspending or shutting down."""
+        transition = self._transition
+        return "" if transition is None else transition.reason
+
+    @property
+    def trainer_limit_on_stop_s(self) -> float | None:
+        """The time that a trainer gets after a signal to stop; None lets it finish its step.
+
+        macOS announces a shutdown only by the SIGTERM that also ends a service, and then does not wait for long.
+        """
+        is_launchd_service = os.environ.get("XPC_SERVICE_NAME") == Launchd.label
+        return LAUNCHD_TRAINER_LIMIT_S if is_launchd_service else None
+
+    @contextmanager
+    def watching(self) -> Generator[None]:
+        """Follows suspends and shutdowns, also while the peer rests."""
+        self._warn_once(advice.for_hours(self._hours))
+        with _in_thread(self._watch):
+            yield
+
+    @contextmanager
+    def attending(self, peer: Stoppable) -> Generator[None]:
+        """Keeps the machine awake while the body runs the peer, and briefly delays a suspend or shutdown for it."""
+        with _in_thread(self._stay_awake):
+            self._set_peer(peer)
+            try:
+                yield
+            finally:
+                self._set_peer(None)
+
+    def _watch(self, done: threading.Event) -> None:
+        if sys.platform == "linux":
+            from peers.running.power import logind  # jeepney is installed on Linux only
+
+            logind.watch(self._set_transition, done)
+
+    def _stay_awake(self, done: threading.Event) -> None:
+        if advice.is_wsl():
+            self._advise_on_sleep()  # Windows decides when to sleep, and hears nothing of Linux's inhibitors
+        elif sys.platform == "linux":
+            from peers.running.power import desktop
+
+            desktop.inhibit_idle_suspend(done, self._advise_on_sleep)
+        else:
+            from wakepy import keep
+
+            # On macOS this runs `caffeinate`, which prevents only idle sleep and ends when this process does.
+            with keep.running(on_fail="pass") as mode:
+                if not mode.active:
+                    self._advise_on_sleep()
+                done.wait()
+
+    def _advise_on_sleep(self) -> None:
+        if self._transition is None:  # a shutdown ends the desktop first
+            self._warn_once(advice.cannot_stay_awake())
+
+    def _warn_once(self, lines: Iterable[str]) -> None:
+        new_lines = [line for line in lines if line not in self._warned]
+        self._warned.update(new_lines)
+        self._warn(new_lines)
+
+    def _set_peer(self, peer: Stoppable | None) -> None:
+        with self._changed:
+            self._peer = peer
+            self._limit_stop()
+            self._changed.notify_all()
+
+    def _set_transition(self, transition: Transition | None) -> None:
+        """Returns once the peer has ended, or has delayed the transition for long enough."""
+        with self._changed:
+            self._transition = transition
+            self._limit_stop()
+            if transition is not None:
+                self._changed.wait_for(lambda: self._peer is None, transition.delay_s)
+
+    def _limit_stop(self) -> None:
+        # The schedule stops the peer, when it sees the reason to rest. The peer may also be stopping already.
+        if self._peer is not None and self._transition is not None:
+            self._peer.limit_stop(TRAINER_LIMIT_S, self._transition.node_limit_s)
+
+
+@contextmanager
+def _in_thread(work: Callable[[threading.Event], None]) -> Generator[None]:
+    """Runs `work` beside the body. It is given an event that tells it when to return."""
+    done = threading.Event()
+    thread = threading.Thread(target=work, args=(done,), daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join(_JOIN_LIMIT_S)
