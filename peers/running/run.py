@@ -15,6 +15,7 @@ from peers.models.state0_file import state0_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
 from peers.running.options import Options, monthly_bytes
 from peers.running.pausing import Hours, parse_hours
+from peers.running.power.manager import PowerManager
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer
 from peers.terminal.figures import in_bytes
@@ -50,6 +51,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
     hours = None if options.hours is None else parse_hours(options.hours)
     cap = None if options.monthly_gb is None else DataCap(state, monthly_bytes(options.monthly_gb))
     schedule = Schedule(state, hours, screen.do, pausing.command("resume", options.state), cap)
+    schedule.power = PowerManager(screen.warn, hours)
     text = configs.text_of(options)  # a refusal leaves no state folder
     is_compared = False
 
@@ -132,12 +134,12 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if schedule.reason_to_rest():
             early.close()  # scout and trainer hold memory that a resting machine should free
             first = None
-        with screen, suppress(_PlannedAnewError):
+        with screen, schedule.power.watching(), suppress(_PlannedAnewError):
             return schedule.run(first, another)
         rules = files.read(charter).charter
         node, training = configs.placed(node, training, planned, rules)
         consent.ask(options, rules, planned, screen)
-        with screen:
+        with screen, schedule.power.watching():
             return schedule.run(None, another)
 
 
@@ -182,7 +184,7 @@ def _model_of(node: NodeConfig, hidden: Sequence[Path]) -> Model | None:
 
 
 class Schedule:
-    """Runs a peer whenever this machine is free. It leaves the run for a pause, a game, its hours or its cap.
+    """Runs a peer whenever this machine is free. It leaves for a pause, a game, a suspend, its hours or its cap.
 
     `run` blocks until the last round or until `stop`. A signal handler may call `stop`.
     """
@@ -194,6 +196,7 @@ class Schedule:
         self._state, self._hours, self._show, self._resume = state, hours, show, resume
         self._cap = cap
         self.contention = Contention()
+        self.power = PowerManager()
         self._peer: Peer | None = None
         self._is_stopped = False
         self._leaves_to_rest = False
@@ -203,14 +206,14 @@ class Schedule:
         is_leaving = self._leaves_to_rest and not self._is_stopped
         self._is_stopped = True
         if self._peer is not None and not is_leaving:
-            self._peer.stop()
+            self._peer.stop(self.power.trainer_limit_on_stop_s)
 
     def reason_to_rest(self) -> str:
         """Empty if this machine may work now."""
         pausing.say_limit(self._state, limit := self.limit())
         if pausing.is_paused(self._state):
             return f"paused: this machine is free; `{self._resume}` goes on"
-        return limit[0]
+        return self.power.reason or limit[0]
 
     def limit(self) -> tuple[str, str]:
         """Any reason to rest besides a pause, and the day or time of its end if that is known."""
@@ -267,7 +270,8 @@ class Schedule:
 
         threading.Thread(target=watch, daemon=True).start()
         try:
-            peer.run()
+            with self.power.attending(peer):
+                peer.run()
         finally:
             has_ended.set()
         rests, self._leaves_to_rest = self._leaves_to_rest, False
