@@ -21,6 +21,8 @@ from peers.cli.output import JsonFlag, say, show
 from peers.cli.pause import State
 from peers.running import state_folders
 from peers.running.options import Options
+from peers.running.pausing import parse_hours
+from peers.running.power import advice
 from peers.running.service_managers import RESTART_S, START_AGAIN, manager_here
 from swarm.clock import pause_s
 from swarm.errors import StateError, TapestryError, UsageError
@@ -29,11 +31,26 @@ from swarm.storage.disk import replace_file
 
 app = typer.Typer(help="Take part in the background, also after a logout or a reboot.")
 
-_INHERITED = re.compile(
-    r"(LD_LIBRARY_)?PATH|XDG_(STATE|CACHE)_HOME|HF_HOME|\w+_VISIBLE_DEVICES|(?i:(https?|all|no)_proxy)|TZ|LANG"
-    r"|(TAPESTRY|HSA|HF_HUB|SSL_CERT)_\w+"
+# A service starts without the shell's variables, so it is given those with which `install` has checked the machine.
+# They are chosen by library rather than by name, because every release of a library adds some.
+_INHERITED_PATTERNS = (
+    r"TAPESTRY_\w+",
+    r"PATH|PYTHONPATH|(LD|DYLD|DYLD_FALLBACK)_LIBRARY_PATH|LD_PRELOAD|CC|CXX",  # programs and libraries
+    r"XDG_(STATE|CACHE|CONFIG|DATA)_HOME",
+    r"TZ|LANG|LANGUAGE|LC_\w+",  # --hours and the country depend on these
+    r"(?i:(https?|all|no)_proxy)|SSL_CERT_\w+|(REQUESTS|CURL)_CA_BUNDLE",
+    r"\w+_VISIBLE_DEVICES",
+    r"(CUDA|NVIDIA|NCCL|CUBLAS|CUBLASLT|CUDNN)_\w+",
+    r"(HSA|HIP|HIPBLASLT|ROCM|ROCR|ROCBLAS|RCCL|MIOPEN|AMD|GPU)_\w+",
+    r"(ZE|ZES|ONEAPI|SYCL|UR|CCL|FI)_\w+",  # Intel's GPUs
+    r"(OMP|GOMP|KMP|MKL|OPENBLAS|ONEDNN|DNNL|MALLOC)_\w+",  # CPUs
+    r"(PYTORCH|TORCH|TORCHDYNAMO|TORCHINDUCTOR|TRITON|GLOO)_\w+",
+    r"(HF|HUGGINGFACE|HUGGING_FACE|TRANSFORMERS|TOKENIZERS)_\w+",
 )
-"""The shell's variables that choose a peer's devices, folders and proxy. A service would start without them."""
+_INHERITED = re.compile("|".join(_INHERITED_PATTERNS))
+# Secrets stay out of the service's file, which backups and dotfile repositories may copy.
+_SECRET = re.compile(r"(?!\w+_DISABLE_)\w+_(TOKEN|KEY|SECRET|PASSWORD)")
+_NAMES_A_PATH = re.compile(r"\w+_(HOME|CACHE|DIR|FILE|PATH|BUNDLE)")
 _MOST_DOUBLINGS = 7
 
 
@@ -51,7 +68,7 @@ def install(**typed: Any) -> None:
         raise UsageError("--trainer, --cluster and --sink need a unit of your own (docs/guides/installing.md)")
     state, before = options.folder.absolute(), manager.state()
     command = [sys.executable, "-P", "-m", "peers", "service", "run", *_words(options)]
-    environment = {name: value for name, value in os.environ.items() if _INHERITED.fullmatch(name)}
+    environment, secrets = _service_environment()
     if odd := [word for word in (*command, *environment.values()) if not is_printable(word)]:
         raise UsageError(f"a service cannot be given {odd[0]!r}: leave its control characters out")
     if before not in (None, state):
@@ -71,10 +88,35 @@ def install(**typed: Any) -> None:
         replace_file(manager.file, [manager.definition(command, environment, state)], mode=0o600)
         undo.pop_all()
     manager.enable()
+    screen.warn(_secret_left_out(name) for name in secrets)
+    screen.warn(advice.for_service(None if options.hours is None else parse_hours(options.hours)))
     note = manager.outlast_logout()
     text = f"The peer now runs as your service, until you type `tapestry service remove`. {note}\n"
     text += f"`tapestry status` shows what it does. Its log: {manager.log}"
     show({"file": str(manager.file), "state": str(state), "note": note}, text, as_json=options.as_json)
+
+
+def _service_environment() -> tuple[dict[str, str], list[str]]:
+    """Returns the variables that the service inherits, and the names of the secrets that are left out."""
+    environment: dict[str, str] = {}
+    secrets: list[str] = []
+    for name, value in os.environ.items():
+        if not _INHERITED.fullmatch(name):
+            continue
+        if _SECRET.fullmatch(name):
+            secrets.append(name)
+        elif value and _NAMES_A_PATH.fullmatch(name) and os.path.lexists(value):
+            environment[name] = str(Path(value).absolute())  # the service runs in another folder
+        else:
+            environment[name] = value
+    return environment, secrets
+
+
+def _secret_left_out(name: str) -> str:
+    text = f"the service does not get {name}, because it is a secret"
+    if name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
+        text += ". If the run's model is gated, store your token with `hf auth login`"
+    return text
 
 
 def _words(options: Options) -> Iterator[str]:

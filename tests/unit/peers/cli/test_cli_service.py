@@ -2,6 +2,7 @@
 
 import json
 import os
+import platform
 import plistlib
 import shlex
 import shutil
@@ -16,7 +17,7 @@ from typer.testing import CliRunner
 
 from peers.cli import peer, service
 from peers.cli.app import app
-from peers.running import pausing, service_managers, state_folders
+from peers.running import pausing, state_folders
 from peers.running.options import Options
 from peers.running.run import Schedule
 from peers.running.service_managers import START_AGAIN, Launchd, Systemd
@@ -25,6 +26,7 @@ from swarm import events
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
+from tests.mock_bus import MockBus
 
 ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer_id}"
 INVITE, OTHER = (encode(Invite(digit * 64, (ADDRESS,))) for digit in "ab")
@@ -69,6 +71,48 @@ def test_an_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.Mon
     assert not Launchd().file.exists() and f"bootout gui/{os.getuid()}/tapestry.peer" in Path("calls").read_text()
 
 
+def test_the_service_inherits_the_settings_but_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "manager_here", Launchd)
+    settings = {
+        "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
+        "NCCL_P2P_DISABLE": "1",
+        "PYTORCH_ALLOC_CONF": "expandable_segments:True",
+        "ZE_AFFINITY_MASK": "1",
+        "HSA_OVERRIDE_GFX_VERSION": "10.3.0",
+        "OMP_NUM_THREADS": "3",
+        "HF_ENDPOINT": "https://mirror.example",
+        "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1",
+        "HF_TOKEN_PATH": "/keys/hub",
+        "TORCHINDUCTOR_FX_GRAPH_CACHE": "1",
+        "REQUESTS_CA_BUNDLE": "/etc/company.pem",
+        "LC_ALL": "C",
+    }
+    secrets = dict.fromkeys(("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "NVIDIA_API_KEY", "AWS_SECRET_ACCESS_KEY"), "s3cret")
+    Path("models").mkdir()
+    for name, value in {**settings, **secrets, "HF_HOME": "models"}.items():
+        monkeypatch.setenv(name, value)
+
+    text = typed("service", "install", INVITE)
+
+    agent = plistlib.loads(Launchd().file.read_bytes())
+    assert agent["EnvironmentVariables"].items() >= settings.items()
+    assert agent["EnvironmentVariables"]["HF_HOME"] == str(Path("models").absolute())
+    assert "s3cret" not in str(agent) + text
+    assert "does not get HF_TOKEN" in text and "AWS" not in text
+    assert Launchd().file.stat().st_mode & 0o777 == 0o600, "a proxy's address may hold a password"
+    assert agent["ProcessType"] == "Interactive"
+
+
+def test_install_says_when_a_desktop_will_fall_asleep(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "release", lambda: "6.1.0-amd64")
+    with MockBus(short_folder) as mock:
+        monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", mock.environment["DBUS_SYSTEM_BUS_ADDRESS"])
+        assert "sleep" not in typed("service", "install", INVITE, "--hours", "22-7"), "this is a server"
+        mock.show_desktop()
+        text = " ".join(typed("service", "install", INVITE, "--hours", "22-7").split())
+    assert "does not wake up for --hours" in text and "lock the screen instead of logging out" in text
+
+
 def test_a_unit_keeps_an_odd_path_as_it_is() -> None:
     typed("service", "install", INVITE, "--state", odd := 'ä 5%h $HOME "x"\\')
     assert Systemd().state() == Path(odd).absolute()
@@ -91,7 +135,7 @@ def test_a_refused_install_leaves_the_service_as_it_was(monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("kernel", ["6.1.0-amd64", "6.6.87.2-microsoft-standard-WSL2"])
 def test_each_missing_part_has_a_remedy(kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_managers.platform, "release", lambda: kernel)
+    monkeypatch.setattr(platform, "release", lambda: kernel)
     Path("loginctl").unlink()
     text = typed("service", "install", INVITE)
     assert "sudo loginctl enable-linger" in text and ("instanceIdleTimeout=-1" in text) == ("WSL" in kernel)
