@@ -20,7 +20,6 @@ from torch.utils.data import Dataset
 from transformers import AutoConfig, AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 import swarm
-from peers.hugging_face import TapestryCallback
 
 
 class ByteWindows(Dataset):
@@ -63,7 +62,7 @@ def main() -> None:
         per_device_train_batch_size=options.batch,
         learning_rate=options.lr,
         lr_scheduler_type="constant",
-        max_steps=1_000_000,  # the peer ends training, after --max-rounds or with Ctrl+C
+        max_steps=1_000_000,  # trains until the peer ends; a few epochs work as well
         logging_steps=1,
         save_steps=100,
         save_total_limit=1,
@@ -72,7 +71,7 @@ def main() -> None:
         seed=options.seed,
     )
     run = swarm.join()
-    rounds = TapestryCallback(run)
+    rounds = swarm.TapestryCallback(run)
     trainer = Trainer(
         model=model,
         args=arguments,

@@ -17,7 +17,6 @@ from peft import get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
 import swarm
-from peers.hugging_face import frozen_folder, lora_config
 
 
 def main() -> None:
@@ -26,12 +25,12 @@ def main() -> None:
     nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=torch.bfloat16)
     with swarm.join() as run:  # (1) new: takes the place that the peer has kept for this script
         base = AutoModelForCausalLM.from_pretrained(
-            frozen_folder(run),  # (2) new: or a copy of your own, which run.wrap compares with the charter's
+            swarm.frozen_folder(run),  # (2) new: or a copy of your own, which run.wrap compares with the charter's
             dtype=torch.bfloat16,
             device_map=device,
             quantization_config=nf4 if options.nf4 else None,
         )
-        model = get_peft_model(base, lora_config(run)).train()  # (3) new: the charter's rank, alpha and targets
+        model = get_peft_model(base, swarm.lora_config(run)).train()  # (3) new: the charter's rank, alpha and targets
         training = run.charter.training
         tokens_WL = windows(options.text, run.model_files(), training.sequence_length)
         adamw = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=training.inner_lr)

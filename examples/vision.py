@@ -31,7 +31,6 @@ from safetensors.torch import save_model
 from torch import Tensor, nn
 
 import swarm
-from peers.training.learning_rate import set_rate
 
 SIDE, CLASSES, BATCH = 12, 4, 32
 
@@ -69,7 +68,7 @@ def main() -> None:
     with swarm.join(options.invite, state=options.state, policy=options.policy, listen=[options.listen]) as run:  # (1)
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters()))  # (2) loads weights and statistics
         while not optimizer.is_finished:  # (3)
-            set_rate(optimizer, run.charter.training)  # (4) optional: follows `tapestry run set` and `run finish`
+            swarm.set_rate(optimizer)  # (4) optional: follows `tapestry run set` and `run finish`
             images, labels_B = draw(BATCH)
             loss, trained_for = nn.functional.cross_entropy(model(images), labels_B), optimizer.round
             loss.backward()

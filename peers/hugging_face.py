@@ -2,21 +2,20 @@
 
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(frozen_folder(run)), lora_config(run))
 
-Run a Trainer's script under `tapestry peer --trainer`:
+A Trainer needs one more argument:
 
-    from peers.hugging_face import TapestryCallback
-
-    Trainer(model=model, args=arguments, train_dataset=dataset, callbacks=[TapestryCallback()]).train()
+    Trainer(model=model, args=arguments, train_dataset=dataset, callbacks=[swarm.TapestryCallback(run)]).train()
 
 The Trainer's own optimizer makes the inner steps, and the callback counts their tokens. When a round is due, the
 callback hands the weights over and waits for the new Shared Base. When the peer is done, the callback stops the
-Trainer, whose model then holds the Shared Base.
+Trainer. If the Trainer ends first, the callback hands over its last steps. Either way, the model then holds the Shared
+Base.
 
 The callback is for runs that average weights (`diloco`). In `gradient` mode no trainer may step alone: give the Trainer
 `optimizers=(run.wrap(model, optimizer), None)` there.
 """
 
-from collections.abc import Callable
+import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,18 +24,26 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 from peers.models.lora import adapter
 from peers.models.lora.frozen_sources import FrozenSearch, frozen_of
+from peers.training.learning_rate import scheduled_rate
+from swarm.charter.manifest import SecureSum
 from swarm.charter.model import Model
 from swarm.corpora import mailbox
+from swarm.diloco.fresh_batches import FreshBatches
 from swarm.diloco.handle import Swarm, log_note
-from swarm.diloco.hyperparameters import follow_outer_step
 from swarm.diloco.library import join
+from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.token_counter import TokenCounter
 from swarm.errors import UsageError
 from swarm.sandbox.start import SCRATCH_NAME
 
 if TYPE_CHECKING:
     from peft import LoraConfig
 
-    from swarm.diloco.optimizer import SwarmOptimizer
+_log = logging.getLogger("tapestry")
+_TRL_REFERENCE = "ref"
+"""The name of the frozen copy that trl makes of an adapter which it is given."""
+_FACTOR_KEY = "run_rate_factor"
+"""The key of a parameter group that says what its rate was multiplied by. It is saved in checkpoints with the rate."""
 
 
 def lora_config(run: Swarm) -> "LoraConfig":
@@ -78,7 +85,11 @@ def _adapted(run: Swarm) -> Model:
 
 
 class TapestryCallback(TrainerCallback):
-    """Takes a Trainer's model through the rounds of a run."""
+    """Takes a Trainer's model through the rounds of a run. When `train` returns, the model holds the Shared Base.
+
+    The Trainer's own learning rate is multiplied by the run's warm-up and decay, and changes in proportion when members
+    amend the run's rate. Under secure aggregation, a restarted Trainer does not train on its earlier batches again.
+    """
 
     def __init__(self, run: Swarm | None = None) -> None:
         """
@@ -87,14 +98,20 @@ class TapestryCallback(TrainerCallback):
                 that `tapestry peer --trainer` has kept.
         """
         self._run = run
-        self._rounds: SwarmOptimizer | None = None
+        self._optimizer: SwarmOptimizer | None = None
+        self._counter: TokenCounter | None = None
+        self._fresh_batches: FreshBatches | None = None
+        """Set under secure aggregation."""
         self._tokens_seen = 0
+        self._keeps_total = True
+        """Whether the callback adds to `num_input_tokens_seen`. trl's Trainer for GRPO does so itself."""
         self._loss = float("nan")
+        self._last_rate: float | None = None
 
     @property
     def final_round(self) -> int:
         """Rounds that the Shared Base in the model has been through, once training has ended."""
-        return 0 if self._rounds is None else self._rounds.final_round
+        return 0 if self._optimizer is None else self._optimizer.final_round
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -108,49 +125,117 @@ class TapestryCallback(TrainerCallback):
         """
         if args.world_size > 1:
             raise UsageError(f"a peer's trainer is one process, and this Trainer has {args.world_size}")
-        if args.include_num_input_tokens_seen == "no":
-            args.include_num_input_tokens_seen = "all"  # rounds and weights by tokens need the count
-        self._run = self._run or join()
-        if self._run.charter.training.mode == "gradient":
+        run = self._run = self._run or join()
+        if run.charter.training.mode == "gradient":
             raise UsageError(
                 "this run averages gradients, which no callback can: give the Trainer "
                 "optimizers=(run.wrap(model, optimizer), None) instead"
             )
         model: torch.nn.Module = kwargs["model"]
+        optimizer = self._optimizer = run.wrap(model, kwargs["optimizer"])
+        if _TRL_REFERENCE in getattr(model, "peft_config", ()):
+            _log.warning(
+                "trl has copied this peer's own adapter as its reference, before the Shared Base was loaded, so peers "
+                "may train against different references. Give trl the frozen model and peft_config=lora_config(run)"
+            )
         self._tokens_seen = int(state.num_input_tokens_seen)
-        self._rounds = self._run.wrap(model, _Stepped(model))
-        if self._rounds.is_finished:
-            control.should_training_stop = True
+        if args.include_num_input_tokens_seen == "no":
+            self._counter = TokenCounter(model)
+        if isinstance(run.charter.aggregation, SecureSum):
+            fresh_batches = FreshBatches(kwargs["train_dataloader"], run.state / SCRATCH_NAME, state.global_step)
+            optimizer.before_update = lambda: fresh_batches.save_position(state.global_step)
+            self._fresh_batches = fresh_batches
+        self._follow_run(control)
 
-    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        """Remembers the loss that the Trainer logs (`logging_steps`): callbacks see no other."""
-        self._loss = float((kwargs.get("logs") or {}).get("loss", self._loss))
+    def on_pre_optimizer_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Drops the gradients of a step that must not count. A Trainer makes one step even if it is stopped at once."""
+        if self._is_void(state.global_step + 1):
+            kwargs["model"].zero_grad(set_to_none=True)
+
+    def on_optimizer_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Gives the scheduler its own rate back, because some compute the next rate from the last."""
+        self._last_rate = self._rounds.param_groups[0].get("lr")
+        self._scale_rates(1.0)
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Counts the step, and takes part in a round if one is due."""
-        assert self._rounds is not None, "a Trainer begins before it steps"
-        seen = int(state.num_input_tokens_seen)
-        self._rounds.report(tokens=seen - self._tokens_seen, loss=self._loss)
-        self._tokens_seen = seen
-        self._rounds.step()
-        if (inner := kwargs.get("optimizer")) is not None:
-            follow_outer_step(inner.param_groups, self._rounds.outer_step)
-        if self._rounds.is_finished:
-            control.should_training_stop = True
+        tokens = self._take_tokens(state)
+        if not self._is_void(state.global_step):
+            self._rounds.report(tokens=tokens, loss=self._loss)
+            self._rounds.count_step()
+        elif not self._rounds.is_finished:
+            self._rounds.idle(0.0)
+        if control.should_training_stop:
+            self._finish()  # before the Trainer evaluates and saves for the last time
+        self._follow_run(control)
+
+    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        """Remembers the loss that the Trainer logs (`logging_steps`), and corrects the rate that it logs."""
+        logs: dict[str, Any] = kwargs.get("logs") or {}
+        self._loss = float(logs.get("loss", self._loss))
+        if "learning_rate" in logs and self._last_rate is not None:
+            logs["learning_rate"] = state.log_history[-1]["learning_rate"] = float(self._last_rate)
+        # After an early stop, the summary is the last event before `load_best_model_at_end` replaces the steps.
+        if "train_runtime" in logs:
+            self._finish()
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Leaves the run; the node saves its state first."""
-        if self._run is not None:
-            self._run.close()
+        """Leaves the run with the Shared Base in the model; the node saves its state first."""
+        assert self._run is not None, "a Trainer begins before it ends"
+        self._finish()
+        if args.load_best_model_at_end and state.best_model_checkpoint is not None:
+            _log.warning(
+                "load_best_model_at_end is overruled: the model holds the Shared Base of round %d. This peer's best "
+                "checkpoint is in %s",
+                self.final_round,
+                state.best_model_checkpoint,
+            )
+            self._rounds.restore_base()
+        self._scale_rates(1.0)
+        if self._counter is not None:
+            self._counter.close()
+        self._run.close()
 
+    @property
+    def _rounds(self) -> SwarmOptimizer:
+        assert self._optimizer is not None, "a Trainer begins before it steps"
+        return self._optimizer
 
-class _Stepped(torch.optim.Optimizer):
-    """Stands in for the inner optimizer, whose step the Trainer has already made."""
+    def _take_tokens(self, state: TrainerState) -> int:
+        """Returns the tokens of the step that was just made, and keeps the Trainer's total up to date."""
+        tokens = int(state.num_input_tokens_seen) - self._tokens_seen
+        if self._counter is not None:
+            self._keeps_total &= tokens == 0
+            tokens = self._counter.take()
+            if self._keeps_total:
+                state.num_input_tokens_seen += tokens
+        self._tokens_seen = int(state.num_input_tokens_seen)
+        return tokens
 
-    def __init__(self, model: torch.nn.Module) -> None:
-        super().__init__([{"params": list(model.parameters())}], {})
+    def _is_void(self, step: int) -> bool:
+        is_repeat = self._fresh_batches is not None and self._fresh_batches.is_repeat(step)
+        return is_repeat or self._rounds.is_finished
 
-    def step(self, closure: Callable[[], float] | None = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Does nothing."""
+    def _finish(self) -> None:
+        self._rounds.finish(is_secure=self._fresh_batches is not None)
+
+    def _follow_run(self, control: TrainerControl) -> None:
+        """Sets the rate of the next step, and stops the Trainer once the peer is done."""
+        if self._rounds.is_finished:
+            control.should_training_stop = True
+            return
+        training = self._rounds.training
+        self._scale_rates(scheduled_rate(self._rounds, training) / training.inner_lr)
+
+    def _scale_rates(self, factor: float) -> None:
+        """Makes each group's rate a multiple of the Trainer's own."""
+        for group in self._rounds.param_groups:
+            if group.get("lr") is not None:  # Adafactor may choose its rate itself
+                group["lr"] = group["lr"] / group.get(_FACTOR_KEY, 1.0) * factor
+                group[_FACTOR_KEY] = factor

@@ -1,12 +1,14 @@
 """`Swarm`, the handle that `swarm.join` returns, and the stand-ins for a node that another process has started."""
 
+import atexit
 import json
 import logging
 import os
 import signal
 import socket
+import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -15,6 +17,7 @@ from typing import TYPE_CHECKING, Self
 
 from swarm import events
 from swarm.charter import files, signing
+from swarm.charter.manifest import SecureSum
 from swarm.charter.signing import SignedCharter
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import ModelError, NetworkError, UsageError
@@ -136,13 +139,20 @@ class Swarm:
             return 0
         return self._optimizer.final_round if self._optimizer.is_finished else self._optimizer.round
 
-    def wrap(self, model: "torch.nn.Module", optimizer: "torch.optim.Optimizer") -> "SwarmOptimizer":
+    def wrap(
+        self, model: "torch.nn.Module", optimizer: "torch.optim.Optimizer | Sequence[torch.optim.Optimizer]"
+    ) -> "SwarmOptimizer":
         """Returns an optimizer that also takes part in rounds; `model` holds the Shared Base when this returns.
 
-        Load no weights afterwards: the first step refuses them. The optimizer's own state may be loaded.
+        Load no weights afterwards: the next step refuses them. The optimizer's own state may be loaded.
         Buffers and frozen parameters stay out of the rounds, unless the charter was made with them.
 
+        Args:
+            optimizer: one optimizer, or a list of all that train the model. The returned optimizer steps them in
+                order. A loop that steps them itself calls `count_step` instead.
+
         Raises:
+            UsageError: this run has wrapped a model already.
             NetworkError: the node process has ended, for example because this model is not the charter's.
             ModelError: nothing keeps the models of several ranks together; or the model's adapter, frozen weights or
                 trainable parameters are not the charter's.
@@ -150,6 +160,7 @@ class Swarm:
         from swarm.diloco.buffers import vector_by_config, vector_by_layout
         from swarm.diloco.layout import Layout
         from swarm.diloco.optimizer import SwarmOptimizer
+        from swarm.diloco.optimizer_list import as_one
         from swarm.diloco.parameters import is_kept_together, unwrapped
         from swarm.diloco.ranked_end import RankedEnd
         from swarm.diloco.sketch import SKETCH_NAME, check_frozen
@@ -157,6 +168,13 @@ class Swarm:
 
         if self._has_left:
             raise NetworkError("this loop has left the run: call run.wrap inside `with swarm.join(...)`")
+        if self._optimizer is not None:
+            raise UsageError(
+                "run.wrap was called twice, and a peer trains one model. Wrap several optimizers together, as in "
+                "run.wrap(model, [first, second]), and put several networks into one nn.ModuleDict. TapestryCallback "
+                "calls run.wrap itself"
+            )
+        inner = as_one(optimizer)
         if self._ranks.count > 1 and not is_kept_together(model):
             raise ModelError(
                 f"{self._ranks.count} ranks would train {self._ranks.count} models: put the model into "
@@ -172,9 +190,11 @@ class Swarm:
         shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
         end = RankedEnd(first, self._ranks) if first is None or self._ranks.count > 1 else first
         self._optimizer = SwarmOptimizer(
-            model, optimizer, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named, buffers
+            model, inner, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named, buffers
         )
         self._optimizer.score_with = self._score
+        self._optimizer.watch_loop()
+        atexit.register(self._warn_if_unfinished)
         return self._optimizer
 
     def model_files(self) -> Path:
@@ -244,9 +264,39 @@ class Swarm:
         return json.dumps((os.getpid(), node.shared_fd, node.file_fd, str(self.state), charter)).encode()
 
     def close(self) -> None:
-        """Leaves the swarm; the node saves its state first."""
+        """Leaves the run; the node saves its state first. The end of a `with` block does the same.
+
+        If the loop has ended by itself, this first hands over its last steps, waits for the round that takes them, and
+        loads the Shared Base into the model. The wait is limited, and Ctrl+C ends it. A warning says if the base lacks
+        those steps. While an exception is being handled, nothing is handed over and the model stays as it is.
+
+        Every rank calls this, before `destroy_process_group`.
+        """
+        self._leave(sys.exception())
+
+    def _leave(self, error: BaseException | None) -> None:
+        optimizer = None if self._has_left else self._optimizer
         self._has_left = True
-        self._node.close()
+        is_clean_end = error is None or (isinstance(error, SystemExit) and not error.code)
+        try:
+            if optimizer is not None and is_clean_end:
+                if optimizer.is_finished or self._ranks.is_connected:
+                    optimizer.finish(is_secure=isinstance(self.charter.aggregation, SecureSum))
+                else:
+                    self._warn_if_unfinished()
+        finally:
+            atexit.unregister(self._warn_if_unfinished)
+            self._release_ctrl_c()
+            if optimizer is not None:
+                optimizer.release_loop()
+            self._node.close()
+
+    def _warn_if_unfinished(self) -> None:
+        if self._optimizer is not None and not self._optimizer.is_finished and self._ranks.is_first:
+            _log.warning(
+                "this loop's last steps were not handed over, and its model is not the Shared Base: call run.close() "
+                "right after the loop, or end the `with swarm.join(...)` block there"
+            )
 
     def __enter__(self) -> Self:
         # Only the main thread gets signals. A program's own handler stays, and a peer handles Ctrl+C for its script.
@@ -257,8 +307,7 @@ class Swarm:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._release_ctrl_c()
-        self.close()
+        self._leave(error)
         if isinstance(self._node, NodeProcess):
             self._node.outcome()  # waits until its last events are here
         self._happened = self.events()

@@ -5,6 +5,8 @@
         while not optimizer.is_finished:
             ...loss.backward(); optimizer.step(); optimizer.zero_grad()
 
+A loop may also end by itself. Leaving the block then hands over its last steps, and loads the Shared Base.
+
 Ctrl+C in such a block ends the loop after its step: the model then holds the Shared Base, and the node has saved its
 state. `run = swarm.join(...)` with `run.close()` at the end works too; Ctrl+C then interrupts at once.
 

@@ -59,6 +59,15 @@ class Ranks:
     def is_first(self) -> bool:
         return self.number == 0
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the ranks can still speak to each other: the loop may have destroyed its process group."""
+        if self._control is None:
+            return True
+        import torch.distributed as dist
+
+        return dist.is_initialized()
+
     def broadcast(self, value: Number) -> Number:
         """Returns the first rank's value on all ranks."""
         if self._control is None:

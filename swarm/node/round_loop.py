@@ -18,6 +18,7 @@ from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, let_others_follow
 from swarm.node.discovery.presence import Presence
 from swarm.node.training.interface import Trainer
+from swarm.node.training.messages import Account
 from swarm.node.training.round_length import is_round_over
 from swarm.node.training.update_states import SPENT, TOO_OLD
 from swarm.node.training.updates import UpdateTracker, most_missed
@@ -91,6 +92,12 @@ class TrainerRounds:
 
     async def save(self) -> None:
         await self._checkpoints.keep(self._ctx.head, self._residual, self.updates.carried_tokens)
+
+    def account(self) -> Account:
+        """Says what has become of the trainer's updates."""
+        ctx, updates = self._ctx, self.updates
+        limit_s = handover.limit_s(ctx.run) + 2 * ctx.run.vector_s  # the update goes out, and the results come back
+        return Account(updates.counted_round, updates.carried_into(ctx.round), limit_s)
 
     def scored(self, round_number: int, loss: float) -> None:
         """Takes the trainer's loss of a base on the run's held-out text, for the next joins."""

@@ -82,6 +82,40 @@ def test_two_loops_end_with_the_same_shared_base(tmp_path: Path, mode: str, othe
         assert not first[name].equal(untrained[name]), name
 
 
+SHORT_LOOP = """
+import runpy, sys, torch, swarm
+from safetensors.torch import save_file
+example, address, place, number = sys.argv[1:]
+model = runpy.run_path(example)["make_model"]()
+papers = dict(identity=f"{place}/peer{number}.key", state=f"{place}/state{number}", listen=["/ip4/127.0.0.1/tcp/0"])
+with swarm.join(bootstrap=address, **papers) as run:
+    optimizer = run.wrap(model, [torch.optim.SGD(model[layer].parameters(), lr=0.01) for layer in (0, 2)])
+    for _ in range(4 + int(number)):
+        model(torch.randn(4, 8)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+save_file(model.state_dict(), f"{place}/out{number}.safetensors")
+print(optimizer.final_round, [event.steps for event in run.events() if type(event).__name__ == "UpdateReady"])
+"""
+
+
+def test_loops_that_end_by_themselves_share_their_last_steps(tmp_path: Path) -> None:
+    charter = _found(tmp_path)
+    bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
+    try:
+        wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
+        address, command = bootstrap.stdout.splitlines()[0], (sys.executable, "-c", SHORT_LOOP)
+        loops = [Running(EXAMPLE, address, tmp_path, number, command=command) for number in range(2)]
+        for loop, printed in zip(loops, ("2 [3, 1]", "2 [3, 2]"), strict=True):
+            assert loop.end() == 0, loop.stderr
+            assert loop.stdout.strip() == printed and "lacks" not in loop.stderr, loop.stderr
+    finally:
+        bootstrap.process.kill()
+        bootstrap.end()
+    first, second = (load_file(tmp_path / f"out{number}.safetensors") for number in range(2))
+    assert all(first[name].equal(second[name]) for name in first)
+
+
 def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None:
     """The lines of docs/start/own-loop.md, with a rollback and a new rate between them."""
     example, folder = runpy.run_path(VISION), tmp_path / "out/loop"

@@ -16,7 +16,7 @@ _BESIDES_SWARM = {
 }
 """The names that the manual and the examples use, besides `swarm.__all__`."""
 _NEVER_CONSTRUCTED = ("Swarm", "SwarmOptimizer")
-_INTERNAL = ("_", "on_", "where", "wait_until", "has_own_node", "watch_loop")
+_INTERNAL = ("_", "on_", "where", "wait_until", "has_own_node", "watch_loop", "release_loop", "finish")
 """Prefixes of methods that only Tapestry or transformers calls."""
 _SIGNATURE_WIDTH = 80
 

@@ -66,6 +66,7 @@ from swarm.node.reporting.evidence import Evidence
 from swarm.node.reporting.observatory import Observatory, PeerStatus
 from swarm.node.sinks.services import Services
 from swarm.node.training.link import NodeEnd
+from swarm.node.training.messages import Account
 from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivateTraining
@@ -335,6 +336,7 @@ class Node:
         if link is not None and not handover.is_over(engine.ctx):
             charter = engine.run_info.genesis.charter
             link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
+            link.account = lambda: Account() if engine.training is None else engine.training.account()
             await link.hello
         await engine.come_up()
         if self._private is not None:

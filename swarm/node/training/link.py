@@ -123,6 +123,8 @@ class NodeEnd:
         """The planned tokens whose end was reported."""
         self.tokens_at: Callable[[int, bytes], int] = lambda round_number, digest: 0
         """Counts the tokens on record; set when the node has its records."""
+        self.account: Callable[[], messages.Account] = messages.Account
+        """Says what has become of the trainer's updates; set when the node has its rounds."""
         self.hello: asyncio.Future[messages.TrainerHello] = asyncio.get_running_loop().create_future()
 
     @classmethod
@@ -224,7 +226,7 @@ class NodeEnd:
         self._is_base_last = True
         self._is_free.clear()
         self.control.grant()
-        self._write(msgspec.structs.replace(order, table=given.version.table))
+        self._write(msgspec.structs.replace(order, table=given.version.table, account=self.account()))
 
     async def _share(self, base_N: Readable) -> StoredVector:
         """A pin in the shared store. A peer's own heads lie there already."""

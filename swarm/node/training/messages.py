@@ -88,7 +88,7 @@ class Busy(Message, frozen=True):
 
 
 class Idle(Message, frozen=True):
-    """A gateway has lost its job, or takes one on. No round waits for all steps of a trainer that was idle."""
+    """A gateway has lost its job or takes one on, or a loop has ended. No round waits for an idle trainer's steps."""
 
     is_idle: bool
 
@@ -137,6 +137,17 @@ class Begin(Message, frozen=True):
     """The run's verified charter, as TOML: a sandboxed trainer cannot open the state folder."""
 
 
+class Account(msgspec.Struct, frozen=True):
+    """What has become of a trainer's updates. A loop that ends by itself waits until its last one is counted."""
+
+    counted_round: int = 0
+    """The last round whose base has an update of this trainer."""
+    carried_tokens: int = 0
+    """Tokens of whole updates that the node keeps for the coming round, because their own went by without them."""
+    round_limit_s: float = 0.0
+    """The longest that a round takes if the run can commit it."""
+
+
 class Base(Message, frozen=True):
     """Train for a round, from a base in the shared chunk store."""
 
@@ -161,6 +172,7 @@ class Base(Message, frozen=True):
     """From the last record, under an adaptive schedule."""
     is_final: bool = False
     """Whether this is the run's final model. The trainer scores it before its update, which no round will take."""
+    account: Account = Account()
 
 
 class Release(Message, frozen=True):
@@ -190,6 +202,7 @@ class Stop(Message, frozen=True):
     round: int
     reason: str
     table: bytes = b""
+    account: Account = Account()
 
 
 FromTrainer = (

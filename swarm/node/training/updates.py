@@ -82,6 +82,8 @@ class UpdateTracker:
         """The last round for which an earlier process revealed its self-mask: a new update for it is spent, too."""
         self._rounds = 0
         """Rounds that this process has begun. An earlier process may have given an update to the first of them."""
+        self.counted_round = 0
+        """The last round whose base has an update of this process."""
         self._missed = 0
         """Rounds in a row that were committed without any update of this peer."""
         self._left_out = 0
@@ -254,6 +256,8 @@ class UpdateTracker:
         """Settles the offer in a round whose roster has this peer's update."""
         fragment = self._fragment(decided.value.round)
         self._missed = self._carried[fragment] = 0
+        if decided.roster.index[self._me] in decided.counted:
+            self.counted_round = decided.value.round
         try:
             with self._residual.anew(fragment) as left:
                 is_fit = await settle(self.run, self._me, offer, decided, reduction, left)
@@ -352,7 +356,7 @@ class UpdateTracker:
         if tokens := max(tokens, self.carried_tokens):
             self._say(round_number, tokens, TAKEN_BACK, kept=False)
         self._forget_all()
-        self._missed = self._left_out = self._carried_before = self.spent_round = 0
+        self._missed = self._left_out = self._carried_before = self.spent_round = self.counted_round = 0
         self._steps = Steps.DIVERGED
         if self._state is Unasked.ISLAND:
             self._state = Unasked.HANDED_OVER
@@ -366,6 +370,10 @@ class UpdateTracker:
     def carried_tokens(self) -> int:
         """Tokens of whole updates in the residual."""
         return self._carried_before + self._carried.total()
+
+    def carried_into(self, round_number: int) -> int:
+        """Tokens of the whole updates that go into this peer's offer for a round."""
+        return self._carried[self._fragment(round_number)]
 
     def _fragment(self, round_number: int) -> int:
         return self.run.fragments.of_round(round_number)

@@ -4,21 +4,26 @@ import socket
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
 import torch
 from torch import nn
 
-from swarm.charter.manifest import Training
+from swarm.charter.manifest import Aggregation, Mean, Training
+from swarm.diloco.handle import Swarm
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import (
+    Account,
     Base,
     Busy,
     FromNode,
     FromTrainer,
+    Idle,
     Progress,
     Score,
     Stop,
@@ -29,9 +34,12 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.flatten import elements, gather, named_parameters, schema
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
+from tests.simulation import make_charter
+from tests.unit.charter.samples import signed_charter
 
 _FROM_TRAINER = msgspec.json.Decoder(FromTrainer)
 _CHUNK_ELEMENTS = 1000
+_PLAIN = Mean()
 
 
 def vector_of(model: nn.Module) -> np.ndarray:
@@ -91,6 +99,31 @@ class FakeNode:
 
     def wrap(self, model: nn.Module, inner: torch.optim.Optimizer, training: Training) -> SwarmOptimizer:
         return SwarmOptimizer(model, inner, self.trainer, self.shared, training)
+
+    def join(
+        self, training: Training, state: Path, aggregation: Aggregation = _PLAIN, chunk_elements: int = _CHUNK_ELEMENTS
+    ) -> Swarm:
+        """Returns what `swarm.join` would give a script that this node serves."""
+        charter = make_charter(2, elements=self.elements, chunk_elements=chunk_elements, aggregation=aggregation)
+        control = self._trainer_socket
+        given = SimpleNamespace(control=control, shared_fd=self._shared_fd, file_fd=-1, close=control.close)
+        return Swarm(given, signed_charter(msgspec.structs.replace(charter, training=training)), state=state)
+
+    def serve(self, base_N: np.ndarray, **orders: object) -> list[np.ndarray]:
+        """Plays a swarm of one that counts every update, until the loop has ended. Returns all bases."""
+        assert isinstance(self.hear(), TrainerHello)
+        bases = [base_N]
+        while True:
+            self.put(bases[-1])
+            self.send(Base(len(bases), keeps=True, account=Account(len(bases) - 1, 0, 30.0), **orders))
+            if isinstance(self.hear(), Idle):
+                return bases
+            bases.append(bases[-1] - self.shared.update_F[:] / 2)
+
+    @property
+    def tokens(self) -> list[int]:
+        """The tokens of each update that was heard."""
+        return [message.tokens for message in self.heard if isinstance(message, UpdateMade)]
 
     def die(self) -> None:
         """Closes the socket, as the kernel does for a killed process."""

@@ -1,6 +1,6 @@
 """A training loop of one's own that several ranks run; `test_ranks.py` plays the node.
 
-python -m tests.unit.diloco.rank_loop whole|replicas|shards
+python -m tests.unit.diloco.rank_loop whole|replicas|shards [STEPS]
 """
 
 import os
@@ -27,7 +27,7 @@ def rows_of(step: int) -> torch.Tensor:
     return torch.randn(ROWS, 7, generator=torch.Generator().manual_seed(step))
 
 
-def main(how: str) -> None:
+def main(how: str, steps: str = "-1") -> None:
     torch.set_num_threads(1)
     number, count = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     if count > 1:
@@ -44,7 +44,7 @@ def main(how: str) -> None:
             pass
     optimizer = run.wrap(model, torch.optim.AdamW(made.parameters(), lr=0.01))
     step = 0
-    while not optimizer.is_finished:
+    while not optimizer.is_finished and step != int(steps):
         rows = rows_of(step)[number::count]
         loss = model(rows).square().mean()
         loss.backward()
@@ -52,8 +52,9 @@ def main(how: str) -> None:
         optimizer.step()
         optimizer.zero_grad()
         step += 1
+    run.close()
     print(number, optimizer.final_round, flush=True)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

@@ -62,14 +62,14 @@ def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
     return updates
 
 
-def play(how: str, count: int, training: Training) -> Played:
-    """Plays some rounds with a loop of so many ranks."""
+def play(how: str, count: int, training: Training, steps: int = -1) -> Played:
+    """Plays some rounds with a loop of so many ranks. With `steps`, the loop ends by itself."""
     node, port = FakeNode(ELEMENTS), free_port()
     node.send(Begin(charter_text(training)))
     control_fd, shared_fd = node._trainer_socket.fileno(), node._shared_fd
     ranks = [
         subprocess.Popen(
-            [sys.executable, "-m", "tests.unit.diloco.rank_loop", how],
+            [sys.executable, "-m", "tests.unit.diloco.rank_loop", how, str(steps)],
             env={
                 **os.environ,
                 **({CONTROL_VARIABLE: str(control_fd)} if number == 0 else {}),
@@ -86,7 +86,10 @@ def play(how: str, count: int, training: Training) -> Played:
     ]
     node._trainer_socket.close()  # otherwise the first rank's end would go unnoticed
     try:
-        updates = converse(node, training)
+        if steps < 0:
+            updates = converse(node, training)
+        else:
+            updates = list(np.diff(node.serve(np.linspace(-0.5, 0.5, ELEMENTS, dtype=np.float32)), axis=0))
         assert [rank.wait(60) for rank in ranks] == [0] * count
     finally:
         for rank in ranks:
@@ -112,3 +115,10 @@ def test_ranks_make_the_update_of_one_process(training: Training) -> None:
         assert together.tokens == alone.tokens
         for ours_N, theirs_N in zip(together.updates, alone.updates, strict=True):
             np.testing.assert_allclose(ours_N, theirs_N, rtol=1e-5, atol=1e-7)
+
+
+@LONG
+def test_ranks_that_end_by_themselves_hand_over_their_last_step() -> None:
+    played = play("shards", 2, Training(inner_steps=3), steps=4)
+    assert played.tokens == [3 * ROWS, ROWS]
+    assert np.all(played.updates[1] != 0), "each rank has written its part"
