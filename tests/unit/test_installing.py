@@ -30,7 +30,7 @@ NEWEST_TORCH = Version((ROOT / "tests/lab/cuda/requirements.txt").read_text().pa
 """The release that `make newest` tests."""
 USED_INTERNALS = (
     *("torch", "transformers", "peft", "trl", "bitsandbytes", "huggingface-hub"),
-    *("datasets", "opacus", "lm-eval", "hivemind", "typer"),
+    *("datasets", "opacus", "lm-eval", "hivemind", "typer", "wakepy"),
 )
 AS_WINDOWS = """
 import ctypes, runpy, sys
