@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator
 from functools import cache
@@ -47,6 +48,8 @@ def short_folder() -> Iterator[Path]:
 
 def pytest_unconfigure() -> None:
     _RECORDS.cleanup()
+    if "triton" in sys.modules:
+        gc.unfreeze()  # Triton would report its frozen objects as leaks
 
 
 @pytest.fixture(scope="session", autouse=True)
