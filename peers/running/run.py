@@ -95,7 +95,8 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             screen.say_sandbox(training.sandbox, has_text=text is not None)
         _say_what_is_left_out(text, screen)
         if options.is_shared:
-            schedule.contention = Contention(training.options.device_bytes * training.options.on_accelerator)
+            card_bytes = training.options.device_bytes if training.options.on_accelerator else 0
+            schedule.contention = Contention(card_bytes, device.uuids[: training.options.ranks], schedule.is_off_duty)
             files_of_trainer = state / TEMPORARY, state / pausing.RESTS
             threading.Thread(target=schedule.contention.watch, args=files_of_trainer, daemon=True).start()
         first = None
@@ -217,6 +218,14 @@ class Schedule:
 
     def limit(self) -> tuple[str, str]:
         """Any reason to rest besides a pause, and the day or time of its end if that is known."""
+        return self._planned_rest() or (self.contention.reason, "")
+
+    def is_off_duty(self) -> bool:
+        """Whether the peer rests whatever its GPU does: for a pause, its hours or its cap."""
+        return pausing.is_paused(self._state) or self._planned_rest() is not None
+
+    def _planned_rest(self) -> tuple[str, str] | None:
+        """Return the `limit` that the cap or the hours set now, if any."""
         try:
             if self._cap is not None and (day := self._cap.rests_until()):
                 size = in_bytes(self._cap.monthly_bytes)
@@ -226,7 +235,7 @@ class Schedule:
         if self._hours is not None and not self._hours.allow(datetime.fromtimestamp(unix_s())):
             at = f"{self._hours.begin:%H:%M}"
             return f"resting until {at}: its hours are {self._hours}", at
-        return self.contention.reason, ""
+        return None
 
     def run(self, first: Peer | None, another: Callable[[], Peer]) -> Path | None:
         """Runs `first`, and `another` after each rest. Returns the exported Shared Base. Raises as `Peer.run`."""

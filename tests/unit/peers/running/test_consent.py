@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -87,6 +88,15 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     }.items():
         monkeypatch.setattr(f"peers.running.{name}", stand_in)
     return seen
+
+
+def test_a_shared_machine_watches_only_the_cards_of_its_ranks(pc: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    watched = Mock(return_value=Mock(reason="", has_stepped=False))
+    monkeypatch.setattr("peers.running.run.Contention", watched)
+    pc.card = replace(pc.card, count=2, uuids=("fast", "slow"))
+    assert pc.type(f"{INVITE} --memory-gb 64 --machine shared --devices 1").exit_code == 0
+    card_bytes, uuids, rests_anyway = watched.call_args.args
+    assert (card_bytes, uuids, rests_anyway()) == (pc.card.memory_bytes, ("fast",), False)
 
 
 @WAYS_IN

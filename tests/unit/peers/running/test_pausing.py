@@ -79,6 +79,15 @@ def test_a_peer_outside_its_hours_does_not_go_on(state: Path) -> None:
         assert in_process("resume").stdout == f"resumed: {state}\n"
 
 
+def test_a_pause_and_the_hours_put_a_peer_off_duty_but_a_game_does_not(state: Path) -> None:
+    assert Schedule(state, parse_hours("22-7"), print, "").is_off_duty()
+    schedule = Schedule(state, parse_hours("9-17"), print, "")
+    schedule.contention._until_s = float("inf")
+    assert schedule.reason_to_rest() and not schedule.is_off_duty()
+    pausing.pause(state)
+    assert schedule.is_off_duty()
+
+
 def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
     with (cap := DataCap(state, 1000)).counting() as add:
         add(900)
