@@ -47,8 +47,9 @@ def speed(
 ) -> None:
     """Measure how fast this machine trains, or run one of the other benchmarks.
 
-    Without a subcommand, this prints the tokens per second of real training steps and compares them with a typical
-    GPU. With the default model, it takes under a minute and downloads nothing.
+    Without a subcommand, this prints the tokens per second of real training steps, and their share of a typical GPU's.
+
+    With the default model, it takes under a minute and downloads nothing.
     """
     if context.invoked_subcommand is not None:
         if model is not None or on != "auto" or threads is not None or json:
@@ -90,8 +91,7 @@ def allreduce(
 ) -> None:
     """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory.
 
-    The engines take turns round by round. Tapestry's speed-up over each of the others is reported as the median and
-    range of the repetitions.
+    The engines take turns round by round, and each speed-up is given as the median and range of the repetitions.
     """
     from benchmarks.allreduce.run import OURS, run, table
 
