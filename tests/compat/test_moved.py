@@ -10,6 +10,7 @@ import pytest
 from peers.data.shards import manifest
 from swarm import growing
 from swarm.moved import MOVED
+from tests.long import LONG
 
 
 @pytest.mark.parametrize("old", MOVED)
@@ -27,6 +28,7 @@ def test_an_old_name_may_be_a_programs_first_import() -> None:
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "True\n"
 
 
+@LONG
 def test_an_old_name_runs_as_a_program() -> None:
     assert "--seed" in subprocess.check_output([sys.executable, "-m", "tests.chaos.schedules", "--help"], text=True)
 

@@ -19,6 +19,7 @@ from peers.cli.app import app
 from peers.machine.torch_builds import TORCH
 from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.version import RELEASE, running_version, source_version
+from tests.long import LONG
 from tests.paths import ROOT
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -119,6 +120,7 @@ def shadowed(kind: ast.ClassDef) -> set[str]:
     return found
 
 
+@LONG
 def test_annotations_mean_the_same_on_every_python() -> None:
     (example,) = ast.parse("class A:\n  def events(self) -> list[events.Event]: ...").body
     assert shadowed(example) == {"events"}

@@ -17,6 +17,7 @@ from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.reduction import Reduction
 from tests.faulty_owner import Fault, faulty_owners
+from tests.long import LONG
 from tests.simulated.chaos.test_hardware import victim
 from tests.simulated.chaos.test_owners import named, owned, warned
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds
@@ -36,6 +37,7 @@ def checked(peers: int = 1, kind: str = "committee") -> Charter:
     return stated(replace(made, aggregation=Mean(guarded=True, checked=True)))
 
 
+@LONG
 @pytest.mark.parametrize(("leads", "factor"), [(False, -1.0), (True, 0.5)])
 def test_a_wrong_mean_is_a_proof_and_never_reaches_the_base(leads: bool, factor: float, fault: Fault) -> None:
     async def step(factor: float) -> np.ndarray:

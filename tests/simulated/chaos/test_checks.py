@@ -16,6 +16,7 @@ from swarm.reduce import attempt as gathered
 from swarm.reduce.reduction import Reduction
 from swarm.round import shared_steps
 from swarm.round.acceptor import AcceptorState
+from tests.long import LONG
 from tests.simulated.chaos.checks import (
     check_agreement,
     check_bugs,
@@ -109,6 +110,7 @@ def test_an_acceptor_that_forgets_on_restart_is_seen() -> None:
             run_virtual(main(seed))
 
 
+@LONG
 def test_a_commit_with_too_few_votes_is_seen() -> None:
     """The protocol commits with one vote; the checks, which count with the right quorum, must not accept it."""
 

@@ -12,6 +12,7 @@ from swarm import events
 from swarm.charter.manifest import Weights
 from swarm.clock import monotonic_s
 from tests.governing import amendment
+from tests.long import LONG
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
 from tests.simulation import MEMBER_KEYS, Simulation, clocked, make_charter, peer_identity
@@ -68,6 +69,7 @@ def test_volunteers_who_take_turns_train_one_model() -> None:
     run_virtual(main())
 
 
+@LONG
 @pytest.mark.parametrize("says_goodbye", [True, False])
 def test_rounds_go_on_without_the_server_which_votes_again_when_it_is_back(says_goodbye: bool) -> None:
     async def main() -> None:
@@ -117,6 +119,7 @@ def test_records_replace_a_dead_voter_and_carry_an_amendment_while_nobody_trains
     run_virtual(main())
 
 
+@LONG
 def test_a_pc_that_is_cut_off_commits_nothing_and_comes_back() -> None:
     async def main() -> None:
         sim = await home_run(3)
@@ -148,6 +151,7 @@ def test_a_slow_machine_counts_now_and_then_or_is_told_that_it_cannot_help(step_
     run_virtual(main())
 
 
+@LONG
 def test_a_laptop_that_sleeps_in_a_vote_is_named_and_counts_again_when_it_wakes() -> None:
     async def main() -> None:
         sim = await home_run(3)

@@ -23,6 +23,7 @@ from swarm.node.training.interface import Update
 from swarm.reduce import plan as planning
 from swarm.sovereignty.labels import Label
 from swarm.storage.head import Head
+from tests.long import LONG
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, make_charter
 
 Mode = Literal["node", "client", "aux"]
@@ -130,6 +131,7 @@ def test_auxiliaries_alone_average_nothing_and_do_not_freeze(monkeypatch: pytest
         run_virtual(main())
 
 
+@LONG
 def test_overcrowded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sixteen peers, groups of at most three, five rounds: everybody is in every one."""
     monkeypatch.setattr(planning, "MAX_GROUP_PEERS", 3)

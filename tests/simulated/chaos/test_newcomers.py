@@ -195,6 +195,7 @@ def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() -> Non
     run_virtual(main())
 
 
+@LONG
 @pytest.mark.parametrize("peers", [2, 4])
 @pytest.mark.parametrize("kind", ["majority", "available"])
 def test_trainers_that_hang_hold_up_one_round_and_not_for_ever(

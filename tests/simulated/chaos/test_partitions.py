@@ -115,6 +115,7 @@ def test_the_side_without_the_quorum_commits_nothing_and_says_what_to_do() -> No
     run_virtual(main())
 
 
+@LONG
 def test_who_is_cut_off_with_its_update_in_a_roster_trains_on_beside_it() -> None:
     async def main() -> None:
         sim = await started(make_charter(4, ceiling_s=6.0), 4)

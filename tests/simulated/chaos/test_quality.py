@@ -17,6 +17,7 @@ from swarm.charter.manifest import Charter, QualityVotes
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.long import LONG
 from tests.simulation import Simulation, make_charter, peer_identity
 
 RULE = QualityVotes(tolerance_percent=1.0)
@@ -127,6 +128,7 @@ def test_members_are_counted_and_not_their_peers() -> None:
     run_virtual(main())
 
 
+@LONG
 def test_a_newcomer_follows_a_chain_with_rejections_and_kills_lose_none() -> None:
     """Peers die by SIGKILL and come back while some rounds are rejected: one chain, one base, and it replays."""
 

@@ -16,6 +16,7 @@ from swarm.charter.signing import run_id
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.long import LONG
 from tests.simulated.chaos.checks import check_records
 from tests.simulation import MEMBER_KEYS, SimPeer, Simulation, make_charter, peer_identity
 
@@ -143,6 +144,7 @@ def value_on_disk(sim: Simulation, number: int, round_number: int) -> bytes:
     return wire.decode(sim.decided(number, round_number).record, Record).value
 
 
+@LONG
 def test_the_higher_term_wins_over_a_majority_that_was_only_away() -> None:
     """Founders restart the smaller side of a partition; when it heals, the larger side goes back and follows."""
 

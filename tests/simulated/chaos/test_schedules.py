@@ -133,6 +133,7 @@ def test_a_failed_seed_is_in_the_summary(tmp_path: Path, monkeypatch: pytest.Mon
     assert (found["first_seed"], found["seeds"], found["failed"]) == (12, 1, [12])
 
 
+@LONG
 def test_processes_share_the_seeds_and_one_output(capsys: pytest.CaptureFixture[str]) -> None:
     tally = play_all(_fail_at_three, range(2, 6), processes=2)
     assert tally.failed == [3]

@@ -27,6 +27,7 @@ from swarm.round.joining import sealed_join
 from swarm.storage.head import Head
 from swarm.storage.stored_chain import load_restarts
 from swarm.telemetry.warnings import not_upgraded
+from tests.long import LONG
 from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.test_secure_sums import Tap, watch_spending
@@ -252,6 +253,7 @@ def test_an_update_without_tokens_is_not_the_third_of_a_secure_sum(monkeypatch: 
     run_virtual(main())
 
 
+@LONG
 def test_an_auxiliary_newcomer_gets_a_seat_in_rounds_that_are_quicker_than_its_questions() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3), seed=1)

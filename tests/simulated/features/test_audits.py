@@ -25,6 +25,7 @@ from swarm.node.audits.trainer_side import Audit
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
+from tests.long import LONG
 from tests.simulation import REGIONS, Simulation, clocked, make_charter
 
 ELEMENTS, LENGTH, READ, ROUND_S = 3072, 7, 40, 5.0
@@ -143,6 +144,7 @@ def play(story: Callable[[Town], Awaitable[None]], share: float = 2.0) -> None:
         run_virtual(main())
 
 
+@LONG
 def test_weight_and_votes_are_earned_lost_and_earned_again() -> None:
     async def story(town: Town) -> None:
         await town.start("", "", "", "fast", "idle")
@@ -160,6 +162,7 @@ def test_weight_and_votes_are_earned_lost_and_earned_again() -> None:
     play(story)
 
 
+@LONG
 @pytest.mark.parametrize("fault", ["slanders", "nan", "torn", "hangs"])
 def test_a_household_of_broken_auditors_fails_nobody_and_delays_no_round(fault: str) -> None:
     async def story(town: Town) -> None:
@@ -173,6 +176,7 @@ def test_a_household_of_broken_auditors_fails_nobody_and_delays_no_round(fault: 
     play(story)
 
 
+@LONG
 def test_false_tokens_and_unknown_text_earn_nothing() -> None:
     async def story(town: Town) -> None:
         await town.start("", "slow", "", "", "boasts")
@@ -184,6 +188,7 @@ def test_false_tokens_and_unknown_text_earn_nothing() -> None:
     play(story)
 
 
+@LONG
 def test_a_restarted_server_takes_its_verdicts_from_the_records() -> None:
     async def story(town: Town) -> None:
         await town.start("", "", "", "repeats")
@@ -196,6 +201,7 @@ def test_a_restarted_server_takes_its_verdicts_from_the_records() -> None:
     play(story)
 
 
+@LONG
 @pytest.mark.parametrize(("pcs", "audits"), [(3, range(1)), (5, range(2, 4))])
 def test_audits_keep_to_their_share_and_leave_three_friends_alone(pcs: int, audits: range) -> None:
     async def story(town: Town) -> None:

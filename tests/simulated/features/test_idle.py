@@ -10,12 +10,13 @@ from benchmarks.memory_network import run_virtual
 from peers.gateway.folder import SILENT_AFTER_S
 from swarm import events
 from swarm.charter.manifest import MEASURED_DEADLINES, SecureSum
-from tests.long import lab_after
+from tests.long import LONG, lab_after
 from tests.simulated.features.test_any_run import rounds_of_updates
 from tests.simulated.home import end, until
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
 
+@LONG
 @pytest.mark.parametrize("is_timed", [False, True])
 @pytest.mark.parametrize(("members", "idle"), lab_after(2, [(4, 1), (3, 1), (7, 4), (3, 3)]))
 def test_idle_members_vote_and_count_soon_after_their_return(members: int, idle: int, is_timed: bool) -> None:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.manifest import Corpus, Data
+from tests.long import LONG
 from tests.simulated.features.test_observatory import Watched
 from tests.simulated.home import ROUND_S, context, end, more_rounds
 from tests.simulation import Simulation, clocked, make_charter
@@ -23,6 +24,7 @@ async def score(sim: Simulation, number: int, loss_of: Callable[[int], float]) -
         await asyncio.sleep(0.5)
 
 
+@LONG
 def test_peers_without_a_trainer_newcomers_and_observers_raise_the_alarm() -> None:
     async def main() -> None:
         sim = Simulation(clocked(replace(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,))), ROUND_S))

@@ -9,6 +9,7 @@ from swarm import events
 from swarm.node.lifecycle.stopping import leave
 from swarm.storage import write_budget
 from swarm.storage.residual import read_left_over
+from tests.long import LONG
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.home import ROUND_S, counted, end, home_run, more_rounds, until
 from tests.simulation import ELEMENTS
@@ -24,6 +25,7 @@ def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+@LONG
 def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat=[2], rounds=1)

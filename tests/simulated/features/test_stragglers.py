@@ -6,12 +6,14 @@ from msgspec.structs import replace
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.charter.needs import stated
+from tests.long import LONG
 from tests.simulated.home import context
 from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
 
 ROUND_S, PEERS = 100.0, 4
 
 
+@LONG
 @pytest.mark.parametrize("slow", [(3,), (0,)])
 def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
     async def main() -> None:
@@ -36,6 +38,7 @@ def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
     run_virtual(main())
 
 
+@LONG
 def test_a_slow_owner_steps_aside_and_owns_nothing_for_a_while() -> None:
     async def main() -> None:
         made = clocked(make_charter(1, elements=64 * 2048, chunk_elements=2048, regions=REGIONS[:1]), ROUND_S)

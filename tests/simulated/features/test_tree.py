@@ -130,6 +130,7 @@ def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() 
         run_virtual(main())
 
 
+@LONG
 def test_peers_without_a_seat_get_the_record_from_seats() -> None:
     async def main() -> None:
         sim = await crowd(12)
@@ -176,6 +177,7 @@ def test_many_voters_report_their_votes_by_digest_and_the_value_is_proposed_agai
         run_virtual(main())
 
 
+@LONG
 @pytest.mark.parametrize("lie", [{"tokens": 1}, {"dialable": True}])
 def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie: dict[str, Any]) -> None:
     async def main() -> None:

@@ -192,6 +192,7 @@ def test_without_a_token_target_everybody_waits_for_the_slowest(monkeypatch: pyt
     assert pace_of(unequal) < 0.95 * 2 * PACE
 
 
+@LONG
 def test_rounds_meet_the_swarms_target_whoever_is_in_it() -> None:
     unequal = play([PACE, PACE / 3, PACE / 10], TOKENS)
     for number in range(WARM_UP, ROUNDS + 1):

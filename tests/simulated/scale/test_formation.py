@@ -74,6 +74,7 @@ def undisturbed() -> Simulation:
     return play(nothing)
 
 
+@LONG
 def test_forming_takes_few_round_trips_when_everybody_comes() -> None:
     sim = undisturbed()
     formed_s = [event.form_s for peer in sim.peers.values() for event in peer.of(events.RosterReady) if event.round > 1]
@@ -156,6 +157,7 @@ async def boasting(sim: Simulation, rounds: int) -> None:
         await asyncio.sleep(0.2)
 
 
+@LONG
 def test_a_peer_that_says_it_is_ready_and_never_joins_costs_two_deadlines_and_is_shown() -> None:
     rounds = 10
     sim = play(lambda sim: boasting(sim, rounds))

@@ -34,6 +34,7 @@ def test_counts_rounds_after_warm_up_and_finds_the_average_exact() -> None:
     assert len(lines) == 1 + WARM_UP_ROUNDS + 3
 
 
+@LONG
 @pytest.mark.parametrize(
     ("codec", "cause"),
     long_after(

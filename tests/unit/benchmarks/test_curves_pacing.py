@@ -26,6 +26,7 @@ def test_ways_are_paired_and_judged_by_the_better_of_those_that_wait(tmp_path: P
     assert train_paced(TINY, texts, WAYS[-1], seed=1, phases=2) == found["beside, 4 parts"].bits_per_byte
 
 
+@LONG
 def test_with_one_peer_and_a_whole_step_waiting_in_parts_changes_next_to_nothing(tmp_path: Path) -> None:
     """The mean of one peer is its own update, so the base equals its weights but for the last steps."""
     (tmp_path / "de").write_text("A peer alone learns as ever.\n" * 60)

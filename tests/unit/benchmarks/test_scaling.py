@@ -269,6 +269,7 @@ def test_long_swarms_have_equal_tokens_and_480_outer_steps_and_hold_out_their_ow
     assert SIZES["long-large"].parameters >= 10 * size.parameters
 
 
+@LONG
 @pytest.mark.usefixtures("toy")
 def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Made-up losses: a swarm learns from three quarters of its tokens, and only one baseline from all of them."""

@@ -12,6 +12,7 @@ from swarm.corpora.shares import ShardQueue
 from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims, read_claims
 from tests.lab.epochs import SWARMS, reads
+from tests.long import LONG
 from tests.unit.state.samples import make_chain, small_charter
 
 RUN = "a" * 64
@@ -40,6 +41,7 @@ def test_every_token_is_read_once_when_peers_change_in_the_middle(after: dict[Pe
     assert (reads_ST == 1).all()
 
 
+@LONG
 def test_real_supplies_and_samplers_leave_little_unread(tmp_path: Path) -> None:
     reads_ST = run_virtual(reads(tmp_path, *SWARMS["3 unequal PCs"]))
     assert reads_ST.any(axis=1).all() and (reads_ST == 0).mean() < 0.03

@@ -68,6 +68,7 @@ def test_an_adapter_steps_in_both_forms() -> None:
     assert found["nf4"]["predicted_bytes"] < found["bf16"]["predicted_bytes"]
 
 
+@LONG
 def test_a_batch_that_does_not_fit_is_cut() -> None:
     assert checks.out_of_memory(cpu()) == {"asked_for": 8, "micro_batch": 2}
 

@@ -19,6 +19,7 @@ from swarm.net.libp2p import LibP2PTransport, _line
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery.network import open_network
+from tests.long import LONG
 
 _RESERVE_A_RELAY = "/libp2p/circuit/relay/0.2.0/hop"
 LISTEN = [Multiaddr("/ip4/127.0.0.1/tcp/0")]
@@ -146,6 +147,7 @@ async def connected(folder: Path) -> AsyncGenerator[tuple[LibP2PTransport, LibP2
         yield dialled.transport, dialler.transport
 
 
+@LONG
 def test_no_answer_is_lost_when_its_stream_is_closed_at_once(tmp_path: Path) -> None:
     """Without lingering, p2pd drops about one answer in 500 on a busy machine."""
 

@@ -79,6 +79,7 @@ async def directories(
             await daemon.shutdown()
 
 
+@LONG
 def test_everybody_sees_everybody_and_a_look_asks_one_node(calls: Counter[str]) -> None:
     async def look() -> None:
         async with directories(NODES) as nodes:
@@ -95,6 +96,7 @@ def test_everybody_sees_everybody_and_a_look_asks_one_node(calls: Counter[str]) 
     asyncio.run(look())
 
 
+@LONG
 def test_a_node_keeps_a_thousand_entries_and_gives_a_sample_or_named_ones_like_the_simulated_dht() -> None:
     def entry(number: int) -> tuple[PeerId, bytes]:
         peer, phase = PeerId(f"peer {number}"), "auxiliary" if number < 6 else "training"
@@ -147,6 +149,7 @@ def test_a_node_that_reaches_one_far_node_sees_all_and_is_seen_by_all(monkeypatc
     asyncio.run(look())
 
 
+@LONG
 def test_a_newer_entry_takes_the_place_of_the_old_one_and_one_that_has_run_out_is_gone() -> None:
     async def look() -> None:
         async with directories(3) as ((_, one), (_, two), (_, three)):

@@ -28,6 +28,7 @@ from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from tests.lab.ecosystem.stand_in import StandIn
+from tests.long import LONG
 from tests.processes.processes import is_alive
 from tests.unit.state.samples import small_charter
 
@@ -82,6 +83,7 @@ def play(node: Callable[[], Node], story: Callable[[Node], Awaitable[None]]) -> 
     return asyncio.run(run())
 
 
+@LONG
 def test_figures_arrive_and_the_node_has_them_on_record(
     stand_in: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +110,7 @@ def test_figures_arrive_and_the_node_has_them_on_record(
     assert KEY not in path.read_text() and node.said == []
 
 
+@LONG
 def test_a_request_waits_for_its_ledger_line(stand_in: StandIn, tmp_path: Path) -> None:
     arrived: list[int] = []
 
@@ -171,6 +174,7 @@ time.sleep(60)
 """
 
 
+@LONG
 @pytest.mark.parametrize(
     ("message", "said"),
     [
@@ -217,6 +221,7 @@ print(came_of(lambda: __import__("wave")))
 """
 
 
+@LONG
 @pytest.mark.parametrize("identity", [None, "/etc/tapestry/spring.key"])
 @pytest.mark.skipif(landlock.abi() < landlock.MIN_ABI, reason="this kernel has no Landlock")
 def test_the_process_opens_nothing_of_its_node(tmp_path: Path, identity: str | None) -> None:
@@ -242,6 +247,7 @@ asyncio.run(run())
 """
 
 
+@LONG
 def test_the_process_ends_when_its_node_is_killed(tmp_path: Path) -> None:
     root = Path(__file__).parents[3]
     with subprocess.Popen([sys.executable, "-c", _NODE, str(tmp_path)], stdout=subprocess.PIPE, cwd=root) as node:

@@ -10,6 +10,7 @@ import pytest
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import NodeProcess
+from tests.long import LONG
 
 SOMEBODY = Identity.generate().peer_id
 _ROOT = Path(__file__).parents[3]
@@ -26,6 +27,7 @@ def test_a_script_beside_the_data_is_not_run(tmp_path: Path, monkeypatch: pytest
     assert not (tmp_path / "was run").exists()
 
 
+@LONG
 def test_a_node_outlives_the_thread_that_asked_for_it(tmp_path: Path) -> None:
     """The kernel signals child processes when the thread that started them ends, not only when its process does."""
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from swarm.sandbox import levels
-from tests.long import long_after
+from tests.long import LONG, long_after
 from tests.unit.sandbox.test_ways_out import HERE, start_one
 
 
+@LONG
 @pytest.mark.parametrize(
     "what",
     long_after(1, ("fork", "spawn", "gloo", "compile")),

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from swarm.sandbox import landlock, levels
+from tests.long import LONG
 
 HERE = Path(__file__).parent
 LIMIT_S = 400
@@ -226,6 +227,7 @@ def ways_out(result: dict) -> set[str]:
     return {way for way, what in result["came_of"].items() if what == "out"} - {"reading the data"}
 
 
+@LONG
 @pytest.mark.parametrize("refused", ["unshare", "mount"])
 def test_a_driver_without_a_view_gets_only_shared_memory_besides(place: Place, refused: str) -> None:
     without, with_driver = (

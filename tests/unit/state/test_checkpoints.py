@@ -424,6 +424,7 @@ print(type(done).__name__, done.round)
 """
 
 
+@LONG
 def test_on_a_disk_that_is_really_full_the_checkpoint_before_stays(tmp_path: Path) -> None:
     """A small file system in memory, in a mount namespace of its own, filled to the last block."""
     mount = 'mount -t tmpfs -o size=256k none "$1" && exec "$2" -c "$0" "$1/state"'

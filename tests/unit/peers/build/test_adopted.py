@@ -14,6 +14,7 @@ from peers.tools.exit.contents import Piece
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.history import read_run
 from swarm.errors import LineageError
+from tests.long import LONG
 from tests.unit.peers.build.ground import ROUNDS, Member, make_state
 from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.lineage.folders import ME
@@ -57,6 +58,7 @@ def is_built_on(base: Path, member: Member, build: Path, checkpoint: Path) -> No
     assert tokenizer_digest_of(build / BASE_FOLDER) == tokenizer_digest_of(checkpoint)
 
 
+@LONG
 @pytest.mark.parametrize("folder", ["kept", "older"])
 @pytest.mark.parametrize("scored", [False, True])
 def test_a_signed_base_is_built_on(

@@ -106,6 +106,7 @@ def told(work: TrainStage | Score, stop: Callable[[], bool] = lambda: False) -> 
     return run(work, said.append, stop), said
 
 
+@LONG
 def test_a_stage_that_was_stopped_ends_with_the_same_weights(base: Path, member: Member, tmp_path: Path) -> None:
     whole, said = told(job(base, member, tmp_path / "whole"))
     assert isinstance(whole, Done) and whole.final_loss is not None
@@ -138,6 +139,7 @@ def test_a_stage_that_was_stopped_ends_with_the_same_weights(base: Path, member:
     ]
 
 
+@LONG
 @pytest.mark.parametrize(("stage", "method"), long_after(1, [("sft", "lora"), ("dpo", "full")]))
 def test_answers_and_preferences_go_on_as_well(
     base: Path, member: Member, tmp_path: Path, stage: str, method: str

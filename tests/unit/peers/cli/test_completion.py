@@ -61,6 +61,7 @@ def test_bash_completes_commands_options_and_choices() -> None:
     assert in_bash("tapestry", "nonsense", "x") == []
 
 
+@LONG
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
 def test_zsh_and_fish_get_answers_in_their_own_form(shell: str) -> None:
     said = complete(shell, "tapestry pe", _TYPER_COMPLETE_FISH_ACTION="get-args", _TYPER_COMPLETE_WORD_TO_COMPLETE="pe")

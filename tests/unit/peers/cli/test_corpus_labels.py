@@ -15,6 +15,7 @@ import pytest
 from peers.cli.corpus import source as corpus_labels
 from peers.data.shards.sharing import as_shared
 from swarm.errors import PolicyError, StateError
+from tests.long import LONG
 from tests.unit.peers.cli.test_corpus_command import SET, corpus
 from tests.unit.peers.models.stand_in_hub import REPO, stand_in_hub
 
@@ -61,6 +62,7 @@ def test_a_licence_makes_text_fit_to_share() -> None:
     assert packed("again", "--licence", "CC-BY-4.0")["digest"] == packed("plain")["digest"] == first["digest"]
 
 
+@LONG
 @pytest.mark.parametrize(
     ("keys", "options", "expected"),
     [

@@ -9,7 +9,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from peers.training.muon import Muon
-from tests.long import lab_after
+from tests.long import LONG, lab_after
 from tests.unit.peers.cluster.scripted import (
     BATCH,
     LENGTH,
@@ -29,6 +29,7 @@ def start() -> Iterator[Start]:
         yield start
 
 
+@LONG
 @pytest.mark.parametrize("mesh", lab_after(3, ["fsdp tp", "fsdp pp", "ep", "fsdp", "hsdp", "tp", "replicas"]))
 def test_hand_overs_are_exact(start: Start, tmp_path: Path, mesh: str) -> None:
     gateway, model = start(4, tmp_path, mesh), Toy()
@@ -71,6 +72,7 @@ def _losses(model: LlamaForCausalLM, tokens: list[int]) -> torch.Tensor:
     return torch.nn.functional.cross_entropy(logits, torch.tensor(tokens[1:]), reduction="none")
 
 
+@LONG
 @pytest.mark.parametrize(("ranks", "tp"), lab_after(1, [(4, 2), (2, 2), (2, 1), (1, 1)]))
 def test_the_example_scores_and_steps_like_one_process(start: Start, tmp_path: Path, ranks: int, tp: int) -> None:
     # One letter makes all batches equal. Queries and keys then get only rounding errors as gradients.

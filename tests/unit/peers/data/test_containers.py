@@ -21,7 +21,7 @@ from peers.data.formats.cells import structure
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
-from tests.long import example_count
+from tests.long import LONG, example_count
 from tests.unit.peers.data.test_chat_rows import NAMES, Row, read, said, turns, written
 from tests.unit.peers.models.chat import CHATML, chat_tokenizer
 
@@ -75,6 +75,7 @@ def containers(rows: list[Row], folder: Path) -> Iterator[Path]:
     yield from sorted(folder.glob("*.*"))
 
 
+@LONG
 @pytest.mark.parametrize("layout", _LAYOUTS)
 def test_the_same_data_gives_the_same_tokens_and_unread_fields(layout: str, tmp_path: Path) -> None:
     template = ChatTemplate(chat_tokenizer(tmp_path / "model", SHOWS_ALL))

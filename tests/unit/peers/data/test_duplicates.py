@@ -19,6 +19,7 @@ from peers.data.shards.pack import Journal
 from peers.data.shards.sampler import PackedSampler
 from peers.data.tokens import read_tokenizer
 from peers.privacy.records import RecordReader
+from tests.long import LONG
 from tests.unit.peers.data.made_documents import label, pdf
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, texts, write_rows
 from tests.unit.peers.data.test_extracted_text import shown
@@ -80,6 +81,7 @@ def test_nobody_trains_on_a_copy_of_evaluation_data(text: Path, tokenizer: tuple
         write_rows(text / "exam/a.jsonl", ["ten"])
 
 
+@LONG
 @pytest.mark.parametrize("kind", ["rows", "conversations", "long files"])
 def test_no_scored_document_is_trained_on_in_any_shard(
     kind: str, text: Path, tokenizer: tuple[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

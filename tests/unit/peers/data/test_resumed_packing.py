@@ -77,6 +77,7 @@ def interrupted(owner: object, name: str, call: int, fault: BaseException, *word
     return result.stderr if result.exit_code else ""
 
 
+@LONG
 @pytest.mark.parametrize(
     ("owner", "name", "fault"),
     [(ShardWriter, "extend", FULL), (ShardWriter, "close", FULL), (Journal, "keep", KeyboardInterrupt())],

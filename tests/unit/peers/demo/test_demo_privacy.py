@@ -19,6 +19,7 @@ from swarm.net import wire
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
+from tests.long import LONG
 from tests.unit.peers.demo.test_report import ASIA, EU, LATE, SEA, document, made_up, readable
 
 SPENT = Spending(
@@ -156,6 +157,7 @@ def with_privacy(tier: str, spent: Spending | None, masked: MaskedWire | None = 
     return document(msgspec.structs.replace(result, bits_per_byte=scores, privacy=privacy))
 
 
+@LONG
 def test_the_page_shows_tier_and_epsilon_of_every_peer(tmp_path: Path) -> None:
     text = readable(write_report(with_privacy("dp", SPENT), tmp_path))
     for fact in (
@@ -176,6 +178,7 @@ def test_the_page_shows_tier_and_epsilon_of_every_peer(tmp_path: Path) -> None:
     assert text.count("2.345") == 4, "one figure per peer that has spent, and the most of them"
 
 
+@LONG
 def test_the_page_shows_what_masked_sums_put_on_the_wire(tmp_path: Path) -> None:
     masked = MaskedWire(
         masked_parts=72_000,

@@ -11,6 +11,7 @@ from peers.demo import findings, plots
 from peers.demo.findings import headline
 from peers.demo.report import write_report
 from peers.demo.result import LanguageScore, PrivacyOfRun, Result, RoundRecord, Steering
+from tests.long import LONG
 
 EU, ASIA, SEA, LATE = (f"12D3KooW{name * 11}" for name in ("EuEu", "JpKr", "ViId", "Late"))
 DIGEST = "ab" * 32
@@ -182,6 +183,7 @@ def test_averages_and_headline() -> None:
     assert lost.replace("\N{NO-BREAK SPACE}", " ") == "The Shared Base does not beat eu alone: 25 % more bits per byte"
 
 
+@LONG
 def test_an_unequal_base_is_shown(tmp_path: Path) -> None:
     digests = {EU: DIGEST, ASIA: DIGEST, LATE: "cd" * 32}
     result = msgspec.structs.replace(made_up(), base_digests=digests)
@@ -191,6 +193,7 @@ def test_an_unequal_base_is_shown(tmp_path: Path) -> None:
     assert len(re.findall("differs", text)) == 1
 
 
+@LONG
 def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
     evil = '<script>"&'
     result = msgspec.structs.replace(

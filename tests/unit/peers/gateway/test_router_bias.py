@@ -24,6 +24,7 @@ from swarm.diloco.buffers import vector_by_config
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.lifecycle.paths import BROUGHT_NAME
 from swarm.node.training.messages import TrainerHello
+from tests.long import LONG
 from tests.processes.processes import done
 from tests.unit.diloco.fake_node import FakeNode
 from tests.unit.peers.gateway.site import Job, Site
@@ -33,6 +34,7 @@ BIAS, CHANGE = "model.layers.1.mlp.gate.e_score_correction_bias", torch.tensor([
 MEMBERS = "--member=a=DE", "--member=b=FR", "--member=c=ES"
 
 
+@LONG
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_path: Path, is_adopted: bool) -> None:
     (config := tmp_path / "config.json").write_text(json.dumps({"model_type": "deepseek_v3"} | CONFIGS["deepseek_v3"]))
@@ -68,6 +70,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     assert is_base(out, base_N) and np.array_equal(flat(load_model(out)), base_N)
 
 
+@LONG
 @pytest.mark.parametrize("members", [(), MEMBERS])
 def test_a_newcomer_makes_the_first_weights_from_its_own_copy(tmp_path: Path, members: tuple[str, ...]) -> None:
     weights = make_model("deepseek_v3", tmp_path / "model")

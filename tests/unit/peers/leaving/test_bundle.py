@@ -272,6 +272,7 @@ def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
     assert done.returncode == 0 and done.stdout.startswith("verified: "), done.stderr
 
 
+@LONG
 def test_it_is_checked_by_who_knows_the_run_id_alone(left: Path, tmp_path: Path) -> None:
     check_elsewhere(left, tmp_path / "nothing")
     words = ("exit", "verify", left / "bundle.tar", "--run-id", "0" * 64)

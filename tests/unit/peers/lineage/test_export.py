@@ -10,6 +10,7 @@ from peers.provenance.dsse import read_statement
 from peers.provenance.statement import Measure
 from peers.tools.lineage import cyclonedx, spdx
 from swarm.errors import LineageError
+from tests.long import LONG
 from tests.unit.peers.lineage.folders import ROUNDS, SECRET_NAME
 from tests.unit.peers.lineage.test_verify import flip, rewritten, signed, tapestry, with_lineage
 
@@ -44,6 +45,7 @@ def test_spdx_is_read_back_by_its_own_classes(model: Path, tmp_path: Path) -> No
     assert {"trainedOn", "descendantOf", "contains", "hasDeclaredLicense"} <= kinds
 
 
+@LONG
 def test_cyclonedx_has_the_card_and_the_data(model: Path, tmp_path: Path) -> None:
     bom = json.loads(exported(model, "cyclonedx", tmp_path / "m.cdx.json"))
     component = bom["metadata"]["component"]

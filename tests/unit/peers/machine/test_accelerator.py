@@ -14,6 +14,7 @@ from peers.machine.fit import Planned, check_fit
 from peers.machine.resources import room_here
 from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
+from tests.long import LONG
 from tests.processes.papers import Papers
 from tests.simulated_device.nvml import SimulatedNvml
 
@@ -147,6 +148,7 @@ def test_one_that_is_asked_for_and_not_there_is_an_error(tmp_path: Path) -> None
         find("cuda", root=tmp_path, built_for=CUDA, attempt=lambda choice: refused())
 
 
+@LONG
 def test_the_attempt_is_made_with_this_machines_torch(tmp_path: Path) -> None:
     if sys.platform != "linux" or present(Path("/"), builds()) is not None:
         pytest.skip("a machine without an accelerator shows what a refusal looks like")

@@ -63,6 +63,7 @@ def test_other_text_keeps_a_trainer_without_network(host: Host, tmp_path: Path) 
         assert insisting == two and not two["fewer"]
 
 
+@LONG
 def test_neither_open_text_nor_the_owner_goes_below_the_policy(tmp_path: Path) -> None:
     demands = OPEN | {"required": FILTERED, "ranks": 2}
     two, typed, more, typed_more, findings = outcomes(

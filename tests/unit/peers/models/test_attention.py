@@ -148,6 +148,7 @@ def test_varlen_attention_is_used_where_it_passes_the_trial(kind: str, dtype: to
     assert worst_error(ours, wanted) < 0.03
 
 
+@LONG
 def test_compiled_varlen_attention_makes_one_forward_pass_and_the_same_gradients() -> None:
     leaves = [torch.randn(2, 12, heads, 8).bfloat16().requires_grad_() for heads in (4, 2, 2)]
     arguments = *leaves, (torch.arange(12) % 7 == 0).repeat(2, 1), 5, 0.3

@@ -94,6 +94,7 @@ def test_small_gradients_survive_fp16_by_the_scalers_factor() -> None:
     assert worst_error(outcome(of_one_in_many_batches, model, TOKENS_BL, torch.float16), wanted) > 0.1
 
 
+@LONG
 def test_no_weights_are_needed_to_choose_it_or_to_count_its_memory() -> None:
     with weightless():
         assert has_plain_head(model_of("capped"))

@@ -199,6 +199,7 @@ def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Pat
     assert spent.steps == made and 0 < spent.epsilon <= 8.0
 
 
+@LONG
 def test_the_step_that_would_pass_the_budget_is_not_made(tmp_path: Path, model: nn.Module) -> None:
     text = bytes(range(256)) * 4  # 61 sequences
     steps = steps_on(tmp_path, model, text)
@@ -236,6 +237,7 @@ def test_steps_on_sequences_are_never_stated_as_steps_on_documents(tmp_path: Pat
         Account(tmp_path / ACCOUNT).count_in("document")
 
 
+@LONG
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointing(tmp_path: Path, form: Form) -> None:
     folder = make_model("llama", tmp_path)

@@ -18,6 +18,7 @@ from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, StateError
 from swarm.node.lifecycle.data_cap import DataCap
+from tests.long import LONG
 from tests.unit.corpora.weights import FIRST, FIRST_BYTES, SECOND, files_in, flip, make_state, make_weights
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
 
@@ -207,6 +208,7 @@ def test_a_command_names_why_each_source_failed(machine: Machine) -> None:
         provide(machine.state, machine.model, (), from_peers, id)
 
 
+@LONG
 def test_a_command_waits_out_the_hubs_rate_limit_after_asking_peers(machine: Machine) -> None:
     asked_after: list[int] = []
     machine.hub.limited = 8

@@ -24,6 +24,7 @@ from swarm.net import wire
 from swarm.node.audits.evidence import PASSING_T, SEQUENCES, t_statistics
 from swarm.node.audits.trainer_side import Audit, AuditFiles, places_of
 from swarm.vector.flatten import gather, named_parameters
+from tests.long import LONG
 from tests.processes.papers import MODEL, write_data
 from tests.processes.processes import done
 
@@ -38,6 +39,7 @@ def shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return next((folder / "packed").glob("*.tokens.bin"))
 
 
+@LONG
 @pytest.mark.parametrize("rung", ["float32", "lean"])
 def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: Path, rung: Rung) -> None:
     torch.manual_seed(0)

@@ -10,6 +10,7 @@ from peers.training.launcher import NODE_GONE, Launch, lead
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.spawn import make_shared_fd
+from tests.long import LONG
 
 SLEEPS = "import time; time.sleep(60)"
 
@@ -31,6 +32,7 @@ def test_all_that_end_well_are_a_trainer_that_ended_well() -> None:
     assert run("pass", "pass") == 0
 
 
+@LONG
 @pytest.mark.parametrize(
     ("end", "words"),
     [
@@ -47,6 +49,7 @@ def test_a_node_that_has_ended_is_no_fault_of_a_rank() -> None:
     assert run(f"sys.exit({NODE_GONE})") == NODE_GONE
 
 
+@LONG
 def test_a_rank_that_hangs_is_named_and_one_that_waits_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launcher, "HANGS_AFTER_S", 6.0)
     waits = f"os.pwrite(int(os.environ['{BOARD_VARIABLE}']), bytes([{WAITS}]), 0); {SLEEPS}"

@@ -14,6 +14,7 @@ from peers.training.lean.optimizer import step_down
 from peers.training.state import forms
 from peers.training.state.files import NAME
 from peers.training.state.inner_state import InnerState
+from tests.long import LONG
 from tests.unit.peers.training.lean.common import distance, made, step_randomly, training_with, weights_of
 
 FORMS = ("full", "8bit", "lean")
@@ -30,6 +31,7 @@ def next_move(model: torch.nn.Module, inner: torch.optim.Optimizer) -> torch.Ten
     return weights_of(model) - before
 
 
+@LONG
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @pytest.mark.parametrize(("old", "new"), list(itertools.permutations(FORMS, 2)))
 def test_a_restart_in_another_form_goes_on(old: str, new: str, optimizer: str, tmp_path: Path) -> None:
