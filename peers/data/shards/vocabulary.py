@@ -91,7 +91,13 @@ def train_vocabulary(
     while wait([trained], timeout=0.2).not_done:
         doing(f"training a tokenizer on {in_bytes(sample_bytes)}, for {process_s() - began_s:.0f} s", None)
     (folder / TOKENIZER_NAME).write_text(trained.result(), encoding="utf-8")
-    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": END, "clean_up_tokenization_spaces": False}
+    settings = {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "eos_token": END,
+        "clean_up_tokenization_spaces": False,
+        # transformers 4 would add `token_type_ids`, which `generate` refuses.
+        "model_input_names": ["input_ids", "attention_mask"],
+    }
     (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n")
 
 

@@ -1,6 +1,7 @@
 """`tapestry corpus pack` goes on after an interruption, and gives the same bytes."""
 
 import errno
+import json
 import os
 import random
 import shutil
@@ -145,6 +146,12 @@ def test_a_trained_tokenizer_is_kept_until_any_file_changes(text: Path, tmp_path
         if trains:
             _same_size_and_time(text / "b1.jsonl")
         assert ("training a tokenizer" in pack(text, out, "--vocabulary", 300)["said"]) == trains
+
+
+def test_a_trained_tokenizer_names_the_inputs_that_generate_takes(text: Path, tmp_path: Path) -> None:
+    pack(text, tmp_path / "out", "--vocabulary", 300)
+    (settings,) = (tmp_path / "out").rglob("tokenizer_config.json")
+    assert json.loads(settings.read_text())["model_input_names"] == ["input_ids", "attention_mask"]
 
 
 def test_two_commands_do_not_write_one_corpus(text: Path, tmp_path: Path) -> None:
