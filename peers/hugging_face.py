@@ -133,6 +133,9 @@ class TapestryCallback(TrainerCallback):
             )
         model: torch.nn.Module = kwargs["model"]
         optimizer = self._optimizer = run.wrap(model, kwargs["optimizer"])
+        if optimizer.is_finished:
+            _log.warning("this peer has already finished with round %d: nothing is left to train", self.final_round)
+            optimizer.release_loop()  # or it would warn of the one step that a Trainer makes in any case
         if _TRL_REFERENCE in getattr(model, "peft_config", ()):
             _log.warning(
                 "trl has copied this peer's own adapter as its reference, before the Shared Base was loaded, so peers "

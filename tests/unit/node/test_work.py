@@ -166,6 +166,7 @@ class Stage:
         value = SimpleNamespace(round=round_number, is_rejected=is_rejected, is_empty=False, contributors=contributors)
         averaged = {counted} if with_me else set()
         decided: Any = SimpleNamespace(value=value, roster=roster, averaged=averaged)
+        decided.counted = set() if is_rejected else averaged
         decided.has_left_out = partial(Decided.has_left_out, decided)
         return decided
 
