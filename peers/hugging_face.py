@@ -183,7 +183,7 @@ class TapestryCallback(TrainerCallback):
         if "learning_rate" in logs and self._last_rate is not None:
             logs["learning_rate"] = state.log_history[-1]["learning_rate"] = float(self._last_rate)
         # After an early stop, the summary is the last event before `load_best_model_at_end` replaces the steps.
-        if "train_runtime" in logs:
+        if "train_loss" in logs:
             self._finish()
 
     def on_train_end(

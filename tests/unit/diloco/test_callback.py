@@ -112,9 +112,12 @@ class StopsEarly(TrainerCallback):
 
 BEST = {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 2, "save_steps": 2}
 BEST |= {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+EPOCHS = {"max_steps": -1, "num_train_epochs": 2}
+COUNTING = EPOCHS | {"include_num_input_tokens_seen": "all"}
+"""Such a Trainer counts tokens itself, and logs its runtime with every loss."""
 
 
-@pytest.mark.parametrize("options", [{"max_steps": -1, "num_train_epochs": 2}, BEST], ids=["epochs", "best"])
+@pytest.mark.parametrize("options", [EPOCHS, COUNTING, BEST], ids=["epochs", "counting", "best"])
 def test_a_trainer_that_ends_first_shares_its_last_step_and_holds_the_base(
     model, node: FakeNode, run: Swarm, tmp_path: Path, caplog: pytest.LogCaptureFixture, options: dict
 ) -> None:
