@@ -44,6 +44,7 @@ nav:
       - guides/data.md
       - guides/corpora.md
       - guides/models.md
+      - guides/frameworks.md
       - guides/steering.md
       - guides/members.md
       - guides/networks.md

@@ -1,6 +1,7 @@
 """Reads the command lines of the README and of the getting-started pages, and lists those that CI cannot run."""
 
 import re
+from collections.abc import Collection
 from pathlib import Path
 
 from tests.paths import ROOT
@@ -32,11 +33,17 @@ def blocks(page: Path, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", page.read_text("utf-8"), re.DOTALL)
 
 
-def commands(page: Path) -> list[str]:
-    """All lines behind a `$ ` prompt, with their continuations and without comments."""
-    lines = re.findall(r"^ *\$ (.*)", page.read_text("utf-8").replace("\\\n", ""), re.MULTILINE)
+def commands(page: Path, sections: Collection[str] = ()) -> list[str]:
+    """All lines behind a `$ ` prompt, with their continuations and without comments.
+
+    If `sections` has second-level headings, only the lines below those are returned.
+    """
+    text = page.read_text("utf-8")
+    if sections:
+        text = "\n".join(part for part in text.split("\n## ") if part.partition("\n")[0] in sections)
+    lines = re.findall(r"^ *\$ (.*)", text.replace("\\\n", ""), re.MULTILINE)
     return [" ".join(line.partition("  # ")[0].split()) for line in lines]
 
 
-def runnable(page: Path) -> list[str]:
-    return [line for line in commands(page) if line not in COVERED_ELSEWHERE]
+def runnable(page: Path, sections: Collection[str] = ()) -> list[str]:
+    return [line for line in commands(page, sections) if line not in COVERED_ELSEWHERE]

@@ -6,7 +6,7 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, chdir, closing
 from pathlib import Path
 from typing import Self
@@ -30,12 +30,15 @@ class Reader(ExitStack):
 
     Each method takes the beginning of a line, and first runs all lines before that one. `more` is appended to the line,
     and is only for smaller sizes, loopback addresses and `--json`. `values` replaces placeholders and models' names.
+    `sections` limits the reader to those headings of the page.
     """
 
-    def __init__(self, page: Path, folder: Path, values: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, page: Path, folder: Path, values: Mapping[str, str] | None = None, sections: Collection[str] = ()
+    ) -> None:
         super().__init__()
-        self._lines, self._folder, self.values = runnable(page), folder, dict(values or {})
         self._unused_text = "\n".join(reference_pages())
+        self._lines, self._folder, self.values = runnable(page, sections), folder, dict(values or {})
 
     def __enter__(self) -> Self:
         self.enter_context(chdir(self._folder))
@@ -86,6 +89,11 @@ class Reader(ExitStack):
 
     def join(self) -> Peer:
         return self._peer(place_of(decode(self.values["INVITE"]).run_id), shlex.split(self._reach("tapestry join")))
+
+    def start_peer(self, beginning: str, *more: object) -> Peer:
+        """Starts a `tapestry` command whose line or `more` names its `--state`."""
+        words = shlex.split(self._reach(beginning, *more))
+        return self._peer(Path(words[words.index("--state") + 1]).absolute(), words)
 
     def _start(self, words: list[str]) -> Running:
         process = Running(command=words)
