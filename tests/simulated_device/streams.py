@@ -16,6 +16,8 @@ class Stream(torch.cpu.Stream):
 
     every: ClassVar["WeakSet[Stream]"] = WeakSet()
     current: ClassVar["Stream"]
+    # FSDP in torch 2.16 passes these to an operator that does nothing.
+    stream_id = device_index = device_type = 0
 
     def __init__(self, *_: object, **__: object) -> None:
         self.issued = 0
