@@ -59,6 +59,10 @@ _TICK_S = 0.2
 OUTPUT = "output.log"
 """The output of a user's own script, in its scratch folder."""
 MOST_OUTPUT_BYTES = 16_000_000
+TRAINER_SURVIVES = events.Note(
+    text="the trainer was killed, but has not ended yet. If it stays, it is stuck in a driver: restart the machine",
+    is_warning=True,
+)
 
 
 class PeerError(TapestryError):
@@ -127,6 +131,7 @@ class Peer:
         self._trainer_until_s = math.inf
         self._node_until_s = math.inf
         self._trainer: subprocess.Popen[bytes] | None = None
+        self._is_trainer_killed = False
         self._scratch: Scratch | None = None
         self._output_fd: int | None = None
         self._words: LastWords | None = None
@@ -172,10 +177,17 @@ class Peer:
     def abandon(self) -> None:
         """Ends a trainer that `begin` has started, if `run` has not taken it over."""
         if self._trainer is not None:
-            self._trainer.kill()
-            self._trainer.wait()
+            self._kill_trainer(self._trainer)
             self._trainer = None
             self._close_output()
+
+    def _kill_trainer(self, trainer: subprocess.Popen[bytes]) -> None:
+        """Kills the trainer, and warns if it survives. It is waited for only once."""
+        if self._is_trainer_killed:
+            return
+        self._is_trainer_killed = True
+        if not kill_sandboxed(trainer):
+            self._on_event(events.Stamped(at=unix_s(), event=TRAINER_SURVIVES))
 
     def _close_output(self) -> None:
         if self._output_fd is not None:
@@ -235,7 +247,7 @@ class Peer:
             if self._output_fd is not None:
                 trim(self._output_fd, MOST_OUTPUT_BYTES)
             if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
-                kill_sandboxed(trainer)
+                self._kill_trainer(trainer)
             self.is_machine_free = trainer is None or trainer.poll() is not None
             has_failed = trainer is not None and trainer.poll() not in (None, 0)
             if self._asked_s is None and (self._stopping or has_failed):
@@ -331,6 +343,7 @@ class Peer:
         self._words = LastWords(trainer.stderr)
         self._movement = Movement(trainer.pid, scratch.path, OUTPUT)
         self._scratch = scratch
+        self._is_trainer_killed = False
         return trainer
 
     def _end_trainer(self, trainer: subprocess.Popen[bytes], *, failed: bool) -> str:
@@ -338,7 +351,7 @@ class Peer:
         if not failed:
             self._await_export(trainer)
         if trainer.poll() is None or self._is_trainer_overdue:
-            kill_sandboxed(trainer)
+            self._kill_trainer(trainer)
             return ""
         if trainer.returncode == 0:
             assert self._scratch is not None, "there was a trainer"

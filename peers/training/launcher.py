@@ -27,6 +27,7 @@ from swarm.clock import pause_s, process_s
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
 from swarm.net.lifeline import ignore_stop_signals
+from swarm.node.lifecycle.driver_errors import reset_remedy
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause, write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
@@ -103,15 +104,29 @@ def cpu_s(pid: int) -> float:
     return used_s
 
 
-def kill_sandboxed(launcher: subprocess.Popen[bytes]) -> None:
-    """Kills a sandbox, and waits until its memory is free: the program inside dies only after its launcher."""
-    family, until_s = _family(launcher.pid)[1:] if launcher.poll() is None else [], process_s() + _DYING_LIMIT_S
+def kill_sandboxed(launcher: subprocess.Popen[bytes]) -> bool:
+    """Kills a sandbox, and waits a limited time until its memory is free.
+
+    Returns whether all its processes have ended. One that is stuck in a driver survives SIGKILL.
+    """
+    # The program inside dies only after its launcher, so it is watched too.
+    descendants = _family(launcher.pid)[1:] if launcher.poll() is None else []
+    until_s = process_s() + _DYING_LIMIT_S
     launcher.kill()
-    launcher.wait()
-    for member in family:
-        with suppress(psutil.Error, OSError):
-            while psutil.Process(member).status() != psutil.STATUS_ZOMBIE and process_s() < until_s:
-                pause_s(_DYING_LOOK_S)
+    while launcher.poll() is None or any(_is_alive(pid) for pid in descendants):
+        if process_s() >= until_s:
+            return False
+        pause_s(_DYING_LOOK_S)
+    return True
+
+
+def _is_alive(pid: int) -> bool:
+    try:
+        process = psutil.Process(pid)
+        # Linux calls a process a zombie once its first thread has ended, although another may still be in a driver.
+        return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
+    except (psutil.Error, OSError):
+        return False
 
 
 def _children(pid: int) -> set[int]:
@@ -211,8 +226,7 @@ def lead(launch: Launch, command: Sequence[str]) -> int:
                 names = " and ".join(str(rank.number) for rank in hanging)
                 raise DeviceError(
                     f"rank {names} of the trainer's {launch.ranks} hangs: it has done nothing for "
-                    f"{HANGS_AFTER_S:.0f} s; "
-                    "look at that device, and type the same command"
+                    f"{HANGS_AFTER_S:.0f} s. Type the same command, and if it hangs again, {reset_remedy()}"
                 )
         return 0
     finally:

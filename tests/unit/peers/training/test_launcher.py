@@ -53,5 +53,5 @@ def test_a_node_that_has_ended_is_no_fault_of_a_rank() -> None:
 def test_a_rank_that_hangs_is_named_and_one_that_waits_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launcher, "HANGS_AFTER_S", 6.0)
     waits = f"os.pwrite(int(os.environ['{BOARD_VARIABLE}']), bytes([{WAITS}]), 0); {SLEEPS}"
-    with pytest.raises(DeviceError, match="rank 1 of the trainer's 2 hangs"):
+    with pytest.raises(DeviceError, match=r"rank 1 of the trainer's 2 hangs.*restart the machine"):
         run("os.kill(os.getpid(), signal.SIGSTOP)", waits)

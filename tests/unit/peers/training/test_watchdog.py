@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import cast
+from unittest.mock import Mock, patch
 
 import psutil
 import pytest
@@ -14,6 +15,7 @@ from peers.running import supervisor
 from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, TrainerLaunch
 from peers.training import launcher
 from peers.training.launcher import MOST_WORDS_BYTES, LastWords, Movement
+from swarm import events
 from swarm.node.lifecycle.config import NodeConfig
 
 
@@ -137,3 +139,30 @@ def test_a_foreign_process_that_is_hidden_does_not_hide_our_own(monkeypatch: pyt
 
     monkeypatch.setattr("builtins.open", hiding)
     assert launcher.cpu_s(os.getpid()) > 0
+
+
+# The shell's child plays a program that is stuck in a driver: it outlives the shell, until its input is closed.
+OUTLIVES_ITS_LAUNCHER = ("sh", "-c", "exec 3<&0; cat <&3 & echo started; wait")
+
+
+@pytest.mark.parametrize("launcher_survives", [False, True])
+def test_a_trainer_that_survives_sigkill_is_given_up_with_the_remedy(
+    launcher_survives: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launcher, "_DYING_LIMIT_S", 0.05)
+    seen: list[events.Stamped] = []
+    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
+    peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
+    with subprocess.Popen(OUTLIVES_ITS_LAUNCHER, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stuck:
+        assert stuck.stdout is not None and stuck.stdout.readline() == b"started\n"
+        peer._trainer = stuck
+        with patch.object(stuck, "kill", Mock() if launcher_survives else stuck.kill):
+            peer.abandon()
+            peer._kill_trainer(stuck)  # a second time, which neither waits nor warns
+    assert [stamped.event for stamped in seen] == [supervisor.TRAINER_SURVIVES]
+
+
+def test_a_trainer_that_dies_is_waited_for() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as trainer:
+        assert launcher.kill_sandboxed(trainer)
+        assert trainer.returncode == -9
