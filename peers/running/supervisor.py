@@ -22,6 +22,7 @@ from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.machine.trainer_memory import Choices
 from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
+from peers.running.stall_watch import StallWatch
 from peers.terminal.figures import in_bytes
 from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE, LastWords, Launch, Movement, kill_sandboxed
@@ -92,6 +93,11 @@ class TrainerLaunch:
     @property
     def takes_corpora(self) -> bool:
         return self.data is None and self.cluster is None
+
+    @property
+    def is_built_in_on_gpu(self) -> bool:
+        """Whether our own trainer runs on an accelerator. A user's script or job may pause its steps at will."""
+        return self.options.on_accelerator and not self.command and self.cluster is None
 
     @property
     def hidden(self) -> tuple[Path, ...]:
@@ -228,6 +234,7 @@ class Peer:
     def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes] | None) -> None:
         """Passes the node's events on until the node has ended. If the trainer fails, the node is asked to stop."""
         read = None if self._scratch is None else ReadSoFar(self._scratch.path)
+        stalls = StallWatch()
         while not node.ended:
             stamped = node.next_event(_TICK_S)
             if stamped is not None:
@@ -235,7 +242,10 @@ class Peer:
                     self._take_adopted(files.read(Path(stamped.event.path)).charter.model)
                 if isinstance(stamped.event, events.ChainSwitched) and stamped.event.rounds_lost and self._scratch:
                     forget(self._scratch.path)  # a restart must not bring back the optimizer's state of lost rounds
+                stalls.see(stamped.event)
                 self._on_event(stamped)
+            if self._training.is_built_in_on_gpu and (warning := stalls.check(process_s())) is not None:
+                self._on_event(events.Stamped(at=unix_s(), event=warning))
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
