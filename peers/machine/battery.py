@@ -25,11 +25,15 @@ def _sysfs_says_unplugged(folder: Path) -> bool:
     states = {_read(battery / "status") for battery in batteries}
     if not batteries or "Charging" in states:
         return False
-    # The adapter decides if there is one, because a battery with a charge limit may discharge while plugged in.
-    adapters = [supply for supply in supplies if _read(supply / "type") == "Mains"]
-    if adapters:
-        return all(_read(adapter / "online") == "0" for adapter in adapters)
-    return "Discharging" in states
+    # A battery with a charge limit may discharge while it is plugged in.
+    if any(_read(supply / "type") == "Mains" and _read(supply / "online") != "0" for supply in supplies):
+        return False
+    if "Discharging" in states:
+        return True
+    # The battery is full, or does not tell. Any source of power counts now, including a USB-C port.
+    sources = [supply for supply in supplies if _read(supply / "type") != "Battery"]
+    has_adapter = any(_read(source / "type") == "Mains" for source in sources)
+    return has_adapter and all(_read(source / "online") in ("0", "") for source in sources)
 
 
 def _read(attribute: Path) -> str:

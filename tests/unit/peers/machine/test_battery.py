@@ -9,6 +9,7 @@ from peers.machine.battery import is_on_battery
 
 MOUSE = {"hidpp_battery_0": {"type": "Battery", "scope": "Device", "status": "Discharging", "capacity": "80"}}
 PLUGGED, UNPLUGGED = {"ADP1": {"type": "Mains", "online": "1"}}, {"ADP1": {"type": "Mains", "online": "0"}}
+USB_C = {"ucsi-source-psy-USBC000:001": {"type": "USB", "online": "1"}}
 Supplies = dict[str, dict[str, str]]
 
 
@@ -34,6 +35,9 @@ def write_supplies(root: Path, supplies: Supplies) -> None:
         pytest.param(battery("Full") | MOUSE, False, id="charged laptop with a mouse"),
         pytest.param(battery("Discharging") | PLUGGED, False, id="charge limit"),
         pytest.param(battery("Charging") | UNPLUGGED, False, id="charging by USB"),
+        pytest.param(battery("Full") | UNPLUGGED | USB_C, False, id="charged by USB"),
+        pytest.param(battery("Discharging") | UNPLUGGED | USB_C, True, id="weak USB charger"),
+        pytest.param(battery("Unknown") | UNPLUGGED, True, id="unplugged with a silent battery"),
         pytest.param(battery("Discharging") | UNPLUGGED | MOUSE, True, id="unplugged laptop"),
         pytest.param(battery("Not charging") | battery("Discharging", "BAT1"), True, id="second battery"),
         pytest.param(battery("Discharging", "CMB0", scope="System"), True, id="unusual name"),
