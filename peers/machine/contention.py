@@ -79,7 +79,10 @@ class Contention:
 
     def watch(self, reports: Path, rests: Path) -> None:
         """Watch for ever. The ranks' files are in `reports`, and the file `rests` exists while there is no trainer."""
-        is_amd = "ROCm" in drivers.builds()
+        builds = drivers.builds()
+        is_amd = "ROCm" in builds
+        if builds & {"XPU", "MPS"}:
+            self._card_bytes = 0  # these GPUs cannot be watched, and an NVIDIA card beside them is not the trainer's
         stale: set[Path] = set()
         with closing(self._nvml):
             while True:

@@ -88,14 +88,14 @@ def test_of_two_users_services_on_one_card_one_ends_up_training(apart_s: int, mo
     assert set(training[600:]) in ({(True, False)}, {(False, True)})
 
 
-def watch(seen: Contention, root: Path, script: Callable[[], Iterator[None]]) -> None:
+def watch(seen: Contention, root: Path, script: Callable[[], Iterator[None]], build: str = "CUDA") -> None:
     """Watch without a trainer until the script ends. Each of its `yield`s lets one second pass."""
     (root / "rests").touch()
     steps = script()
     with (
         patch.object(contention, "pause_s", lambda _: next(steps)),
         patch("sys.platform", "linux"),
-        patch("peers.machine.drivers.builds", return_value={"CUDA"}),
+        patch("peers.machine.drivers.builds", return_value={build}),
         suppress(StopIteration),
     ):
         seen.watch(root, root / "rests")
@@ -179,3 +179,11 @@ def test_a_peer_rests_and_names_the_remedy_while_the_driver_hangs(nvml: Simulate
         assert not seen.reason
 
     watch(seen, tmp_path, script)
+
+
+@pytest.mark.parametrize("build", ["XPU", "MPS"])
+def test_a_trainer_on_another_makers_gpu_ignores_nvidias_cards(build: str, nvml: SimulatedNvml, tmp_path: Path) -> None:
+    nvml.show(NvmlCard(game_percent=90))
+    seen = Contention(CARD, root=tmp_path)
+    watch(seen, tmp_path, lambda: iter([None] * 3), build)
+    assert nvml.calls() == [] and not seen.reason
