@@ -221,8 +221,8 @@ class Schedule:
         return self._planned_rest() or (self.contention.reason, "")
 
     def is_off_duty(self) -> bool:
-        """Whether the peer rests whatever its GPU does: for a pause, its hours or its cap."""
-        return pausing.is_paused(self._state) or self._planned_rest() is not None
+        """Whether the peer rests whatever its GPU does: for a pause, a suspend, a shutdown, its hours or its cap."""
+        return pausing.is_paused(self._state) or bool(self.power.reason) or self._planned_rest() is not None
 
     def _planned_rest(self) -> tuple[str, str] | None:
         """Return the `limit` that the cap or the hours set now, if any."""

@@ -11,6 +11,7 @@ import pytest
 from peers.running import pausing, state_folders
 from peers.running.messages import how_to_stop
 from peers.running.pausing import parse_hours
+from peers.running.power.transition import SUSPEND
 from peers.running.run import Schedule
 from swarm.errors import UsageError
 from swarm.node.lifecycle.data_cap import DataCap
@@ -86,6 +87,14 @@ def test_a_pause_and_the_hours_put_a_peer_off_duty_but_a_game_does_not(state: Pa
     assert schedule.reason_to_rest() and not schedule.is_off_duty()
     pausing.pause(state)
     assert schedule.is_off_duty()
+
+
+def test_the_gpu_is_left_alone_during_a_suspend(state: Path) -> None:
+    schedule = Schedule(state, None, print, "")
+    schedule.power._set_transition(SUSPEND)
+    assert schedule.is_off_duty()
+    schedule.power._set_transition(None)
+    assert not schedule.is_off_duty()
 
 
 def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
