@@ -32,6 +32,8 @@ NO_DRIVER_REMEDY = (
     f"install NVIDIA's driver {nvidia.BEST_DRIVER}, or reinstall it after a kernel update; a container needs "
     "`docker run --gpus all`, a Slurm job `sbatch --gpus=1`"
 )
+# libcuda and libnvidia-* belong to the driver, and Level Zero's loader to Intel's runtime.
+_LIBRARY_ERROR = re.compile(r"undefined symbol|\blib(?!cuda\.|nvidia-|ze_)\S+: cannot open shared object file")
 _VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
@@ -126,6 +128,8 @@ def why_not(
         remedy = f"install the {here.build} build of torch with `{torch_builds.command(build)}`"
     elif hidden := next((name for name in _VISIBLE if os.environ.get(name) in ("", "-1")), None):
         remedy = f"unset {hidden}, which hides it"
+    elif _LIBRARY_ERROR.search(cause):
+        remedy = "torch cannot load one of its libraries, so try without LD_LIBRARY_PATH, or else reinstall Tapestry"
     elif (root / "dev/nvidiactl").exists() and not (root / "dev/nvidia-uvm").exists():
         remedy = "run `nvidia-modprobe -u -c 0` as root, which makes the missing /dev/nvidia-uvm"
     elif driver.cards and not _nvidia_device_files(root) and not (root / "dev/dxg").exists():

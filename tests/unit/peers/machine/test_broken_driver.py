@@ -112,3 +112,20 @@ def test_other_failures_are_not_blamed_on_the_driver() -> None:
     warning = b"UserWarning: CUDA initialization: CUDA unknown error - this may be due to\n"
     assert read_cause(warning + b"ValueError: no text", 1) == "ValueError: no text"
     assert read_cause(warning, -9) == ""
+
+
+@pytest.mark.parametrize(
+    ("error", "is_torchs"),
+    [
+        ("ImportError: libcudnn.so.9: cannot open shared object file: No such file or directory", True),
+        ("ImportError: /lib/libcusparse.so.12: undefined symbol: __nvJitLinkComplete_12_4", True),
+        ("OSError: libcuda.so.1: cannot open shared object file: No such file or directory", False),
+    ],
+)
+def test_a_broken_installation_of_torch_needs_no_reset(
+    error: str, is_torchs: bool, nvml: SimulatedNvml, tmp_path: Path
+) -> None:
+    nvml.show(NvmlCard())
+    message = refusal(machine(tmp_path, *LINUX), replace(FAILED, errors=error))
+    assert ("LD_LIBRARY_PATH" in message) == is_torchs
+    assert (RELOAD in message) != is_torchs
