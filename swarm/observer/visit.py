@@ -85,8 +85,8 @@ class ModelDownload:
         self.chain = VisitorChain(run, caller, say, store)
         self._claimed = 0
         """The furthest round that any node speaks of."""
-        self._online = frozenset[PeerId]()
-        """The nodes whose round is known, from an answer or from the DHT."""
+        self._announced = frozenset[PeerId]()
+        """The peers that have an entry in the DHT."""
 
     async def look(self, donors: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()) -> None:
         """Asks donors how far the run is.
@@ -96,7 +96,7 @@ class ModelDownload:
             announced: the peers that have an entry there.
         """
         await self.chain.look(donors)
-        self._online = frozenset((*announced, *self.chain.donors))
+        self._announced = frozenset(announced)
         self._claimed = max([announced_round, *(status.head for status in self.chain.donors.values())])
         for donor, status in self.chain.donors.items():
             if status.phase == BOOTSTRAP:  # its status may say round 0, though it has records
@@ -144,14 +144,7 @@ class ModelDownload:
             return f"a node speaks of round {self._claimed}, but those that answer prove only round {chain.end.round}"
         if chain.cached_round > chain.end.round:
             return f"an earlier command on this machine has seen round {chain.cached_round}"
-        if 0 < chain.end.rules.last_round <= chain.end.round:
-            return ""  # the run has finished with this round
-        if chain.has_only_bootstrap_nodes:
-            return "the bootstrap node may not know how far the run is"
-        # Every round needs a quorum. So the run cannot have gone on unseen, unless the absent voters form one.
-        if chain.voters.has_quorum(chain.voters.voters - self._online):
-            return "most of the run's voters do not answer"
-        return ""
+        return chain.why_rounds_may_be_missing(self._announced)
 
     async def _download(self, round_number: int, count: int) -> tuple[StoredVector, ...] | None:
         """The first `count` vectors of a state; None if the donors do not give them."""

@@ -5,7 +5,7 @@ counts as soon as a donor shows it, since the rounds after it are given up even 
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
 from swarm.chain.electorate import Electorate
@@ -68,6 +68,22 @@ class VisitorChain(ChainClient):
         if restart is not None and ballot_term(self.stored.run, restart) > self.stored.mark.electorate.term:
             return min(self.stored.mark.round, restart.round)
         return self.stored.mark.round
+
+    def why_rounds_may_be_missing(self, announced: Collection[PeerId]) -> str:
+        """Returns a reason for which the run may have rounds that no donor knows; empty if there is none.
+
+        Args:
+            announced: the peers that have an entry in the DHT.
+        """
+        if 0 < self.end.rules.last_round <= self.end.round:
+            return ""  # the run has finished with this round
+        if self.has_only_bootstrap_nodes:
+            return "the bootstrap node may not know how far the run is"
+        # Every round needs a quorum. So the run cannot have gone on unseen, unless the absent voters form one.
+        absent = self.voters.voters.difference(announced, self.donors)
+        if self.voters.has_quorum(absent):
+            return "most of the run's voters do not answer"
+        return ""
 
     async def look(self, donors: Sequence[PeerId]) -> None:
         """Asks donors for their heads and their restarts."""

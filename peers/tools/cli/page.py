@@ -83,13 +83,19 @@ def page(
                 return
             is_ready = True
             doing.say("")
-            if isinstance(origin, Mirror) and origin.has_only_bootstrap_nodes:
+            if figures.may_be_behind:
                 warn(
-                    f"no peer answers, so the run may be further than round {figures.round:,}: "
-                    "to be sure, give a member's state folder instead of the invite"
+                    f"the run may be further than round {figures.round:,}, and the page says so: "
+                    "give a member's state folder, or the invite while most peers are online"
                 )
-            document = {"folder": out and str(out), "url": url, "run_id": run_id, "state": figures.state}
+            document: dict[str, object] = {
+                "folder": out and str(out),
+                "url": url,
+                "run_id": run_id,
+                "state": figures.state,
+            }
             document |= {"round": figures.round, "tokens": figures.tokens, "peers": figures.peers}
+            document["may_be_behind"] = figures.may_be_behind
             places = " and at ".join(filter(None, (url, out and str(out / "index.html"))))
             text = f"the page of round {figures.round:,} is at {places}" + "; it follows the run until Ctrl+C" * follows
             show({**document, "warnings": warn.given}, text, as_json=as_json)

@@ -115,6 +115,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     install_from: str = ""
     has_text: bool = True
     needs: Machine | None = None
+    may_be_behind: bool = False
+    """Whether the run may have later rounds, or have finished. All other figures are then the last known ones."""
 
     @property
     def is_over(self) -> bool:

@@ -149,6 +149,9 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
     record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
     about = f'<p class="lead" id="description">{_text(figures.description)}</p>' * bool(figures.description)
     contact = f'<p class="lead" id="contact">Contact: {_text(figures.contact)}</p>' * bool(figures.contact)
+    state = _STATES[figures.state]
+    if figures.may_be_behind and not figures.is_over:
+        state = "State unknown"
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8">
 <meta http-equiv="Content-Security-Policy" content="{POLICY}">
@@ -156,10 +159,10 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <title>{title}{escape(figures.name)}</title><link rel="icon" href="data:,">
 <style>{_STYLE}</style></head>
 <body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
-<p id="state" class="pill {figures.state}">{_STATES[figures.state]}</p>
+<p id="state" class="pill {figures.state}">{state}</p>
 <h1>{_text(figures.name)}</h1>{about}
 <p class="lead">{model}. Its peers {verb} it together, with no coordinator.</p>{contact}</header>
-<main>{main}</main>
+<main>{_behind(figures)}{main}</main>
 <footer><p>Updated {in_date_and_time(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \
 <a href="credit.json">credit.json</a></p></footer></body></html>
@@ -178,6 +181,15 @@ def _all_credit(figures: Figures) -> str:
     scope = counted(shown, "peer") if shown == figures.peers else f"the first {shown:,} of {figures.peers:,} peers"
     return f"""<p class="back"><a href="{INDEX}">Back to the run</a></p>
 <section id="credit"><h2>Credit <small>{scope}</small></h2>{_credit(figures)}</section>"""
+
+
+def _behind(figures: Figures) -> str:
+    if not figures.may_be_behind:
+        return ""
+    known = f"Its figures end at round {figures.round:,}" if figures.round else "It knows of no round"
+    return f"""<section id="behind" role="status"><h2>This page may be out of date</h2>
+<p>It has not heard from enough of the run's peers. {known}, but the run may be further, or have finished.</p>
+</section>"""
 
 
 def _alarm(figures: Figures) -> str:

@@ -40,6 +40,8 @@ class Heard:
     last_round: int = wire.MAX_ROUND
     """Later records in the folder do not count: founders have taken them back."""
     invite: str | None = None
+    may_be_behind: bool = False
+    """True if the run may have rounds that the source cannot know."""
 
 
 def rest_s(run: Run) -> float:
@@ -93,7 +95,8 @@ class Page:
         is_over = 0 < on_record.last_round <= self._sums.now.round
         state = "finished" if is_over else self._state(rules, heard, now_s)
         names = self._names.newest(heard.names)
-        return figures_of(self._sums, rules, names, state=state, invite=self._invite or heard.invite, now_s=now_s)
+        figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or heard.invite, now_s=now_s)
+        return msgspec.structs.replace(figures, may_be_behind=heard.may_be_behind and not is_over)
 
     def _state(self, rules: Rules, heard: Heard, now_s: float) -> State:
         charter, now = rules.charter, self._sums.now

@@ -60,13 +60,12 @@ class Mirror:
         self._has_trainers = False
         self._last_round = 0
         self._look_at_s = 0.0
-        self.has_only_bootstrap_nodes = False
-        """Whether no peer answered the last update, so that the run may be further than the folder."""
+        self._may_be_behind = False
 
     @property
     def heard(self) -> Heard:
         names = [sealed for kept in self._names.values() if kept for sealed in kept.names]
-        return Heard(names, self._has_trainers, self._last_round, encode(self._widened))
+        return Heard(names, self._has_trainers, self._last_round, encode(self._widened), self._may_be_behind)
 
     async def fetch(self) -> Run:
         """Brings the folder up to date, and returns the run. Raises a TapestryError that names the remedy."""
@@ -91,7 +90,9 @@ class Mirror:
             except (NetworkError, StateError) as error:
                 if not is_away:
                     warn(f"{error}; the page keeps its last figures, and tries again")
-                is_away, self._has_trainers = True, False
+                is_away = True
+                self._has_trainers = False
+                self._may_be_behind = True
                 await asyncio.sleep(_AGAIN_S)
 
     async def _visit(self, work: Callable[[Entrance, VisitorChain], Awaitable[None]]) -> Run:
@@ -120,7 +121,7 @@ class Mirror:
         await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *others])))
         if not chain.donors:
             raise NetworkError("no peer of the run answers")
-        self.has_only_bootstrap_nodes = chain.has_only_bootstrap_nodes
+        self._may_be_behind = bool(chain.why_rounds_may_be_missing(known))
         # A consortium's bootstrap node keeps no records. The page must not fall back to round 0 while all peers rest.
         self._last_round = chain.cached_round if chain.has_only_bootstrap_nodes else chain.end.round
         for donor in chain.donors.keys() & entrance.seeds:  # a ban counts before a record has it
@@ -140,7 +141,11 @@ class Folder:
 
     @property
     def heard(self) -> Heard:
-        return Heard(kept_names(self.path), invite=invite_of(self, self.run.id, None, lambda _: None))
+        invite = invite_of(self, self.run.id, None, lambda _: None)
+        # The bootstrap node of a consortium is no peer, and gets no records however far the run is.
+        is_consortium = len(self.run.charter.members) > 1
+        may_be_behind = is_consortium and not _has_records_or_peer(self.path)
+        return Heard(kept_names(self.path), invite=invite, may_be_behind=may_be_behind)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -221,7 +226,7 @@ def prepare(out: Path) -> None:
 def folder_of(path: Path) -> Folder:
     """A state folder; for the folder of a charter, that of its bootstrap node."""
     run = read_run(path, None)
-    if (path / "records").is_dir() or (path / "lock").exists():
+    if _has_records_or_peer(path):
         return Folder(run, path)
     state = bootstrap_folder(run.charter)
     if not state.is_dir() and (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists():
@@ -229,6 +234,10 @@ def folder_of(path: Path) -> Folder:
             f"this run has begun, and {state} holds nothing of it: give the bootstrap node's folder, or the invite"
         )
     return Folder(run, state)
+
+
+def _has_records_or_peer(folder: Path) -> bool:
+    return (folder / "records").is_dir() or (folder / "lock").exists()
 
 
 def invite_of(source: Folder | Invite, run_id: str, typed: str | None, warn: Callable[[str], None]) -> str | None:
