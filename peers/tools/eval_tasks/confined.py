@@ -5,25 +5,22 @@ The harness has no settings for either, so this module changes some of its globa
 
 import logging
 import os
-import sys
 import traceback
 import warnings
 from collections import Counter
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import datasets.config
 import lm_eval.utils
-import transformers.dynamic_module_utils
 from jinja2 import StrictUndefined, TemplateError
 from jinja2.sandbox import SandboxedEnvironment
 
+from peers.tools.eval_tasks.hub_metrics import refusing_hub_code
 from swarm.errors import DataError, TapestryError, first_line
 
-_METRICS_OF_THE_HUB = "evaluate"
-"""This library downloads a metric's Python from the hub, and runs it."""
 _REMARKS = {
     "Combined length of context": "prompts are longer than the context, and lose their beginnings",
     "Label index was not in within range": "examples have an answer that is none of their choices, and count as wrong",
@@ -33,14 +30,6 @@ _REMARKS = {
 
 class CodeError(DataError):
     """A task would run code that the user has not allowed."""
-
-
-def hub_code_error(task: str, code: str) -> DataError:
-    """Returns the refusal of a task that needs code from the Hub, which no option allows."""
-    return DataError(
-        f"{task} takes {code} from the Hugging Face Hub, and Tapestry never runs such code: "
-        "write the model with `tapestry export`, and run `lm-eval` on that folder yourself"
-    )
 
 
 class _Counting(logging.Handler):
@@ -74,10 +63,7 @@ def confined(task: str, *, allows_code: bool, is_private: bool) -> Generator[Cou
         stack.enter_context(patch.dict(os.environ, DISABLE_MULTIPROC="1"))  # forks a model for standard errors
         # `datasets` would also report the loading of local files.
         stack.enter_context(patch.object(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", new=False))
-        stack.enter_context(_without_module(_METRICS_OF_THE_HUB))
-        # Some of the harness's own tasks load a tokenizer with `trust_remote_code=True`.
-        refuse = Mock(side_effect=hub_code_error(task, "the code of a model or tokenizer"))
-        stack.enter_context(patch.object(transformers.dynamic_module_utils, "get_cached_module_file", refuse))
+        stack.enter_context(refusing_hub_code(task))
         if not allows_code:
             # The harness's own Jinja lets a template reach all of Python.
             templates = SandboxedEnvironment(undefined=StrictUndefined, keep_trailing_newline=True)
@@ -91,22 +77,8 @@ def confined(task: str, *, allows_code: bool, is_private: bool) -> Generator[Cou
             raise _failure(task, error, is_private=is_private) from None
 
 
-@contextmanager
-def _without_module(name: str) -> Generator[None]:
-    before = sys.modules.get(name)
-    sys.modules[name] = None  # pyright: ignore[reportArgumentType]
-    try:
-        yield
-    finally:
-        del sys.modules[name]
-        if before is not None:
-            sys.modules[name] = before
-
-
 def _failure(task: str, error: Exception, *, is_private: bool) -> DataError:
     if isinstance(error, ModuleNotFoundError):
-        if error.name == _METRICS_OF_THE_HUB:
-            return hub_code_error(task, "the code of a metric")
         return DataError(f"{task} needs another package: {first_line(error)}")
     frames = [each for each in traceback.extract_tb(error.__traceback__) if "lm_eval" in Path(each.filename).parts]
     if isinstance(error, AssertionError) and frames and "<= self.max_length" in (frames[-1].line or ""):

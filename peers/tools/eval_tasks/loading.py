@@ -15,14 +15,14 @@ import lm_eval.utils
 from datasets.exceptions import DatasetNotFoundError, DatasetsError
 from huggingface_hub import constants, get_session
 from jinja2 import meta
-from lm_eval.api.registry import metric_registry
 from lm_eval.tasks import TaskManager
 from lm_eval.tasks._yaml_loader import load_yaml
 
 from peers.data.formats.cells import json_types, structure
 from peers.data.formats.remarks import Remarks
 from peers.models.hub_download import HTTP_ERROR
-from peers.tools.eval_tasks.confined import CodeError, confined, hub_code_error
+from peers.tools.eval_tasks.confined import CodeError, confined
+from peers.tools.eval_tasks.hub_metrics import refuse_late_metrics
 from peers.tools.eval_tasks.questions import read_questions, task_rows
 from peers.tools.eval_tasks.task_files import OwnTask
 from swarm.errors import DataError, UsageError
@@ -182,10 +182,7 @@ def _hub(name: str, *, is_reached: bool) -> Generator[None]:
 
 def _checked(loaded: Loaded) -> Loaded:
     for name, task in loaded.tasks.items():
+        refuse_late_metrics(name, task)
         if getattr(task, "UNSAFE_CODE", False) and not loaded.allows_code:
             raise CodeError(f"{name} runs the code that the model writes")
-        for metric in () if task.config.process_results else task.config.metric_list or ():
-            named = metric["metric"]
-            if isinstance(named, str) and (named not in metric_registry or metric.get("hf_evaluate")):
-                raise hub_code_error(name, f"the code of the metric {named}")
     return loaded

@@ -15,6 +15,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.models import hub
 from peers.models.lora.options import Lora
+from swarm.errors import DataError
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import Member
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told
@@ -154,6 +155,40 @@ def test_no_code_runs_unasked(of_bytes: Path, exam: Path) -> None:
     assert "SecurityError" in tapestry(*words, described(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
     assert not ran.exists()
     assert told(*words, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"] and ran.exists()
+
+
+def test_only_tasks_that_load_a_hub_metric_are_refused(of_bytes: Path, exam: Path) -> None:
+    words = ("eval", of_bytes, "--limit", 1, "--allow-code", "--tasks")
+    exam.with_name("scores.py").write_text(
+        "import evaluate\n"
+        "def text(row): return row['question']\n"
+        "def rouge(items): return evaluate.load('rouge').compute(items)\n"
+    )
+    assert told(*words, described(exam, "doc_to_text: !function scores.text\n"))["tasks"]
+
+    late = described(exam, "metric_list: [{metric: acc, aggregation: !function scores.rouge}]\n")
+    assert "needs a metric for rouge" in " ".join(tapestry(*words, late, code=1).split())
+
+    exam.with_name("hiding.py").write_text(
+        "from evaluate import load\ntry: judge = load('judge')\nexcept Exception: judge = None\ntext = str\n"
+    )
+    hiding = described(exam, "doc_to_text: !function hiding.text\n")
+    assert "needs the metric judge" in " ".join(tapestry(*words, hiding, code=1).split())
+
+
+def test_humaneval_is_refused_for_its_metric_and_french_hellaswag_is_not() -> None:
+    import lm_eval.tasks
+    from lm_eval.tasks._yaml_loader import load_yaml
+
+    from peers.tools.eval_tasks.confined import confined
+
+    def load(name: str, file: str) -> Any:
+        with confined(name, allows_code=True, is_private=False):
+            return load_yaml(Path(lm_eval.tasks.__file__).parent / file, resolve_func=True)
+
+    assert callable(load("french", "french_bench/french_bench_hellaswag.yaml")["process_docs"])
+    with pytest.raises(DataError, match=r"humaneval needs the metric code_eval.*even with --allow-code.*lm-eval"):
+        load("humaneval", "humaneval/humaneval.yaml")
 
 
 def test_bad_tasks_are_named_without_their_text(of_bytes: Path, exam: Path, monkeypatch: pytest.MonkeyPatch) -> None:
