@@ -75,7 +75,13 @@ class BaseFetcher:
         if isinstance(source, Path):
             self.check(read_run(source, None))
             self.say("verifying the run's records and the model, from the charter on")
-            return verify_base(source, round_number, self.say)
+            verified = verify_base(source, round_number, self.say)
+            if round_number is None and verified.mark.round == 0:
+                self.warn(
+                    f"{source} has no trained round, so this is the model before training. If the run has begun, "
+                    "give its invite, or the state folder of a peer that has caught up"
+                )
+            return verified
         self.say("looking for the run")
         joined = self._joined(source)
         if joined is not None and state_folders.is_held(joined):
