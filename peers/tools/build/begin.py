@@ -1,9 +1,11 @@
 """Begins a build: verifies the Shared Base, reads the policy, and makes the folder with its record."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from peers.models.vision_tower import loads_without_tower
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError, new_folder
 from peers.tools.build.limits import missing
@@ -20,7 +22,14 @@ _NOT_YET = Base(run_id="", round=0, record="", state="", checkpoint="", weights=
 
 
 def begin(
-    build: Path, source: Path, round_number: int | None, data: Path, policy: Path, member: str, jurisdiction: str
+    build: Path,
+    source: Path,
+    round_number: int | None,
+    data: Path,
+    policy: Path,
+    member: str,
+    jurisdiction: str,
+    warn: Callable[[str], None] = lambda text: None,
 ) -> BuildRecord:
     """Makes the folder `build`, with the base of the state folder `source` after a round (None: the last one).
 
@@ -45,6 +54,11 @@ def begin(
         keep_policy(build, ground.policy)
         record = replace(record, base=put_base(verified, build))
         write_record(build, record)
+    if loads_without_tower(verified.run.charter.model.config_json):
+        warn(
+            "a build trains and writes only the language model, so its result will lack the original's vision tower, "
+            "and have other tensor names"
+        )
     return record
 
 

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, say, show
 from peers.running.options import SANDBOX_HELP
 from peers.terminal.option_names import said_with_options
 from swarm.charter import countries
@@ -64,7 +64,7 @@ def new(
     if jurisdiction:
         homes = [dataset.residency for dataset in read_policy(found).datasets]
         jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", homes)
-    record = begin(build, base, round_number, data, found, member, jurisdiction)
+    record = begin(build, base, round_number, data, found, member, jurisdiction, say)
     text = f"verified: the Shared Base of round {record.base.round}\n"
     text += f"next: `tapestry build run {shell_word(build)} --recipe FILE`"
     show(msgspec.to_builtins(record) | console.accounted(record), text, as_json=as_json)

@@ -31,6 +31,10 @@ Round = Annotated[
 MemberKey = Annotated[
     Path | None, typer.Option(metavar="KEY", help="A member's key file, such as the founder's, for a members' run.")
 ]
+_NO_TOWER = (
+    "this is only the language model, with other tensor names than the original, because the run has not kept the "
+    "vision tower. Load it with AutoModelForCausalLM"
+)
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Characters with which a stranger's model could steer a terminal."""
 
@@ -66,6 +70,7 @@ def export(
     arguments.one_of(dtype, ["original", "float32"], "--dtype")
     arguments.new_file(out)
 
+    from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.source import BaseFetcher, read_source
     from peers.tools.export.write import Export
 
@@ -89,6 +94,8 @@ def export(
             raise
         raise StateError(f"interrupted, and {out} was not written: the same command begins again") from None
     run, mark = verified.run, verified.mark
+    if is_tower_missing(run.charter.model.config_json, out):
+        warn(_NO_TOWER)
     sizes = {str(path.relative_to(out)): path.stat().st_size for path in sorted(out.rglob("*")) if path.is_file()}
     document = {
         "folder": str(out),
@@ -114,7 +121,9 @@ def export(
 def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     """The last step of a peer whose run has ended. Returns the model's folder and a sentence. Raises StateError."""
     from peers.models.files import ADAPTER_NAME
+    from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.write import export_final
+    from peers.tools.lineage.history import read_run
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer that took Ctrl+C has ended
     with ended_by_signals(), Doing() as doing:
@@ -123,6 +132,8 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     told = f"{which}, of round {ended.round}, is verified and written to {folder}"
     if (folder / ADAPTER_NAME).exists():
         told += f". It is an adapter: `tapestry export {shell_word(state)} --out DIR` writes the merged model"
+    if is_tower_missing(read_run(state, None).charter.model.config_json, folder):
+        told += f"; {_NO_TOWER}"
     return folder, told
 
 

@@ -3,31 +3,39 @@
 import asyncio
 import json
 import shutil
+import signal
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
+from typer.testing import CliRunner
 
+from peers.cli.app import app
 from peers.machine.accelerator import cpu
+from peers.models import checkpoint
 from peers.models.dry_run import logits_of
 from peers.models.files import files_of
 from peers.models.lora.adapter_folder import on_frozen
 from peers.models.lora.merge import save_merged
+from peers.models.vision_tower import loads_without_tower
 from peers.models.weights import around, load_model, save_model
+from peers.tools.cli.export import final_model
 from peers.training.step import InnerStep
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
-from swarm.corpora.model_files import UNTRAINED_NAME
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import adopt_state_zero
 from swarm.storage.resume import read_state_zero
 from swarm.storage.store import DiskStore
+from tests.unit.peers.build.ground import Member
+from tests.unit.peers.export.ground import told
 from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.architectures import WITH_TOWERS, make_model
 
@@ -74,7 +82,9 @@ def assert_same_layout(export: Path, original: Path) -> None:
 def test_exports_have_the_original_layout(name: str, tmp_path: Path) -> None:
     original = published(name, tmp_path / "original")
     charter, state, base_N = found(original, tmp_path)
-    tapestry("export", state, "--out", tmp_path / "export")
+    assert not told("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
+    keeps_tower = hasattr(load_model(original).config, "vision_config")
+    assert loads_without_tower(charter.model.config_json) != keeps_tower
     assert_same_layout(tmp_path / "export", original)
     torch.testing.assert_close(load_file(tmp_path / "export" / WEIGHTS), load_file(original / WEIGHTS), rtol=0, atol=0)
 
@@ -101,17 +111,29 @@ def test_merged_adapters_have_the_original_layout(name: str, tmp_path: Path) -> 
     assert (merged_LV - wanted_LV).norm() < 0.1 * (frozen_LV - wanted_LV).norm()
 
 
-def test_a_run_that_kept_no_tower_exports_its_language_model(tmp_path: Path) -> None:
+def test_a_run_that_kept_no_tower_exports_its_language_model_and_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The model files of release 0.10 lack the untrained tensors."""
+    monkeypatch.setattr(checkpoint, "_untrained_file", lambda *_: None)
+    monkeypatch.setattr(signal, "signal", lambda *_: signal.SIG_DFL)  # `final_model` takes over Ctrl+C
     original = published("qwen3_5", tmp_path / "original")
-    charter, state, base_N = found(original, tmp_path)
-    model_files = files_of(state, charter.model)
-    assert model_files is not None
-    (model_files / UNTRAINED_NAME).unlink()
-    save_model(charter.model, base_N, model_files, tmp_path / "export")
-    exported = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
+    _, state, _ = found(original, tmp_path)
+    (warning,) = told("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
+    assert "only the language model" in warning
+    assert warning in final_model(state, cast(Any, SimpleNamespace(is_final=True, round=0)))[1]
+    exported = AutoModelForCausalLM.from_pretrained(tmp_path / "export", dtype=torch.float32)
     assert json.loads((tmp_path / "export/config.json").read_text())["model_type"] == "qwen3_5_text"
     torch.testing.assert_close(logits_of(exported), logits_of(whole_model(original)))
+
+
+def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
+    _, state, _ = found(published("qwen3_5", tmp_path / "original"), tmp_path)
+    data = Member(tmp_path / "member").folder
+    words = ("build", "new", tmp_path / "build", "--base", state, "--data", data, "--jurisdiction", "DE")
+    result = CliRunner().invoke(app, [str(word) for word in words])
+    assert result.exit_code == 0, result.output
+    assert "will lack the original's vision tower" in " ".join(result.stderr.split())
 
 
 def test_lineage_notices_a_changed_tower(tmp_path: Path) -> None:
