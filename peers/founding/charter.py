@@ -25,7 +25,7 @@ from swarm.charter.needs import stated
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
-from swarm.compat.charters import without_older_peers
+from swarm.compat.charters import for_model_files, without_older_peers
 from swarm.errors import CharterError, UsageError
 from swarm.printable import shell_word
 
@@ -110,6 +110,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
     with new_state0(state0_beside(out)) as file:
         charter, start = first_weights(drafted, options, lora, file.room, say)
         charter = without_older_peers(with_spare_days(preset.complete(charter, options), options))
+        charter = for_model_files(charter, sum(map(len, start.files.values())))
         if preset.tries_new_models or charter.model.checkpoint_digest:
             say("trying a training step")
             start.try_with(charter)

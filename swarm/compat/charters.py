@@ -5,6 +5,7 @@ joins with it, so no roster has both. Voters keep one file of promises through t
 voter. So a round has one record, whichever side makes it.
 """
 
+import json
 import math
 
 import msgspec
@@ -15,6 +16,8 @@ from swarm.identity.peer_id import PeerId
 
 ONE_PROTOCOL = "0.10"
 """The first release that runs every charter on the same protocol."""
+_KEEPS_TOWERS = "0.11"
+_EARLIER_MAX_FILES_BYTES = 512 * 10**6
 
 
 def _is_old(charter: Charter) -> bool:
@@ -27,6 +30,18 @@ def without_older_peers(charter: Charter) -> Charter:
     is_refused = charter.training.round_seconds and (charter.training.waits or charter.quorum.kind == "available")
     is_kept_out = _is_old(charter) or (is_refused and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST))
     return msgspec.structs.replace(charter, needs=ONE_PROTOCOL) if is_kept_out else charter
+
+
+def for_model_files(charter: Charter, files_bytes: int) -> Charter:
+    """A new charter, with a `needs` that tells older peers to upgrade if they could not load its model.
+
+    Release 0.10 cannot build Mistral 3, and refuses the model's files if a vision tower makes them too large.
+    """
+    model_type = json.loads(charter.model.config_json or "{}").get("model_type")
+    is_refused = model_type == "mistral3" or files_bytes > _EARLIER_MAX_FILES_BYTES
+    if is_refused and growing.is_newer(_KEEPS_TOWERS, charter.needs or growing.FIRST):
+        return msgspec.structs.replace(charter, needs=_KEEPS_TOWERS)
+    return charter
 
 
 def stated_release(charter: Charter) -> str:

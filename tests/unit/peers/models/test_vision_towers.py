@@ -127,6 +127,18 @@ def test_a_run_that_kept_no_tower_exports_its_language_model_and_says_so(
     torch.testing.assert_close(logits_of(exported), logits_of(whole_model(original)))
 
 
+@pytest.mark.parametrize(
+    ("name", "earlier_limit_bytes", "needs_upgrade"),
+    [("mistral3", 10**9, True), ("qwen3_5", 10**9, False), ("qwen3_5", 1000, True)],
+)
+def test_peers_of_0_10_are_told_to_upgrade_only_if_they_cannot_load_the_model(
+    name: str, earlier_limit_bytes: int, needs_upgrade: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarm.compat.charters._EARLIER_MAX_FILES_BYTES", earlier_limit_bytes)
+    charter, _, _ = found(published(name, tmp_path / "original"), tmp_path)
+    assert (charter.needs == "0.11") == needs_upgrade
+
+
 def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
     _, state, _ = found(published("qwen3_5", tmp_path / "original"), tmp_path)
     data = Member(tmp_path / "member").folder
