@@ -162,3 +162,22 @@ def service() -> Rows:
     yield "after", "seconds until two rounds have counted"
     yield from read(name := "systems/service.json")["seconds_to_two_counted_rounds_after"].items()
     yield Source(name)
+
+
+@table("A fresh installation", "Measured")
+def installation() -> Rows:
+    """The README's install line gives users the newest libraries that Tapestry allows. This test installs that way from
+    a local git URL, runs the README's consortium example at its printed size, and then runs the training tests.
+    """
+    document = read(name := "systems/install.json")
+    run, tests, versions = document["run"], document["tests"], document["versions"]
+    failed = tests["failures"] + tests["errors"]
+    passed = tests["tests"] - tests["skipped"] - failed
+    yield "figure", "result"
+    yield "libraries", ", ".join(f"{library} {version}" for library, version in versions.items())
+    yield "rounds of the example", f"{run['rounds']} in {run['seconds'] / 60:.0f} min, with {run['forks']} forks"
+    yield "held-out loss", f"{run['loss_before']:.3f} before, {run['loss_after']:.3f} after"
+    yield "training tests", f"{passed} passed, {failed} failed, {tests['skipped']} skipped"
+    if "--torch-backend" not in document["install_line"]:
+        yield "PyTorch's index could not be reached, so `--torch-backend auto` was left out and torch came from PyPI."
+    yield Source(name)
