@@ -41,6 +41,8 @@ class WeightGuard:
         self._sampled = trained[:: len(trained) // _SAMPLED_TENSORS + 1]
         self._last_sample: Tensor | None = None
         self._step_length = torch.zeros(())
+        self._has_seen_step = False
+        """Without a step to compare with, no change is a jump: some loops train without calling any `step`."""
         self._has_jumped = torch.zeros((), dtype=torch.bool)
         """Stays on the model's device, so that a step does not wait for it."""
         self._before_load: list[tuple[bool, int]] | None = None
@@ -69,8 +71,8 @@ class WeightGuard:
         if self._before_load is not None:
             self._was_loaded |= self._before_load != self._fingerprints()
             self._before_load = None
-        if self._last_sample is not None:
-            moved = self._take_sample()
+        moved = self._take_sample()
+        if self._has_seen_step:
             is_widespread = moved.count_nonzero() > moved.numel() // 2
             is_long = moved.square().sum().sqrt() > _JUMP_STEPS * self._step_length.to(moved.device)
             self._has_jumped = self._has_jumped.to(moved.device) | (is_widespread & is_long)
@@ -79,6 +81,7 @@ class WeightGuard:
         """Measures the step that was just made."""
         length = self._take_sample().square().sum().sqrt()
         self._step_length = torch.maximum(length, _STEP_DECAY * self._step_length.to(length.device))
+        self._has_seen_step = True
 
     def accept(self) -> None:
         """Takes the present weights as the loop's own."""

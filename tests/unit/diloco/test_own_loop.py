@@ -233,6 +233,30 @@ def test_clipping_and_a_moving_average_are_training(model: nn.Module, node: Fake
     assert node.tokens == [5, 5, 2]
 
 
+def test_a_small_change_after_the_first_step_is_training(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
+    first_N = vector_of(model)
+    with Script(lambda: node.serve(first_N)), run:
+        optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.05))
+        for _ in range(7):
+            train(model, optimizer, 1)
+            for parameter in model.parameters():
+                parameter.data.mul_(0.9999)
+    assert node.tokens == [5, 2]
+
+
+def test_a_loop_may_train_without_calling_step(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
+    first_N = vector_of(model)
+    with Script(lambda: node.serve(first_N)), run:
+        optimizer = run.wrap(model, BareDescent(model))
+        for _ in range(12):
+            model(INPUTS).square().mean().backward()
+            for parameter in model.parameters():
+                parameter.data.sub_(0.01 * parameter.grad)
+            optimizer.zero_grad()
+            optimizer.count_step()
+    assert node.tokens == [5, 5, 2]
+
+
 # --- several optimizers and schedules ---------------------------------------------------------------------------------
 
 
