@@ -69,7 +69,9 @@ _REPLACED = "the model's weights were replaced after run.wrap"
 _REMEDY = (
     "Nothing was handed in: the change would have gone to everybody as this peer's update. Load no weights after "
     "run.wrap, only the optimizer's state, and start the script again. If another optimizer has changed them, wrap all "
-    "together: run.wrap(model, [first, second]). A run begins from weights of your own with `tapestry found --adopt`"
+    "together: run.wrap(model, [first, second]). If your loop clips or normalises them, do that in a function that you "
+    "give to your optimizer's register_step_post_hook before run.wrap. A run begins from weights of your own with "
+    "`tapestry found --adopt`"
 )
 
 

@@ -22,7 +22,7 @@ _SAMPLED_TENSORS = 8
 _SAMPLED_ELEMENTS = 64
 """Of each sampled tensor."""
 _JUMP_STEPS = 2.0
-"""A jump is longer than so many steps. Clipping takes back one step at most."""
+"""A jump is longer than so many steps. Clipping takes back one step at most, once the weights are in range."""
 _STEP_DECAY = 0.9
 """The length of a step is remembered for a while, because optimizers that take turns move different weights."""
 

@@ -257,6 +257,25 @@ def test_a_loop_may_train_without_calling_step(model: nn.Module, node: FakeNode,
     assert node.tokens == [5, 5, 2]
 
 
+@pytest.mark.parametrize("how", ["wrapped", "by hand"])
+def test_a_hook_may_clip_all_weights(model: nn.Module, node: FakeNode, run: swarm.Swarm, how: str) -> None:
+    def clip(*_: object) -> None:
+        for parameter in model.parameters():
+            parameter.data.clamp_(-0.01, 0.01)
+
+    first_N, inner = vector_of(model), BareDescent(model)
+    inner.register_step_post_hook(clip)
+    with Script(lambda: node.serve(first_N)), run:
+        optimizer = run.wrap(model, inner)
+        for _ in range(7):
+            if how == "wrapped":
+                train(model, optimizer, 1)
+            else:
+                train(model, inner, 1)
+                optimizer.count_step()
+    assert node.tokens == [5, 2]
+
+
 # --- several optimizers and schedules ---------------------------------------------------------------------------------
 
 
