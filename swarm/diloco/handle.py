@@ -268,11 +268,15 @@ class Swarm:
 
         If the loop has ended by itself, this first hands over its last steps, waits for the round that takes them, and
         loads the Shared Base into the model. The wait is limited, and Ctrl+C ends it. A warning says if the base lacks
-        those steps. While an exception is being handled, nothing is handed over and the model stays as it is.
+        those steps. While an exception other than StopIteration is being handled, nothing is handed over and the model
+        stays as it is.
 
         Every rank calls this, before `destroy_process_group`.
         """
-        self._leave(sys.exception())
+        error = sys.exception()
+        if isinstance(error, StopIteration):  # the loop has run out of batches
+            error = None
+        self._leave(error)
 
     def _leave(self, error: BaseException | None) -> None:
         optimizer = None if self._has_left else self._optimizer

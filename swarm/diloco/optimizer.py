@@ -297,7 +297,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self.is_finished:
             return
         self._uncounted_steps = 0
-        self._is_unstepped = False
+        # In a watched loop the first real step checks the weights, and a GradScaler may have skipped this one.
+        if self._guard is None:
+            self._is_unstepped = False
         if self._gradient_N is not None:
             add_gradients(self._weights, self._gradient_N)
         self._pace.count_step()

@@ -138,6 +138,17 @@ def test_a_round_that_never_comes_leaves_the_last_base_and_a_warning(
     assert "Shared Base of round 3, which lacks this loop's last steps" in caplog.text and cause in caplog.text
 
 
+def test_running_out_of_batches_is_an_ordinary_end(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
+    first_N = vector_of(model)
+    with Script(lambda: node.serve(first_N)):
+        train(model, run.wrap(model, BareDescent(model)), 2)
+        try:
+            next(iter([]))
+        except StopIteration:
+            run.close()
+    assert node.tokens == [2]
+
+
 def test_nothing_is_handed_over_after_an_exception(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
     node.send(Base(1))
     with pytest.raises(ZeroDivisionError), run:
@@ -242,6 +253,19 @@ def test_a_small_change_after_the_first_step_is_training(model: nn.Module, node:
             for parameter in model.parameters():
                 parameter.data.mul_(0.9999)
     assert node.tokens == [5, 2]
+
+
+def test_copied_weights_are_refused_after_a_skipped_first_step(
+    model: nn.Module, node: FakeNode, run: swarm.Swarm
+) -> None:
+    node.send(Base(1))
+    inner = BareDescent(model)
+    optimizer = run.wrap(model, inner)
+    for parameter in model.parameters():
+        parameter.data.add_(1.0)
+    optimizer.count_step()  # a GradScaler has skipped the inner step
+    with pytest.raises(ModelError, match=r"changed after run\.wrap"):
+        train(model, inner, 1)
 
 
 def test_a_loop_may_train_without_calling_step(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
