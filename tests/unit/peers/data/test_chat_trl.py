@@ -1,7 +1,12 @@
-"""Tokens and targets are those of the installed TRL, which a peer does not need."""
+"""Tokens and targets agree with the installed TRL, which a peer does not need.
+
+Peers keep the targets of TRL 1.16, so that all releases in a run train alike. Newer TRL leaves out the generation
+prompt at the beginning of an answer, and that is the only difference in targets that these tests accept.
+"""
 
 import re
 from importlib.resources import files
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +27,15 @@ _COMMON = ("qwen3", "qwen2_5", "llama3", "gemma3", "phi3", "gptoss", "glm4moe", 
 _FOR_IMAGES = ("idefics3", "llava_next", "smolvlm")
 """They take no content that is one text."""
 _ALL = sorted(path.stem for path in FOLDER.glob("*.jinja") if not path.stem.endswith("_training"))
-REPLACED = [name for name in _ALL if (FOLDER / f"{name}_training.jinja").exists() and name not in _FOR_IMAGES]
+_REPLACED_NAMES = """
+cohere cohere2 deepseek_r1_distill deepseekv3 diffusion_gemma gemma gemma3 glm4moe gptoss lfm2 lfm2_v2 llama3
+muse_glimmer nemotron_3_5_lightning nemotron_3_nano nemotron_3_super nemotron_3_ultra phi3 phi3_5 qwen2_5
+qwen2_5_vl qwen3 qwen3_5_nothink qwen3_5_think qwen3_6 qwen3_8 qwen3_instruct_2507 qwen3_vl
+"""
+REPLACED = _REPLACED_NAMES.split()
+"""The templates for text that TRL 1.16 replaces by one with generation marks."""
 _TOKEN = re.compile(r"<\|\w+\|?>|<\w+\|>|<\uff5c[^\uff5c]+\uff5c>|<(?:start|end)_of_\w+>|</?(?:think|tool_\w+)>")
+_DEEPSEEK_PROMPT_AFTER_TOOLS = "<\uff5ctool\u2581outputs\u2581end\uff5c>"
 _PARAMETERS = {"type": "object", "properties": {"a": {"type": "integer", "description": "A number."}}}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds.", "parameters": _PARAMETERS}}]
 _TALK = turns("QUESTION one", "\nANSWER one ", "QUESTION two\n", "ANSWER two")
@@ -58,13 +70,29 @@ def test_templates_that_trl_replaces(tmp_path: Path, name: str) -> None:
     # With R1's template TRL drops a call whose content is empty, and Tapestry keeps it.
     has_tools = "tool_calls" in tokenizer.chat_template and name != "deepseek_r1_distill"
     for row in ROWS + WITH_TOOLS * has_tools:
+        if name == "deepseekv3" and row is ROWS[4]:
+            continue  # Tapestry drops the reasoning, as the model's own template does, and newer TRL keeps it
         how = {"tools": row.get("tools"), "chat_template": training, "return_assistant_tokens_mask": True}
         try:
             wanted = tokenizer.apply_chat_template(row["messages"], **how)
         except TemplateError:
             assert row is ROWS[2] and model.encode(row) is None
         else:
-            assert model.encode(row) == Tokens(wanted["input_ids"], list(map(bool, wanted["assistant_masks"]))), row
+            assert_same_but_for_prompts(model.encode(row), wanted, tokenizer)
+
+
+def assert_same_but_for_prompts(ours: Tokens, theirs: Any, tokenizer: Any) -> None:
+    """Assert equal tokens and targets, except that ours may include the generation prompt before an answer."""
+    assert ours.ids == theirs["input_ids"]
+    question = _TALK[:1]
+    asked = tokenizer.apply_chat_template(question, tokenize=False)
+    prompt = tokenizer.apply_chat_template(question, tokenize=False, add_generation_prompt=True).removeprefix(asked)
+    marked = zip(ours.ids, ours.is_target, theirs["assistant_masks"], strict=True)
+    for (is_ours, is_theirs), run in groupby(marked, key=lambda token: (token[1], bool(token[2]))):
+        text = tokenizer.decode([token[0] for token in run])
+        assert is_ours or not is_theirs, f"{text!r} is not learnt"
+        if is_ours and not is_theirs:
+            assert text in prompt or text == _DEEPSEEK_PROMPT_AFTER_TOOLS, f"{text!r} is learnt"
 
 
 @pytest.mark.parametrize("name", lab_after(1, sorted(set(_ALL) - {*REPLACED}, key=lambda name: name != "llama3_1")))
