@@ -49,6 +49,8 @@ def _hidden_by(package: str) -> Path | None:
         return None
     folders = list(spec.submodule_search_locations or ())
     found = Path(folders[0] if folders else spec.origin or package)
+    if folders and not any(found.glob("*.py")):  # a folder of data, such as a server's state, hides no module
+        return None
     return None if found.resolve() == (_ROOT / package).resolve() else found
 
 

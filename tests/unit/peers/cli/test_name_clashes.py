@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from peers.cli.name_clashes import name_clash
 from tests.long import LONG
 
 ROOT = Path(__file__).parents[4]
@@ -63,6 +64,14 @@ def test_a_module_in_the_working_directory_is_named(package: str, command: str, 
     done = tapestry(command, folder=tmp_path)
     assert done.returncode == 1
     assert done.stderr.startswith(f"tapestry: {theirs} hides Tapestry's package `{package}`: run this command in")
+
+
+def test_a_folder_without_code_is_no_clash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "bootstrap").mkdir()
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])  # an editable installation is not on the search path
+    assert name_clash("bootstrap") is None
+    (tmp_path / "bootstrap/node.py").touch()
+    assert "hides Tapestry's package `bootstrap`" in name_clash("bootstrap")
 
 
 def test_a_package_installed_over_ours_stops_bench_only_if_it_replaces_our_code(tmp_path: Path) -> None:
