@@ -159,7 +159,7 @@ def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_
 
 
 @pytest.mark.parametrize("finishes", [False, pytest.param(True, marks=LAB)])
-@pytest.mark.parametrize(("release", "commit"), [("0.10", RELEASE_0_10), ("0.9", RELEASE_0_9)])
+@pytest.mark.parametrize(("release", "commit"), [("0.10", RELEASE_0_10), pytest.param("0.9", RELEASE_0_9, marks=LAB)])
 def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
     release: str, commit: str, finishes: bool, older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
