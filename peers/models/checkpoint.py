@@ -138,7 +138,7 @@ def adopt(
         if untrained is None:
             warnings.append(
                 "the run keeps only this checkpoint's language model, so exports will lack its vision tower: "
-                "give --lora if you need it"
+                "use `tapestry found --lora` if you need it"
             )
         else:
             files[UNTRAINED_NAME] = untrained

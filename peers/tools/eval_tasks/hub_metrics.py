@@ -39,7 +39,7 @@ def refusing_hub_code(task: str) -> Generator[None]:
     # Some of the harness's own tasks load a tokenizer with `trust_remote_code=True`.
     refusal = DataError(
         f"{task} takes the code of a model or tokenizer from the Hugging Face Hub, and Tapestry never runs such code, "
-        f"even with --allow-code: {_REMEDY}"
+        f"whatever the options: {_REMEDY}"
     )
     real_library = sys.modules.get(_LIBRARY)
     sys.modules[_LIBRARY] = _STAND_IN
@@ -70,5 +70,5 @@ def refuse_late_metrics(name: str, task: Any) -> None:
 def _metric_error(task: str, metric: str) -> DataError:
     return DataError(
         f"{task} needs {metric}, which is not built into the harness. The `evaluate` library would download it from "
-        f"the Hugging Face Hub, and Tapestry never runs such code, even with --allow-code: {_REMEDY}"
+        f"the Hugging Face Hub, and Tapestry never runs such code, whatever the options: {_REMEDY}"
     )

@@ -187,7 +187,7 @@ def test_humaneval_is_refused_for_its_metric_and_french_hellaswag_is_not() -> No
             return load_yaml(Path(lm_eval.tasks.__file__).parent / file, resolve_func=True)
 
     assert callable(load("french", "french_bench/french_bench_hellaswag.yaml")["process_docs"])
-    with pytest.raises(DataError, match=r"humaneval needs the metric code_eval.*even with --allow-code.*lm-eval"):
+    with pytest.raises(DataError, match=r"humaneval needs the metric code_eval.*whatever the options.*lm-eval"):
         load("humaneval", "humaneval/humaneval.yaml")
 
 
