@@ -173,10 +173,11 @@ def wait_until_ended(peers: list[Peer]) -> None:
 
 
 def run_training_tests(installation: Installation) -> dict[str, Any]:
-    """Add the test tools to the installation without changing its versions, and run the training tests in it."""
+    """Add the test tools without changing the reported libraries, and run the training tests in the installation."""
     clone = installation.clone
     installed = clone / "installed.txt"
-    installed.write_text(installation.uv_pip("freeze", "--exclude", "tapestry-swarm"))
+    versions = installation.versions()
+    installed.write_text("".join(f"{name}=={versions[name]}\n" for name in REPORTED_LIBRARIES))
     installation.uv_pip(
         "install", "--requirement", clone / "pyproject.toml", "--extra", "dev", "--constraint", installed
     )
