@@ -1,14 +1,27 @@
 """All tests, and the simulated swarm that they share."""
 
 from swarm.hub_code import forbid_hub_kernels
-from swarm.moved import keep_working, went
+from swarm.moved import keep_working
 
 # Tests run the trainer's code in their own process, so they begin as the trainer does.
 forbid_hub_kernels()
 
 # Result files and the docs of releases have commands with these names.
 keep_working(
-    went("tests", "tests.simulated", "chaos scale")
-    | went("tests", "tests.lab", "canaries chaos.sigkills:sigkills continued egress gpu languages large soak unequal")
-    | went("tests", "benchmarks", "memory_network memo:shared_work scale.shared:shared_work")
+    {
+        "tests.canaries": "tests.lab.canaries",
+        "tests.chaos": "tests.simulated.chaos",
+        "tests.chaos.sigkills": "tests.lab.sigkills",
+        "tests.continued": "tests.lab.continued",
+        "tests.egress": "tests.lab.egress",
+        "tests.gpu": "tests.lab.gpu",
+        "tests.languages": "tests.lab.languages",
+        "tests.large": "tests.lab.large",
+        "tests.memo": "benchmarks.shared_work",
+        "tests.memory_network": "benchmarks.memory_network",
+        "tests.scale": "tests.simulated.scale",
+        "tests.scale.shared": "benchmarks.shared_work",
+        "tests.soak": "tests.lab.soak",
+        "tests.unequal": "tests.lab.unequal",
+    }
 )
