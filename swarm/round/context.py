@@ -98,19 +98,19 @@ class Context:
         self.peer, self.replica = peer, replica
         self.open = OpenRound()
         self.book = DeadlineBook()
-        self.seats = Seats()
+        self.followers = Seats()
         self.others = Attendance(peer, replica)
         self.broadcast = Broadcast(peer, replica)
         self.aggregator = Aggregator(peer, replica, self.book)
         self.means = MeanChecks(peer, replica)
         self.hardware = HardwareCheck(peer, replica, self.aggregator)
-        self.quality = QualityFloor(peer, replica, self.broadcast, self.book, self.seats.changed)
+        self.quality = QualityFloor(peer, replica, self.broadcast, self.book, self.followers.changed)
         self.leaves_from: int | None = None
         """The open round in which this peer began to hand over its vote."""
         self.last_round: int | None = None
         """The round after which this peer stops."""
         self.adopt_rules()
-        self.due = due_rule(self.run, peer.announced, self.seats)
+        self.due = due_rule(self.run, peer.announced, self.followers)
         self._begin_due(self.open)
 
     @property
@@ -180,7 +180,7 @@ class Context:
         """Enters an attempt. This peer will lead no earlier one: guests of those are sent away to ask again."""
         self.open.attempt = attempt
         self.adopt_rules()
-        self.seats.clear_before(self.round, attempt)
+        self.followers.clear_before(self.round, attempt)
 
     def begin_round(self) -> None:
         """Forgets everything that belonged to earlier rounds; called when the head has moved."""
@@ -191,7 +191,7 @@ class Context:
         self.news.called_attempt = 0
         if ended.island.is_said:
             self.sink(events.IslandEnded(round=self.head.round, updates=ended.island.updates))
-        self.seats.clear_before(self.round, 0)
+        self.followers.clear_before(self.round, 0)
         self.adopt_rules()
         self._begin_due(ended)
         self.means.suspects.follow(self.head.round, self.electorate.origin.service)
@@ -220,7 +220,7 @@ class Context:
         self.others.outlaws = self._outlaws()
         if is_changed:
             rules = self.run.rules
-            self.seats.send_home(rules.in_force, wire.DocumentsAre(shelf.held))
+            self.followers.send_home(rules.in_force, wire.DocumentsAre(shelf.held))
             self.sink(events.RulesInForce(round=self.round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
 
     def _outlaws(self) -> frozenset[PeerId]:

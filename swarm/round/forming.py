@@ -85,7 +85,7 @@ class Forming:
                 guest.waiting = waiting
             has_quorum = self._are_enough(promised, limit_s)
             if may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s):
-                spread_s = ctx.seats.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
+                spread_s = ctx.followers.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
                 if ctx.open.call == AWAITING_STEPS:  # called peers say nothing about the time of steps
                     ctx.book.observe(Phase.JOIN, spread_s)
                 self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
@@ -97,7 +97,7 @@ class Forming:
             if not has_quorum and self._tried_s >= ctx.ceiling_s(Phase.JOIN) + self._called_s:
                 came = f"{float(electorate.voices.count(promised)):.3g} of {electorate.voices.all} voices"
                 raise AttemptError(f"electors with {came} came: no quorum")
-            await ctx.seats.changed.wait_within(0.1)
+            await ctx.followers.changed.wait_within(0.1)
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
 
     def _wait(self, joined: Set[PeerId], promised: Set[PeerId]) -> tuple[float, float]:
@@ -203,7 +203,7 @@ class Forming:
         ctx = self._ctx
         await asyncio.gather(*(self._probe_one(peer) for peer in self._missed))
         while True:
-            ctx.seats.changed.fire()
+            ctx.followers.changed.fire()
             await asyncio.sleep(_PROBE_EVERY_S)
             missing = sorted(self._missing(), key=lambda peer: (self._probes[peer], peer))[:_PROBED_AT_ONCE]
             self._probes.update(missing)
@@ -236,7 +236,7 @@ class Forming:
                 promise = await ask_promise(self._ctx.peer, self._ctx.replica, peer, self._ballot)
                 if promise is not None:
                     self.promises[peer] = promise
-                    self._ctx.seats.changed.fire()
+                    self._ctx.followers.changed.fire()
                 return
             except (StreamLostError, ProtocolError):
                 await asyncio.sleep(_PROBE_EVERY_S)
@@ -273,4 +273,4 @@ class Forming:
 
     @property
     def guests(self) -> list[Guest]:
-        return self._ctx.seats.at(self._ctx.round, self._ballot)
+        return self._ctx.followers.at(self._ctx.round, self._ballot)

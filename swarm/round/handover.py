@@ -261,7 +261,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
             return
         sleep = asyncio.sleep(max(_LEAST_WAIT_S, min(wait_s, ctx.due.left_s or wait_s)))
         update = () if trainer.offer is not None else (trainer.until_offer(),)
-        await first_of(*update, ctx.news.changed.wait(), ctx.seats.changed.wait(), sleep)
+        await first_of(*update, ctx.news.changed.wait(), ctx.followers.changed.wait(), sleep)
 
 
 def takes_updates(ctx: Context) -> bool:
@@ -287,7 +287,7 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
         return min(left_s, pause_s(ctx))
     if wanted_s is not None:
         return wanted_s + grace_s(ctx.run) - monotonic_s()
-    return poll_s(ctx.run) if ctx.seats.at(ctx.round, ctx.ballot(ctx.open.attempt)) else pause_s(ctx)
+    return poll_s(ctx.run) if ctx.followers.at(ctx.round, ctx.ballot(ctx.open.attempt)) else pause_s(ctx)
 
 
 def _wants_seat(ctx: Context) -> bool:
@@ -301,7 +301,7 @@ def _wants_seat(ctx: Context) -> bool:
 def _has_guests(ctx: Context) -> bool:
     """Whether guests wait for this leader: with updates that are due, or voters that want a record."""
     ballot = ctx.ballot(ctx.open.attempt)
-    guests = ctx.seats.at(ctx.round, ballot)
+    guests = ctx.followers.at(ctx.round, ballot)
     if any(guest.seat.contributes for guest in guests):
         if ctx.due.stated_s is None:
             ctx.due.told(0.0)

@@ -116,7 +116,7 @@ class Leader:
         for guest in self._forming.guests:
             if guest.peer == peer:
                 guest.give_up()
-        self._ctx.seats.changed.fire()
+        self._ctx.followers.changed.fire()
 
     def _may_decide(self, votes: Iterable[PeerId], members: frozenset[PeerId]) -> bool:
         """Whether the remaining voters could make a certificate. Without a watch only the deadline tells."""
@@ -266,7 +266,7 @@ class Leader:
             if not self._may_decide(votes, members):
                 raise AttemptError("too many voters have left or fallen silent")
             left_s = until_s - monotonic_s()
-            if left_s <= 0 or not await ctx.seats.changed.wait_within(left_s):
+            if left_s <= 0 or not await ctx.followers.changed.wait_within(left_s):
                 raise AttemptError("too few votes came back in time")
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
         voters = sorted(electorate.voters & votes.keys())
@@ -314,7 +314,7 @@ class Leader:
         trusts_itself = not guests or (could_be_alone and self._ballot.attempt > 1)
         while not any(self._is_vote(guest, held.digest) for guest in guests):
             is_awaited = any(not guest.is_lost and guest.vote is None for guest in guests)
-            if is_awaited and await ctx.seats.changed.wait_within(until_s - monotonic_s()):
+            if is_awaited and await ctx.followers.changed.wait_within(until_s - monotonic_s()):
                 continue
             again = held.successor
             if not held.value.keeps_base:
@@ -343,4 +343,4 @@ class Leader:
             given = await ask_vote(ctx.peer, ctx.replica, peer, question, wanted)
             if given is not None:
                 votes[peer] = given
-                ctx.seats.changed.fire()
+                ctx.followers.changed.fire()

@@ -285,7 +285,7 @@ async def take_restart(ctx: Context) -> bool:
     if ctx.news.restarts == documents:  # a later restart may have come while this one was saved
         ctx.news.restarts = ()
     ctx.begin_round()
-    ctx.seats.clear_before(ctx.round + 1, 0)
+    ctx.followers.clear_before(ctx.round + 1, 0)
     voters, is_elector = len(mark.electorate.voters), ctx.me in mark.electorate.peers
     ctx.sink(events.Restarted(term=newest.term, round=newest.round, voters=voters, is_elector=is_elector))
     others = (mark.electorate.voters | ctx.peer.announced().keys()) - {ctx.me}

@@ -134,16 +134,16 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wir
         raise ProtocolError(f"a join of more than {_MOST_JOIN_BYTES} bytes, beside a voter's earlier vote")
     if is_voter:
         check_accepted(ctx.replica, join.ballot, join.accepted)
-    elif not ctx.seats.has_room(join, stream.remote, ctx.electorate.peers):
+    elif not ctx.followers.has_room(join, stream.remote, ctx.electorate.peers):
         return wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers")
     if stream.remote in ctx.electorate.peers:
         ctx.call_to(join.ballot.attempt)
     if ctx.run.charter.deadlines.slowest_bps:
         stream.patience_s = None  # a busy voter may read nothing for minutes; lead.py watches it
     guest = Guest(stream, sealed, join, seat)
-    if not ctx.seats.add(guest, monotonic_s()):
+    if not ctx.followers.add(guest, monotonic_s()):
         _report_guest(ctx, guest, "it joined again, so its older stream is closed")
-    await guest.attend(ctx.seats.changed, ctx.run.beat_s)
+    await guest.attend(ctx.followers.changed, ctx.run.beat_s)
     if not guest.is_dismissed:
         _report_guest(ctx, guest, "it left this leader's table")
     return None

@@ -67,7 +67,7 @@ class Decided(_Seen, frozen=True, kw_only=True):
     round: int
     attempt: int
     leader: str
-    seats: tuple[Seat, ...]
+    seats: tuple[Seat, ...] = msgspec.field(name="seats")
     votes: tuple[str, ...]
     """The peers that signed the certificate."""
     voters: int

@@ -199,7 +199,7 @@ async def joining_twice(sim: Simulation) -> None:
     leader = leader_of(sim, WARM_ROUNDS + 1)
     member = next(peer for peer in sim.peers.values() if peer is not leader)
     ctx = member.engine.ctx
-    table = leader.engine.ctx.seats
+    table = leader.engine.ctx.followers
     while all(guest.peer != member.id for guest in table.at(ctx.round, ctx.ballot(1))):  # noqa: ASYNC110 - virtual time
         await asyncio.sleep(0.01)
     join = sealed_join(ctx, ctx.ballot(1), None)
