@@ -15,7 +15,7 @@ from unittest.mock import patch
 from swarm import growing
 from swarm.chain import committee, records, roster
 from swarm.chain.committee import helpers
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.lengths import Limits
 from swarm.chain.records import Record, Value
 from swarm.chain.run import Run
@@ -109,7 +109,7 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused)),
         patch("swarm.round.checks.Limits", lru_cache(8)(Limits)),
         patch("swarm.round.checks.helpers", lru_cache(8)(helpers)),
-        patch("swarm.chain.electorate.Electorate.after", lru_cache(256)(Electorate.after)),
+        patch("swarm.chain.electorate.Electorate.after", lru_cache(256)(VoterSet.after)),
         patch("swarm.charter.passport.run_id", run_id),
     ):
         yield

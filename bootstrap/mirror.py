@@ -23,7 +23,7 @@ from swarm.sync.download import Download
 from swarm.sync.partial import Partials, Target
 
 _LOOK_EVERY_S, _TRY_AGAIN_S = 1.0, 30.0
-_MOST_OFFERS = 4096
+_MAX_OFFERS = 4096
 
 
 async def keep_mirroring(engine: Engine, state: Path, served: Collection[str]) -> None:
@@ -68,7 +68,7 @@ async def _copy_checkpoints(engine: Engine, peer: PeerId, last: int, state: Path
     run, store, limit_s = engine.run_info, engine.ctx.replica.store, restore_limit_s(engine.run_info)
     offered = set[int]()
     with closing(await engine.caller.open(peer, wire.GetRestorable(last), limit_s)) as stream:
-        for _ in range(_MOST_OFFERS):
+        for _ in range(_MAX_OFFERS):
             async with asyncio.timeout(limit_s):
                 offer = await stream.receive(wire.Restorable | wire.Missing, wire.MAX_REQUEST_BYTES)
             if isinstance(offer, wire.Missing) or not 0 <= offer.round <= last:

@@ -30,7 +30,7 @@ from swarm.clock import unix_s
 from swarm.compat.charters import least_release
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
-from swarm.corpora.giving import Giver
+from swarm.corpora.giving import CorpusServer
 from swarm.errors import PassportError, ProtocolError, StateError
 from swarm.governance.board import BOARD_NAME, Board
 from swarm.identity.key import Identity
@@ -132,7 +132,7 @@ class BootstrapNode:
         self._donor = Donor(self._run, self._store, free_upload())
         of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
         self._gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.least_members)
-        self._giver = Giver(self._gate, free_upload(), self._say)
+        self._giver = CorpusServer(self._gate, free_upload(), self._say)
         if of_model is not None:
             self.serve(of_model)
             if self._run.charter.model.is_adapter:
@@ -140,7 +140,7 @@ class BootstrapNode:
         self._relay = Relay()
         self._witness = Witness(self._run, self._identity, Acceptor(self._store), StoredChain(self._run, self._store))
         witnesses = self._run.charter.genesis.witnesses
-        self._is_witness = self._identity.peer_id in {*witnesses, *self._witness.chain.mark.electorate.witnesses}
+        self._is_witness = self._identity.peer_id in {*witnesses, *self._witness.chain.mark.voter_set.witnesses}
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter, sink)
         issued = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
         self._issued = read_document(issued, passports.MAX_PASSPORT_BYTES, PassportError) if issued.exists() else b""
@@ -247,7 +247,7 @@ class BootstrapNode:
                 await self._donor.give_records(stream, request)
             case wire.GetStatus():
                 mark = self._witness.chain.mark
-                await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.electorate.term))
+                await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.voter_set.term))
             case wire.JoinRound() if self._opening is not None:
                 present = await self._present()
                 documents = await self._opening.hand_over(stream.remote, passport.member, present)
@@ -296,7 +296,7 @@ class BootstrapNode:
 
     def _newest(self) -> tuple[Rules, int]:
         mark = self._witness.chain.mark
-        return newest_of(mark.rules, self._shelf.held), next_term(self._run, mark.electorate.term)
+        return newest_of(mark.rules, self._shelf.held), next_term(self._run, mark.voter_set.term)
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))

@@ -11,7 +11,7 @@ NAME_FILE = "name"
 MAX_CHARACTERS = 40
 SHORT_ID = 8
 """The last characters of a peer id, which stand beside every name."""
-_MOST_MARKS = 6
+_MAX_MARKS = 6
 """Combining marks in a row. Tibetan and Burmese stack five; a higher stack covers other lines."""
 _BLANK = re.compile("[\u115f\u1160\u2800\u3164\uffa0]")
 """Letters and symbols that draw nothing."""
@@ -39,8 +39,8 @@ def fault_of(name: str) -> str | None:
     if name != tidied(name):
         return "is not in NFC, or has extra spaces"
     classes = "".join(unicodedata.category(char)[0] for char in re.sub("[\u200b-\u200d\u2060\u180e]", "", name))
-    if "M" * (_MOST_MARKS + 1) in classes:
-        return f"stacks more than {_MOST_MARKS} accents"
+    if "M" * (_MAX_MARKS + 1) in classes:
+        return f"stacks more than {_MAX_MARKS} accents"
     if name and not any(_is_visible(char) for char in _BLANK.sub("", name)):
         return "has no visible character"
     return None

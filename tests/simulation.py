@@ -400,7 +400,7 @@ class Simulation:
                     await witness.restart(documents)
                 case wire.GetStatus():
                     mark = witness.chain.mark
-                    await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.electorate.term))
+                    await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.voter_set.term))
                 case _:
                     await stream.send(wire.Refusal("witness", "a witness only votes"))
 

@@ -52,7 +52,7 @@ from benchmarks.harness import Play, Rounds, Sample, Say, take_turns
 from benchmarks.workers import process_group
 from benchmarks.workers.control import PROGRESS, Workers, started
 from benchmarks.workers.interface import Plan, RoundFigures
-from peers.founding.clusters import MOST_CHUNK_ELEMENTS
+from peers.founding.clusters import MAX_CHUNK_ELEMENTS
 
 WARM_UP_ROUNDS = 2
 _IDLE_ELEMENTS = 1_000
@@ -115,7 +115,7 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
 def ns_per_parameter(plan: Plan, rounds: int, say: Say) -> tuple[float, float]:
     """Measures a node's CPU time twice, idle and with the plan's vector: (all threads, event loop's thread)."""
     idle, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
-    full, _ = measure(replace(plan, chunk_elements=MOST_CHUNK_ELEMENTS), rounds, say)
+    full, _ = measure(replace(plan, chunk_elements=MAX_CHUNK_ELEMENTS), rounds, say)
 
     def of(field: str) -> float:
         return 1e9 * max(0.0, median(one[field] for one in full) - median(one[field] for one in idle)) / plan.elements

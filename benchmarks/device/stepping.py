@@ -26,7 +26,7 @@ _OF_FREE_MEMORY = 0.9
 """Share of the free memory that a bench on the CPU may take. Beyond it an allocation fails, before the kernel ends the
 bench.
 """
-_MOST_BYTES = 2**28
+_MAX_BYTES = 2**28
 _MEASURED_S = 0.3
 _PIECE_ELEMENTS = 2**22
 
@@ -107,7 +107,7 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def link_of(device: Device) -> Link:
-    host_N = torch.ones(min(_MOST_BYTES, device.memory_bytes // 16), dtype=torch.uint8)
+    host_N = torch.ones(min(_MAX_BYTES, device.memory_bytes // 16), dtype=torch.uint8)
     pageable = _speed(host_N, device)
     try:
         host_N = host_N.pin_memory()

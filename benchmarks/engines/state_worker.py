@@ -12,7 +12,7 @@ from benchmarks.engines.tapestry_peer import bench_charter, meet
 from benchmarks.engines.tapestry_worker import TapestryWorker
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers import sample
-from benchmarks.workers.interface import JoinFigures, Seat, Worker
+from benchmarks.workers.interface import JoinFigures, Participant, Worker
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.clock import monotonic_s
@@ -25,16 +25,16 @@ from swarm.sync.partial import Partials
 
 
 class Donor(TapestryWorker):
-    async def prepare(self, seat: Seat) -> None:
-        await self._begin(seat, await meet(seat, bench_charter, _base), VolatileStore())
+    async def prepare(self, participant: Participant) -> None:
+        await self._begin(participant, await meet(participant, bench_charter, _base), VolatileStore())
 
 
 class Liar(TapestryWorker):
     """A donor that gives only wrong pieces of the state."""
 
-    async def prepare(self, seat: Seat) -> None:
-        footing = await meet(seat, bench_charter, _base)
-        await self._begin(seat, footing, VolatileStore(), lying(footing.transport))
+    async def prepare(self, participant: Participant) -> None:
+        footing = await meet(participant, bench_charter, _base)
+        await self._begin(participant, footing, VolatileStore(), lying(footing.transport))
 
 
 class Newcomer(Worker):
@@ -42,9 +42,9 @@ class Newcomer(Worker):
 
     _complete_s = 0.0
 
-    async def prepare(self, seat: Seat) -> None:
-        self._footing = await meet(seat, bench_charter, _base, is_late=True)
-        self._folder = seat.rendezvous.folder / "newcomer"
+    async def prepare(self, participant: Participant) -> None:
+        self._footing = await meet(participant, bench_charter, _base, is_late=True)
+        self._folder = participant.rendezvous.folder / "newcomer"
 
     async def round(self) -> JoinFigures:
         """Downloads the state once."""

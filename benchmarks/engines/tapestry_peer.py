@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from multiaddr import Multiaddr
 
 from benchmarks.allreduce.run import SECURE
-from benchmarks.workers.interface import Seat
+from benchmarks.workers.interface import Participant
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
@@ -110,8 +110,8 @@ class Footing:
 
 
 async def meet(
-    seat: Seat,
-    make_charter: Callable[[Seat, list[Card]], Charter],
+    participant: Participant,
+    make_charter: Callable[[Participant, list[Card]], Charter],
     base: Callable[[int], Vector] = zeros,
     *,
     is_late: bool = False,
@@ -127,41 +127,43 @@ async def meet(
     schedule_as_batch()
     leave_imports_out_of_collections()  # all as in a node process
     identity, member = Identity.generate(), Identity.generate()
-    key = seat.rendezvous.folder / f"key-{seat.rank}"
+    key = participant.rendezvous.folder / f"key-{participant.rank}"
     identity.save(key)
     stack = AsyncExitStack()
-    network = await stack.enter_async_context(open_network(key, [Multiaddr(f"/ip4/{seat.site.listen}/tcp/0")]))
+    network = await stack.enter_async_context(open_network(key, [Multiaddr(f"/ip4/{participant.site.listen}/tcp/0")]))
     transport = network.transport
     addresses = tuple(str(address) for address in await transport.addresses())
     card = Card(
         peer=identity.peer_id,
         member=member.peer_id,
-        jurisdiction=seat.site.jurisdiction,
+        jurisdiction=participant.site.jurisdiction,
         addresses=addresses,
         is_late=is_late,
     )
-    texts = await seat.exchange("card", msgspec.json.encode(card).decode())
+    texts = await participant.exchange("card", msgspec.json.encode(card).decode())
     cards = [msgspec.json.decode(text, type=Card) for text in texts]
-    if seat.rank == 0:
-        unsigned = SignedCharter(charter=_with_state_0(make_charter(seat, cards), base))
-        seat.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
-    signed = files.decode_toml(await seat.rendezvous.read("charter"))
+    if participant.rank == 0:
+        unsigned = SignedCharter(charter=_with_state_0(make_charter(participant, cards), base))
+        participant.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
+    signed = files.decode_toml(await participant.rendezvous.read("charter"))
     charter = verify_charter(signed)
     run = Run(charter)
-    for card in cards[: seat.rank]:  # each pair dials once
+    for card in cards[: participant.rank]:  # each pair dials once
         await _connect(transport, card)
-    await seat.exchange("connected")  # a DHT that dials back before makes libp2p back off from both
+    await participant.exchange("connected")  # a DHT that dials back before makes libp2p back off from both
     return Footing(
         stack=stack,
         transport=transport,
-        dht=await network.join_dht(lambda: run, [card.peer for card in cards[: seat.rank]]),
+        dht=await network.join_dht(lambda: run, [card.peer for card in cards[: participant.rank]]),
         identity=identity,
         run=run,
         charter_bytes=files.encode_toml(signed).encode(),
-        passport=issue(member, charter, identity.peer_id, seat.site.jurisdiction, unix_s() + _LIFETIME_S, unix_s()),
+        passport=issue(
+            member, charter, identity.peer_id, participant.site.jurisdiction, unix_s() + _LIFETIME_S, unix_s()
+        ),
         addresses=addresses,
         peers=tuple(card.peer for card in cards),
-        abroad=frozenset(card.peer for card in cards if card.jurisdiction != seat.site.jurisdiction),
+        abroad=frozenset(card.peer for card in cards if card.jurisdiction != participant.site.jurisdiction),
         base=base,
     )
 
@@ -189,25 +191,25 @@ async def _connect(transport: LibP2PTransport, card: Card) -> None:
     await transport.connect([Multiaddr(address) for address in card.addresses])
 
 
-def bench_charter(seat: Seat, cards: list[Card]) -> Charter:
+def bench_charter(participant: Participant, cards: list[Card]) -> Charter:
     """A charter with a member for each peer and a region for each jurisdiction. Newcomers are not in its genesis.
 
     The new base is the old one minus the mean.
     """
-    is_secure, now_s = seat.plan.codec == SECURE, int(unix_s())
-    codec = "int8" if is_secure else cast(Codec, seat.plan.codec)
+    is_secure, now_s = participant.plan.codec == SECURE, int(unix_s())
+    codec = "int8" if is_secure else cast(Codec, participant.plan.codec)
     reduce = Reduce(
         codec=codec,
-        chunk_elements=seat.plan.chunk_elements,
+        chunk_elements=participant.plan.chunk_elements,
         block_elements=BLOCK_ELEMENTS.get(codec, Reduce().block_elements),
         result_codec=RESULT_CODECS.get(codec, ""),
-        levels=seat.site.levels,
-        min_contributors=seat.site.min_contributors,
-        single_update_may_cross=seat.site.min_contributors < CROSSING_MEMBERS,
+        levels=participant.site.levels,
+        min_contributors=participant.site.min_contributors,
+        single_update_may_cross=participant.site.min_contributors < CROSSING_MEMBERS,
     )
     made = Charter(
         run=manifest.RunTable(name="bench", created=now_s, expires=now_s + _LIFETIME_S),
-        model=manifest.Model(parameters=seat.plan.elements, schema_digest=_NO_DIGEST, state_digest=_NO_DIGEST),
+        model=manifest.Model(parameters=participant.plan.elements, schema_digest=_NO_DIGEST, state_digest=_NO_DIGEST),
         outer=manifest.Nesterov(lr=1.0, momentum=0.0),
         reduce=reduce,
         # A bench's vectors have a root mean square of 1.

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from benchmarks.engines.tapestry_peer import Card, Footing, bench_charter, meet
 from benchmarks.engines.volatile_store import VolatileStore
-from benchmarks.workers.interface import RoundFigures, Seat, Worker
+from benchmarks.workers.interface import Participant, RoundFigures, Worker
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Nesterov
@@ -80,12 +80,14 @@ class TapestryWorker(Worker):
     _rostered_s: float | None = None
     _averaged_s: float | None = None
 
-    async def prepare(self, seat: Seat) -> None:
-        await self._begin(seat, await meet(seat, bench_charter), VolatileStore())
+    async def prepare(self, participant: Participant) -> None:
+        await self._begin(participant, await meet(participant, bench_charter), VolatileStore())
 
-    async def _begin(self, seat: Seat, footing: Footing, store: Store, transport: Transport | None = None) -> None:
+    async def _begin(
+        self, participant: Participant, footing: Footing, store: Store, transport: Transport | None = None
+    ) -> None:
         """Starts the engine, and returns when it waits for its first update."""
-        self._seat, self._footing, self._store, self._run = seat, footing, store, footing.run
+        self._participant, self._footing, self._store, self._run = participant, footing, store, footing.run
         self._trainer = VectorTrainer()
         self._engine = await footing.start_engine(store, self._watch, transport)
         self._engine_task = asyncio.create_task(self._engine.run(self._trainer, None))
@@ -98,7 +100,7 @@ class TapestryWorker(Worker):
         meter, abroad_bytes = self._footing.transport.lanes.meter, self._abroad_bytes()
         meter.take_closed_bytes()  # sets the count to zero
         called_s = monotonic_s()
-        self._trainer.give(self._seat.vector)
+        self._trainer.give(self._participant.vector)
         await self._ready()
         settled_s = monotonic_s()
         averaged_s = self._averaged_s or settled_s  # a proposal may overtake this peer's own last chunks
@@ -123,7 +125,7 @@ class TapestryWorker(Worker):
         for chunk in range(self._run.grid.chunks):
             data = context.replica.archive.result(committed.value, committed.digest, chunk)
             assert data is not None
-            self._run.result_codec.decode_into(data, self._seat.vector.numpy()[self._run.grid.bounds(chunk)])
+            self._run.result_codec.decode_into(data, self._participant.vector.numpy()[self._run.grid.bounds(chunk)])
 
     async def close(self) -> None:
         self._engine_task.cancel()
@@ -162,11 +164,14 @@ class StoredWorker(TapestryWorker):
     state is on the disk, which in a real run is long before the next update.
     """
 
-    async def prepare(self, seat: Seat) -> None:
-        footing, folder = await meet(seat, _as_founded), seat.rendezvous.folder / f"state-{seat.rank}"
-        store = DiskStore(folder, chunks=self._chunk_stores(seat, footing.run, folder))
+    async def prepare(self, participant: Participant) -> None:
+        footing, folder = (
+            await meet(participant, _as_founded),
+            participant.rendezvous.folder / f"state-{participant.rank}",
+        )
+        store = DiskStore(folder, chunks=self._chunk_stores(participant, footing.run, folder))
         ledger = footing.stack.enter_context(Ledger(folder / LEDGER_NAME, unix_s))
-        await self._begin(seat, dataclasses.replace(footing, ledger=ledger), store)
+        await self._begin(participant, dataclasses.replace(footing, ledger=ledger), store)
 
     async def round(self) -> RoundFigures:
         node_s, loop_s, ticks_s = process_cpu_s(), thread_cpu_s(), [process_s()]
@@ -182,18 +187,18 @@ class StoredWorker(TapestryWorker):
             stall_s=max(after - before for before, after in pairwise([*ticks_s, process_s()])),
         )
 
-    def _chunk_stores(self, seat: Seat, run: Run, folder: Path) -> ChunkStores:
+    def _chunk_stores(self, participant: Participant, run: Run, folder: Path) -> ChunkStores:
         descriptor = make_shared_fd()
         shared = SharedVectors.lay_out(descriptor, run.fragments)
         os.close(descriptor)  # it is mapped
-        seat.vector.data = torch.from_numpy(shared.update_F[:])
+        participant.vector.data = torch.from_numpy(shared.update_F[:])
         return ChunkStores(bases=shared.bases)
 
 
 class FilesWorker(StoredWorker):
     """With base, momentum, results and residual in files. The update stays in memory."""
 
-    def _chunk_stores(self, seat: Seat, run: Run, folder: Path) -> ChunkStores:
+    def _chunk_stores(self, participant: Participant, run: Run, folder: Path) -> ChunkStores:
         return ChunkStores(Placement(state="files", residual="files"), folder)
 
 
@@ -210,9 +215,9 @@ async def _tick(times_s: list[float]) -> None:
         times_s.append(process_s())
 
 
-def _as_founded(seat: Seat, cards: list[Card]) -> Charter:
+def _as_founded(participant: Participant, cards: list[Card]) -> Charter:
     """The benches' charter with the outer step and the guards that `tapestry charter new` writes."""
-    charter = bench_charter(seat, cards)
-    training = replace(charter.training, fragments=seat.plan.fragments)
+    charter = bench_charter(participant, cards)
+    training = replace(charter.training, fragments=participant.plan.fragments)
     aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation
     return stated(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))

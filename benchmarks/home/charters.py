@@ -26,7 +26,7 @@ TEXT = manifest.Corpus(name="text", digest="0" * 64, bytes=2**45, tokens=2**44, 
 _MEMBER = "founder"
 _LARGE = 110_000_000
 """From this size on, release 0.8 let trainers go on during rounds."""
-_MOST_PARAMETERS = 10**11
+_MAX_PARAMETERS = 10**11
 _VALID_S = 91 * 86_400
 
 
@@ -43,12 +43,12 @@ def identity(host: int, seed: int) -> Identity:
 def chosen(path: Path | None, parameters: str | None, rules: str, setup: day.Setup) -> Charter:
     """The charter that the command's options name. Raises TapestryError."""
     if setup.rough and setup.holds_state:
-        raise UsageError(f"--rough needs PCs that download the state: take --peers {day.MOST_DOWNLOADING} or fewer")
+        raise UsageError(f"--rough needs PCs that download the state: take --peers {day.MAX_DOWNLOADING} or fewer")
     if path is not None:
         if parameters is not None or rules != "today":
             raise UsageError("--charter has its own model and rules: leave out --parameters and --rules")
         return of_file(path)
-    size = count("1B" if parameters is None else parameters, "--parameters", _MOST_PARAMETERS)
+    size = count("1B" if parameters is None else parameters, "--parameters", _MAX_PARAMETERS)
     return planned_for(size, setup) if rules == "today" else of_release_0_8(size)
 
 

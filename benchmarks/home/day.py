@@ -33,7 +33,7 @@ from typing import Literal
 import msgspec
 
 MINUTE_S, HOUR_S, DAY_S = 60.0, 3600.0, 86_400.0
-MOST_DOWNLOADING = 100
+MAX_DOWNLOADING = 100
 """The most PCs that begin without a state."""
 _CUT_AN_HOUR = 0.05
 _STEADY_DIALABLE = 2
@@ -69,7 +69,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def holds_state(self) -> bool:
         """Whether all machines have the first state from the start."""
-        return self.peers > MOST_DOWNLOADING
+        return self.peers > MAX_DOWNLOADING
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ _GROWTH_BYTES, _OWNER_GROWTH_BYTES, _WRITTEN_BYTES = 100e6, 400e6, 100e9
 _SAMPLES = 300
 _DAYS_WITH_STATE = 0.1
 """The decay is judged after a day, or after so long if no PC has to download. That includes the server's outage."""
-_MOST_HABIT_DAYS = 90
+_MAX_HABIT_DAYS = 90
 _ROUGH_PAUSE_S, _NAMED_S, _UNEARNED_SHARE, _ARRIVAL_S = 15 * MINUTE_S, 2 * HOUR_S, 0.02, 90 * MINUTE_S
 _ALSO_ROUGH = ("forks", "counted_share", "errors", "decay_day")
 """The other bars of a plain run are for equal links."""
@@ -282,7 +282,7 @@ def _decay_day(
         return None
     end_s = rounds[-1].roster_s
     _, gpus = mean_swarm((machine.link.host for machine in machines), end_s)
-    _, later_gpus = expected_swarm(setup, min(planned_days, _MOST_HABIT_DAYS))  # the first day has a short night
+    _, later_gpus = expected_swarm(setup, min(planned_days, _MAX_HABIT_DAYS))  # the first day has a short night
     daily = on_record * (DAY_S / end_s) * (later_gpus / gpus)
     return round((1 - DECAY_SHARE) * charter.lr_decay.tokens / daily, 2)
 

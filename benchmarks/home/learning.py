@@ -23,7 +23,7 @@ from peers.training.muon import Muon
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit
+from swarm.node.audits.trainer_side import MAX_CLAIMED, Audit
 from swarm.vector.grid import Vector
 
 _VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4
@@ -31,7 +31,7 @@ _LAYER = (3 * _WIDTH, _WIDTH), (_WIDTH, _WIDTH), (_HIDDEN, _WIDTH), (_WIDTH, _HI
 _SHAPES = (_VOCABULARY, _WIDTH), *_LAYER, *_LAYER, (_VOCABULARY, _WIDTH)
 _SIZES = [rows * columns for rows, columns in _SHAPES]
 PARAMETERS = sum(_SIZES)
-_REAL_STEPS, _MOST_STEPS = 8, 16
+_REAL_STEPS, _MAX_STEPS = 8, 16
 """A step here stands for so many real ones, or for more if an update would take too many."""
 _AUDIT_SLOWDOWN = 1.25
 """Assumed time of a sequence in an audit, over that of one in a step."""
@@ -47,7 +47,7 @@ class Text:
     """For examiners: one long shard that repeats the manual, so that a claim can list its real number of places."""
 
     def shard_bytes(self, corpus: str, shard: int) -> int:
-        return _TEXT.size * MOST_CLAIMED
+        return _TEXT.size * MAX_CLAIMED
 
     def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
         return _TEXT.take(start + np.arange(_LENGTH + 1), mode="wrap").tobytes().ljust(count)
@@ -55,7 +55,7 @@ class Text:
 
 def starts(host: int, round_number: int, real_steps: int) -> NDArray[np.int64]:
     """[S, B]: where the sequences of a PC's round begin."""
-    steps = min(_MOST_STEPS, math.ceil(real_steps / _REAL_STEPS))
+    steps = min(_MAX_STEPS, math.ceil(real_steps / _REAL_STEPS))
     return np.random.default_rng((host, round_number)).integers(_TEXT.size - _LENGTH, size=(steps, _BATCH))
 
 
@@ -118,7 +118,7 @@ class Learner:
     def claim(self, round_number: int) -> wire.Claim:
         steps = self._steps.get(round_number, 0)
         count = steps * self._run.charter.training.batch_size * (_IDLE_CLAIMS if self._fault == "idle" else 1)
-        places = np.resize(starts(self._number, round_number, steps), count := min(count, MOST_CLAIMED))
+        places = np.resize(starts(self._number, round_number, steps), count := min(count, MAX_CLAIMED))
         read = wire.Sequences(TEXT.digest, 0, 1, tuple((places + _TEXT.size * np.arange(count)).tolist()))
         return wire.Claim((read,), can_audit=True)
 

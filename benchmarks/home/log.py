@@ -87,12 +87,12 @@ class Log:
         self._previous[decided.digest] = value.previous
         if value.round > self.head:
             self.head, self._tip = value.round, decided.digest
-        held = Counter(seat for bitmap in value.contributors for seat in roster.contributors(bitmap))
-        for number, seat in enumerate(roster.seats):
-            session = self._latest[seat.peer]
+        held = Counter(participant for bitmap in value.contributors for participant in roster.contributors(bitmap))
+        for number, participant in enumerate(roster.participants):
+            session = self._latest[participant.peer]
             if session.to_s is None:
                 session.seated_s = session.seated_s or now_s
-                if held[number] and seat.tokens and session.tokens:
+                if held[number] and participant.tokens and session.tokens:
                     session.counted_s = session.counted_s or now_s
         before, leader = self._sent_bytes, roster.ballot.leader
         self._sent_bytes = {peer: link.coordination_bytes for peer, link in self.links.items()}
@@ -100,17 +100,17 @@ class Log:
             return
         chunks = len(value.contributors)
         owned = Counter(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks)) if plan else Counter()
-        honest = [seat for seat in held if not self.links[roster.peers[seat]].host.fault]
+        honest = [participant for participant in held if not self.links[roster.peers[participant]].host.fault]
         failed = {peer for peer, standing in roster.standing.items() if standing is Standing.FAILED}
         self._rounds[decided.digest] = Round(
             at_s=now_s,
             roster_s=roster_s or now_s,
-            counted=sum(roster.peers[seat] not in failed for seat in held),
-            tokens=sum(roster.seats[seat].tokens * held[seat] / chunks for seat in honest),
+            counted=sum(roster.peers[participant] not in failed for participant in held),
+            tokens=sum(roster.participants[participant].tokens * held[participant] / chunks for participant in honest),
             claims=tuple(
-                one.tokens for one in roster.seats if one.contributes and one.tokens and one.peer not in failed
+                one.tokens for one in roster.participants if one.contributes and one.tokens and one.peer not in failed
             ),
-            dialable=sum(seat.dialable for seat in roster.seats),
+            dialable=sum(participant.dialable for participant in roster.participants),
             owner_share=max(owned.values(), default=0) / chunks,
             leader_bytes=self._sent_bytes[leader] - before[leader],
             busiest_bytes=max(sent - before[peer] for peer, sent in self._sent_bytes.items()),

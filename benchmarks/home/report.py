@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from rich.table import Table
 
-from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, MOST_DOWNLOADING, hosts, outages
+from benchmarks.home.day import DAY_S, HOUR_S, MAX_DOWNLOADING, MINUTE_S, hosts, outages
 from benchmarks.home.figures import Document
 from benchmarks.report import png, table
 from peers.terminal.figures import counted, in_bytes
@@ -95,7 +95,7 @@ def lines(document: Document) -> list[str | Table]:
             named = "never named" if case.named_s is None else f"named after {_minutes(case.named_s - case.broken_s)}"
             notes.append(f"broken machine {case.host} ({case.fault}): {named}")
     if document.setup.holds_state:
-        notes.append(f"above {MOST_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
+        notes.append(f"above {MAX_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
     elif any(bar.met is None for bar in document.bars):
         days = 0.25 if document.setup.rough else 0.2
         notes.append(f"a bar is not judged if its event is missing or not over: --days {days} has every kind of event")

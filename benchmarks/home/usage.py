@@ -19,8 +19,8 @@ from swarm.chain.roster import Roster
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.node.discovery.clocks import CHECK_EVERY_S, MOST_ASKED
-from swarm.node.reporting.evidence import MOST_SHOWN
+from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
+from swarm.node.reporting.evidence import MAX_SHOWN
 
 GROWTH, WRITTEN = 0, 1
 """Places in `Account.totals`."""
@@ -96,10 +96,17 @@ class Usage:
 
     def saw(self, roster: Roster) -> None:
         """Notes a new record's roster."""
-        seats, now_s = roster.seats, monotonic_s()
-        auxiliary, dialable = sum(seat.is_auxiliary for seat in seats), sum(seat.dialable for seat in seats)
-        company = daily.RunPeers(trainers=len(seats) - auxiliary, auxiliary=auxiliary, dialable=dialable)
-        seated = {seat.peer: self.accounts[seat.peer] for seat in seats if seat.peer in self.accounts}
+        participants, now_s = roster.participants, monotonic_s()
+        auxiliary, dialable = (
+            sum(participant.is_auxiliary for participant in participants),
+            sum(participant.dialable for participant in participants),
+        )
+        company = daily.RunPeers(trainers=len(participants) - auxiliary, auxiliary=auxiliary, dialable=dialable)
+        seated = {
+            participant.peer: self.accounts[participant.peer]
+            for participant in participants
+            if participant.peer in self.accounts
+        }
         for account in seated.values():
             _add_round(account, company, now_s - self._at_s)
         totals = {peer: account.totals() for peer, account in seated.items()}
@@ -145,10 +152,10 @@ class Usage:
 
 def _add_round(account: Account, company: daily.RunPeers, seconds: float) -> None:
     """Adds what a real node does beside its engine: it shows heads, exchanges receipts, and compares clocks."""
-    is_dialable, others = account.link.host.is_dialable, company.seats - 1
-    called = min(MOST_SHOWN, company.dialable - is_dialable)
-    callers = is_dialable * others * min(1.0, MOST_SHOWN / max(1, company.dialable))
-    clocks = min(MOST_ASKED, others) * seconds / CHECK_EVERY_S
+    is_dialable, others = account.link.host.is_dialable, company.participants - 1
+    called = min(MAX_SHOWN, company.dialable - is_dialable)
+    callers = is_dialable * others * min(1.0, MAX_SHOWN / max(1, company.dialable))
+    clocks = min(MAX_ASKED, others) * seconds / CHECK_EVERY_S
     if not is_dialable:
         clocks *= company.dialable / max(1, others)  # the question takes no relay
     account.frames += 1 + 3 * called + callers + 3 * clocks  # the gate's decision is an entry too

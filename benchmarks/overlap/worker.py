@@ -17,7 +17,7 @@ from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.harness import BenchError
 from benchmarks.overlap import steps
 from benchmarks.overlap.rows import Played
-from benchmarks.workers.interface import CommitFigures, Seat, Worker
+from benchmarks.workers.interface import CommitFigures, Participant, Worker
 from swarm import events
 from swarm.charter.manifest import Charter, Genesis, Member, Region
 from swarm.clock import process_s
@@ -38,10 +38,10 @@ class OverlapWorker(Worker):
 
     _running: asyncio.Task[None] | None = None
 
-    async def prepare(self, seat: Seat) -> None:
-        assert seat.site.played is not None
-        self._played, self._commits = seat.site.played, asyncio.Queue[CommitFigures]()
-        self._footing = await meet(seat, lambda _, cards: _charter(self._played, cards))
+    async def prepare(self, participant: Participant) -> None:
+        assert participant.site.played is not None
+        self._played, self._commits = participant.site.played, asyncio.Queue[CommitFigures]()
+        self._footing = await meet(participant, lambda _, cards: _charter(self._played, cards))
         self._link = await self._start_trainer()
         store = VolatileStore()
         store.chunks = ChunkStores(bases=self._link.shared.bases)

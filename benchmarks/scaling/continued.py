@@ -27,7 +27,7 @@ from benchmarks.scaling.setting import (
     options,
     pool_on,
 )
-from benchmarks.scaling.worth import MOST_RATES, Worth, against_the_better, search_worth
+from benchmarks.scaling.worth import MAX_RATES, Worth, against_the_better, search_worth
 from peers.founding.corpora import REPLAY_SHARE
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
@@ -117,7 +117,7 @@ async def best_within(old: float, losses_at: Callable[[float], Awaitable[Losses]
             if low.old <= old < high.old < math.inf:
                 found.append((low.new + (high.new - low.new) * (old - low.old) / (high.old - low.old), math.nan))
         new, at = min(found, default=(math.inf, rates[0]))
-        if at not in (rates[0], rates[-1]) or len(tried) == MOST_RATES:
+        if at not in (rates[0], rates[-1]) or len(tried) == MAX_RATES:
             return new
         rate = 2 * at if found and at == rates[-1] else at / 2
         tried[rate] = await losses_at(rate)

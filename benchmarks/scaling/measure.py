@@ -44,7 +44,7 @@ from peers.machine.device import Choice
 PEERS, SEEDS, LANGUAGES = (1, 2, 8, 32), (1,), ("fr", "id")
 """By default. The recipe was chosen on German with seed 0, so it is judged on others."""
 _FIRST_RATE, _FIRST_WIDTH, _FIRST_REPLICAS = 8e-3, 48, 4.0
-_MOST_REPLICAS = 64
+_MAX_REPLICAS = 64
 _FROM_PEERS = 4
 """Short baselines begin at this fraction of the fewest peers, and end at this multiple of the most."""
 _LONG_BUDGETS = 1 / 64, 1 / 8, 1.0
@@ -109,7 +109,7 @@ class Measurement:
         if size.outer_steps:
             self._least, self._first, self._most = (share * steps for share in _LONG_BUDGETS)
         else:
-            self._least, self._most = steps / size.batch_size, steps * min(_MOST_REPLICAS, _FROM_PEERS * max(peers))
+            self._least, self._most = steps / size.batch_size, steps * min(_MAX_REPLICAS, _FROM_PEERS * max(peers))
             self._first = steps * 2.0 ** max(0, math.floor(math.log2(min(peers) / _FROM_PEERS)))
         # Where the search for a best rate begins. Wider models need lower rates.
         self._first_rate = _FIRST_RATE / 2.0 ** max(0, round(math.log2(size.hidden_size / _FIRST_WIDTH)))

@@ -22,7 +22,7 @@ from benchmarks.scaling.setting import (
     with_slow,
 )
 from benchmarks.scaling.worth import Bound, Tried, Worth
-from peers.founding.recipe import MOST_EPOCHS
+from peers.founding.recipe import MAX_EPOCHS
 from peers.terminal.figures import counted
 from swarm.charter.manifest import Outer, Reduce, Training, Weights
 
@@ -234,5 +234,5 @@ def _caveats(document: Document) -> Iterator[str]:
     if open_ended := sum(not one.is_bracketed for one in document.baselines):
         yield f"{counted(open_ended, 'baseline')} reached the limit of trials before the best hyperparameters."
     read_bytes = max([one.tokens[-1] for one in document.results] + [one.tokens for one in document.baselines])
-    if (epochs := read_bytes / document.text_bytes) > MOST_EPOCHS:
+    if (epochs := read_bytes / document.text_bytes) > MAX_EPOCHS:
         yield f"The largest training reads its text {epochs:.0f} times, which teaches little: repeat --language."

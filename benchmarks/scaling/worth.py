@@ -9,7 +9,7 @@ from typing import Literal, Self
 import msgspec
 from msgspec.structs import asdict, replace
 
-MOST_RATES = 10
+MAX_RATES = 10
 """A search ends after so many trials for each of its hyperparameters, even if it has not found their best values."""
 _NOISE = 0.002
 """Seeds differ by more than this share of the loss. A search takes such a gain, but does not go on from it."""
@@ -64,7 +64,7 @@ async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axe
     while True:
         lines = ([moved(names, factor) for factor in (1, 0.5, 2)] for names in axes)
         untried = next(filter(None, ([one for one in line if one not in losses] for line in lines)), None)
-        if untried is None or len(losses) >= MOST_RATES * len(axes):
+        if untried is None or len(losses) >= MAX_RATES * len(axes):
             tried = tuple(Tried(**asdict(one), bits_per_byte=losses[one]) for one in sorted(losses))
             return Search(min(losses, key=losses.__getitem__), untried is None, tried)
         losses.update(zip(untried, await asyncio.gather(*map(loss_at, untried)), strict=True))

@@ -75,7 +75,7 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seat:
+class Participant:
     """One peer's place in a bench."""
 
     plan: Plan
@@ -168,7 +168,7 @@ class CommitFigures:
 class Worker(Protocol):
     """One peer of the engine under test. Called strictly in the order prepare, round, round, ..., close."""
 
-    async def prepare(self, seat: Seat) -> None:
+    async def prepare(self, participant: Participant) -> None:
         """Connects to the others. Everything that is paid once per run and not per round belongs here."""
         ...
 

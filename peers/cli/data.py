@@ -31,8 +31,8 @@ _CONTROLS = {
     **dict.fromkeys(range(0x7F, 0xA0), "\ufffd"),
 }
 """Control characters, which could move a terminal's cursor or worse, as symbols."""
-_MOST_NAMED = 3
-_MOST_LISTED = 20
+_MAX_NAMED = 3
+_MAX_LISTED = 20
 """Files that the text lists for each cause of leaving them out."""
 
 
@@ -151,7 +151,7 @@ def _warnings(choice: "Choice") -> list[str]:
 
 
 def _no_text(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
-    names = ", ".join(file.path.name for file in files[:_MOST_NAMED]) + (", ..." if len(files) > _MOST_NAMED else "")
+    names = ", ".join(file.path.name for file in files[:_MAX_NAMED]) + (", ..." if len(files) > _MAX_NAMED else "")
     lack = f"a peer would have nothing to train on: there is no text in {names}"
     return DataError("; ".join([lack, *census.accounting.tally.lines, *census.accounting.remarks.lines]))
 
@@ -167,9 +167,9 @@ def _as_lines(document: dict[str, Any]) -> str:
     seen: Counter[str] = Counter()
     for each in document["left_out"]:
         seen[each["why"]] += 1
-        if seen[each["why"]] <= _MOST_LISTED:
+        if seen[each["why"]] <= _MAX_LISTED:
             lines.append(f"  {each['path']}: {each['why']}")
-    lines += [f"  and {count - _MOST_LISTED:,} more: {why}" for why, count in seen.items() if count > _MOST_LISTED]
+    lines += [f"  and {count - _MAX_LISTED:,} more: {why}" for why, count in seen.items() if count > _MAX_LISTED]
     total = document["total"]
     counts = f"{counted(total['files'], 'file')}, {_documents(total)}"
     size = f", {in_bytes(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens

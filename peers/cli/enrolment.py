@@ -59,7 +59,7 @@ from swarm.sovereignty.uses import Privacy, Use
 _SHOWN_NAME = "offered.toml"
 _INVITED_TO_NAME = "invited-to"
 _POLICY_NAME = "private-policy.toml"
-_MOST_SPELT = 8
+_MAX_SPELT = 8
 _LIMIT_S = 20.0
 _QUIET_TRIES = 2
 """The node is away for a moment when the draft becomes a run."""
@@ -79,12 +79,12 @@ def enrol(typed: Options, invitation: Invitation) -> Enrolled:
     """Ends the command if the member declines. Raises a TapestryError that says what to do next."""
     if typed.passport or typed.join or typed.run_id:
         raise UsageError("an invitation brings the run and the passport: leave out --join, --run-id and --passport")
-    seat = hashlib.sha256(invitation.secret).hexdigest()  # several members may try a run out on one machine
-    state = typed.state or state_folders.place_of(seat)
+    participant = hashlib.sha256(invitation.secret).hexdigest()  # several members may try a run out on one machine
+    state = typed.state or state_folders.place_of(participant)
     options = replace(typed, invite=encode(invitation.invite), state=state, fingerprint=None, member_key=None)
     expected = _typed_fingerprint(typed.fingerprint)
     enrolment, noted = _Enrolment(options, invitation, expected), state / _INVITED_TO_NAME
-    if not (noted.exists() and noted.read_text() == seat):
+    if not (noted.exists() and noted.read_text() == participant):
         if (state / PASSPORT_NAME).exists() or (state / CHARTER_NAME).exists():
             raise UsageError(f"{state} belongs to another invitation or run: give another --state")
         enrolment.greet()
@@ -103,7 +103,7 @@ def enrol(typed: Options, invitation: Invitation) -> Enrolled:
                 member = Identity.load_or_make(key_file)
             except IdentityError as error:
                 raise IdentityError(f"{error} (--member-key names another file)") from None
-            write_document(noted, seat.encode(), CharterError)
+            write_document(noted, participant.encode(), CharterError)
             if choice is not None and choice.has_remarks:  # a signature cannot be taken back
                 said_choice = choice.sentence
                 say(said_choice)
@@ -320,7 +320,7 @@ def terms(rules: Rules, country: str) -> list[str]:
 
 def _countries(codes: tuple[str, ...]) -> str:
     """Names all of them, since the law may forbid a single one."""
-    return ", ".join(map(name_of, codes)) if len(codes) <= _MOST_SPELT else " ".join(codes)
+    return ", ".join(map(name_of, codes)) if len(codes) <= _MAX_SPELT else " ".join(codes)
 
 
 def _readers(charter: Charter, country: str) -> str:

@@ -28,7 +28,7 @@ _PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
 """A word that may be a part of an invite, also behind `--option=`."""
 _FEWEST_LETTERS = 100
 """Every invite has more."""
-_MOST_WORDS = 64
+_MAX_WORDS = 64
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout; logs go to stderr.")]
 
 FAILED = 1
@@ -69,7 +69,7 @@ def _words_of_invite(words: Sequence[str]) -> int:
     from swarm.net.invite import decode_any  # multiaddr loads slowly
 
     first = words[0].partition("=")[2] if words[0].startswith("--") else words[0]
-    for count in range(1, min(len(words), _MOST_WORDS) + 1):
+    for count in range(1, min(len(words), _MAX_WORDS) + 1):
         try:
             decode_any(" ".join((first, *words[1:count])))
         except UsageError:

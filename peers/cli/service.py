@@ -51,7 +51,7 @@ _INHERITED = re.compile("|".join(_INHERITED_PATTERNS))
 # Secrets stay out of the service's file, which backups and dotfile repositories may copy.
 _SECRET = re.compile(r"(?!\w+_DISABLE_)\w+_(TOKEN|KEY|SECRET|PASSWORD)")
 _NAMES_A_PATH = re.compile(r"\w+_(HOME|CACHE|DIR|FILE|PATH|BUNDLE)")
-_MOST_DOUBLINGS = 7
+_MAX_DOUBLINGS = 7
 
 
 def install(**typed: Any) -> None:
@@ -143,7 +143,7 @@ def run(final_model: FinalModel, **typed: Any) -> None:
         # Each start loads torch and tests the link, so a lasting refusal must not be tried every few seconds.
         failures = 0
         with suppress(OSError, ValueError):
-            failures = min(int(counter.read_text()), _MOST_DOUBLINGS) * (Totals(options.folder).given.rounds == rounds)
+            failures = min(int(counter.read_text()), _MAX_DOUBLINGS) * (Totals(options.folder).given.rounds == rounds)
         with suppress(StateError):
             replace_file(counter, [b"%d" % (failures + 1)])
         say(reason := f"tries again within {RESTART_S * 2**failures} s: {error}")

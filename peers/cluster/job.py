@@ -35,7 +35,7 @@ MAX_JSON_BYTES = 2**26
 _BEAT_S, _SHORTEST_POLL_S, _LONGEST_POLL_S, _FIRST_NOTICE_S = 0.25, 0.002, 0.25, 10.0
 _FAILURES = (OSError, LookupError, TypeError, ValueError)
 """Of files and of orders. Any other error ends the job, because its ranks may be in different collectives."""
-_MOST_PADDING_ROWS = 64
+_MAX_PADDING_ROWS = 64
 """Padding for tensor parallelism adds fewer rows than there are ranks."""
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -333,7 +333,7 @@ def _padding_remedy(name: str, shape: list[int], run_shape: list[int]) -> str | 
     if not (name.endswith(("embed_tokens.weight", "lm_head.weight")) and len(shape) == len(run_shape) == 2):
         return None
     vocabulary = run_shape[0]
-    if shape[1] != run_shape[1] or not 0 < shape[0] - vocabulary < _MOST_PADDING_ROWS:
+    if shape[1] != run_shape[1] or not 0 < shape[0] - vocabulary < _MAX_PADDING_ROWS:
         return None
     return (
         f"if its config has the run's vocabulary of {vocabulary}, tensor parallelism has padded it. Choose a tensor "

@@ -33,7 +33,7 @@ from .batches import Batches
 from .engine import Engine, Layer, local
 from .job import Gateway, GatewayError
 
-_MOST_PIECES = 4096
+_MAX_PIECES = 4096
 _HEAD = "lm_head.weight"
 
 
@@ -136,8 +136,8 @@ class TitanEngine(Engine):
         trainer, calls = self._trainer, count()
         return self._mean_losses(
             lambda: trainer.validator.validate(trainer.model_parts, trainer.step),
-            _MOST_PIECES,
-            lambda labels_BL: (labels_BL, torch.full_like(labels_BL, next(calls) % _MOST_PIECES)),
+            _MAX_PIECES,
+            lambda labels_BL: (labels_BL, torch.full_like(labels_BL, next(calls) % _MAX_PIECES)),
         )
 
     def _mean_losses(

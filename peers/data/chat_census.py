@@ -11,7 +11,7 @@ from peers.data.chat import ChatTemplate, Conversation
 from peers.data.duplicates import Duplicates
 from peers.data.formats.rows import described
 from peers.data.gather import DataFile, Parts, parts_of, read_from
-from peers.data.shards.chat_files import MOST_TOKENS, conversations_in, has_conversations
+from peers.data.shards.chat_files import MAX_TOKENS, conversations_in, has_conversations
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_path
 from swarm.errors import DataError
@@ -77,7 +77,7 @@ class Census:
 
     def _taken(self, file: DataFile) -> Iterator[tuple[Conversation, dict[str, int]]]:
         tally, remarks = self.accounting.tally, self.accounting.remarks
-        longest = MOST_TOKENS if self.sequence_length is None else self.sequence_length + 1
+        longest = MAX_TOKENS if self.sequence_length is None else self.sequence_length + 1
         found = read_from(file, lambda source: conversations_in(source, file, tally, remarks), None)
         for each in self.duplicates.rows(file, found) if self.duplicates else found:
             if self.template is None:

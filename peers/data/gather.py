@@ -33,9 +33,9 @@ from swarm.written import mark_of
 
 IN_PLACE_BYTES = 2**26
 """The least size of a file that is read in place."""
-_MOST_IN_PLACE = 256
+_MAX_IN_PLACE = 256
 """Limit on files that are open at the same time; further files are copied."""
-_MOST_SCORED = 256
+_MAX_SCORED = 256
 """Limit on held-out files used for scores; a larger number is thinned out evenly."""
 _TEXT_COPY = re.compile(r"[0-9a-f]{64}\.(txt|part)")
 T = TypeVar("T")
@@ -89,7 +89,7 @@ def gather(
     for file in files:
         with read_errors(file.name):
             is_large = Path(file.name).stat().st_size >= IN_PLACE_BYTES
-        if not (is_large and len(pieces) < _MOST_IN_PLACE and _is_plain(file)):
+        if not (is_large and len(pieces) < _MAX_IN_PLACE and _is_plain(file)):
             copied.append(file)
         elif sum(ends_document for _, ends_document in read(file)):
             pieces.append(open_piece(Path(file.name), file.name))
@@ -182,7 +182,7 @@ def beginnings(files: Sequence[DataFile], limit_bytes: int, remarks: Remarks | N
 
 def thinned(files: Sequence[DataFile]) -> Sequence[DataFile]:
     """The held-out files that are scored."""
-    return files[:: -(-len(files) // _MOST_SCORED) or 1]
+    return files[:: -(-len(files) // _MAX_SCORED) or 1]
 
 
 def _one_document(parts: Iterator[str]) -> Parts:

@@ -20,7 +20,7 @@ from swarm.sovereignty.policy import OPEN_ONLY, Policy
 _NAME = "data.json"
 _READ_NAME = "read"
 _REMARKS_NAME = "remarks"
-_MOST_REMARK_BYTES = 2**16
+_MAX_REMARK_BYTES = 2**16
 _OWNER_ONLY = 0o600
 _SAID_EVERY_S = 10.0
 
@@ -81,7 +81,7 @@ def remarks_for_owner(scratch: Path) -> list[str]:
         taken = (scratch / _REMARKS_NAME).replace(scratch / f"{_REMARKS_NAME}.{os.getpid()}")  # more may come meanwhile
         with taken.open("rb") as file:
             taken.unlink()
-            told = file.read(_MOST_REMARK_BYTES)
+            told = file.read(_MAX_REMARK_BYTES)
     except OSError:
         return []
     return [printable(line) for line in told.decode(errors="replace").splitlines()]

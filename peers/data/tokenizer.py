@@ -25,7 +25,7 @@ TOKENIZER_FILES = (
 )
 TOKENIZER_FOLDER = "tokenizer"
 """In a state folder."""
-_MOST_FILE_BYTES = 2**26
+_MAX_FILE_BYTES = 2**26
 """A tokenizer's settings list its added tokens, of which there may be many thousands."""
 
 
@@ -92,8 +92,8 @@ def token_text(token: object) -> str | None:
 def text_of(path: Path) -> str:
     """A file's text; empty if there is no such file. Raises ModelError."""
     try:
-        if path.stat().st_size > _MOST_FILE_BYTES:
-            raise ModelError(f"{path} is larger than {_MOST_FILE_BYTES:,} bytes, which no tokenizer's settings are")
+        if path.stat().st_size > _MAX_FILE_BYTES:
+            raise ModelError(f"{path} is larger than {_MAX_FILE_BYTES:,} bytes, which no tokenizer's settings are")
         return path.read_text(encoding="utf-8-sig")
     except FileNotFoundError:
         return ""

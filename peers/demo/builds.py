@@ -72,9 +72,9 @@ def own_scores(models: Mapping[str, Model], untrained: Mapping[str, float]) -> d
 def lineage_of(shown: Mapping[str, Any], verified: Mapping[str, Any]) -> OwnLineage:
     """One model's lineage, from the documents of `lineage show` and `lineage verify`."""
     said, coverage = shown["statement"]["predicate"], verified["coverage"]
-    seats: dict[str, list[Any]] = {}
-    for seat in (seat for span in said["rounds"] for seat in span["roster"]):
-        seats.setdefault(seat["region"], []).append(seat)
+    participants: dict[str, list[Any]] = {}
+    for participant in (participant for span in said["rounds"] for participant in span["roster"]):
+        participants.setdefault(participant["region"], []).append(participant)
     label = {source["artifact_id"]: source["visibility"] for source in said["data"]}
     stages = ({**stage, "labels": [label[each] for each in stage["data"]]} for stage in said["stages"])
     return OwnLineage(
@@ -83,8 +83,13 @@ def lineage_of(shown: Mapping[str, Any], verified: Mapping[str, Any]) -> OwnLine
         run_id=said["base"]["run_id"],
         round=said["base"]["round"],
         state=said["base"]["state"],
-        contributed={region: sum(seat["rounds"] for seat in ours) for region, ours in seats.items()},
-        members={region: tuple(dict.fromkeys(seat["member"] for seat in ours)) for region, ours in seats.items()},
+        contributed={
+            region: sum(participant["rounds"] for participant in ours) for region, ours in participants.items()
+        },
+        members={
+            region: tuple(dict.fromkeys(participant["member"] for participant in ours))
+            for region, ours in participants.items()
+        },
         stages=tuple(msgspec.convert(stage, LineageStage) for stage in stages),
         records=coverage["records"],
         means=coverage["means"],

@@ -33,7 +33,7 @@ KEPT = 4
 """One line in so many of each language's text is kept for the member's own model."""
 PROMPT_BYTES, ANSWER_BYTES = 64, 160
 """An example and its end mark fit into a sequence of 256 tokens."""
-_MOST_EXAMPLES = 1000
+_MAX_EXAMPLES = 1000
 """Limit for each language."""
 _STAGES = (
     ("cpt", "private", {"steps": 60, "batch_size": 8, "learning_rate": 2.5e-4}),
@@ -113,7 +113,7 @@ def instructions_of(paragraphs: Sequence[str], draw: random.Random) -> Iterator[
     """Real paragraphs in random order, each cut into a beginning (`prompt`) and its continuation (`completion`)."""
     chosen = [text for text in paragraphs if len(text.encode()) > 2 * PROMPT_BYTES]
     draw.shuffle(chosen)
-    for text in chosen[:_MOST_EXAMPLES]:
+    for text in chosen[:_MAX_EXAMPLES]:
         prompt = beginning(text, PROMPT_BYTES)
         answer = beginning(text[len(prompt) :], ANSWER_BYTES)
         if prompt and answer.strip():

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from peers.founding.options import RunOptions
 from peers.founding.pacing import fragments_by_size, with_codec
 from peers.founding.recipe import (
-    LEAST_ROUND_S,
-    LEAST_STEP_S,
+    MIN_ROUND_S,
+    MIN_STEP_S,
     NODE_CORES,
     USUAL_CLUSTERS,
     active_parameters,
@@ -27,7 +27,7 @@ from swarm.charter.manifest import Charter, Deadlines, Reduce
 from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_INNER_STEPS, MAX_ROUND_S
 from swarm.charter.sizes import part_bytes
 
-MOST_CHUNK_ELEMENTS = 2**22
+MAX_CHUNK_ELEMENTS = 2**22
 _CHUNKS_AN_OWNER = 4
 _PASS_STEPS = 100
 _SPARE = 1.25
@@ -50,7 +50,7 @@ def with_rounds(charter: Charter, options: RunOptions) -> Charter:
     if is_slow and not (options.codec or options.is_secure or options.rounds):
         charter = with_codec(charter, "int2")
     if not options.round_seconds:
-        least_s = max(LEAST_ROUND_S, _SPARE * _moving_seconds(charter, options) / fragments)
+        least_s = max(MIN_ROUND_S, _SPARE * _moving_seconds(charter, options) / fragments)
         round_s = min(MAX_ROUND_S, max(round_s, step_s * math.ceil(least_s / step_s)))
     round_steps = min(max(1, round(round_s / step_s)), MAX_INNER_STEPS // fragments)
     training = replace(
@@ -73,7 +73,7 @@ def with_rounds(charter: Charter, options: RunOptions) -> Charter:
 def chunk_elements(round_elements: int, peers: float) -> int:
     """The largest chunks of which each peer can own a few: signatures, frames and ledger lines are per chunk."""
     elements, least_chunks = Reduce().chunk_elements, max(CHUNKS_A_FRAGMENT, _CHUNKS_AN_OWNER * peers)
-    while elements < MOST_CHUNK_ELEMENTS and round_elements >= 2 * elements * least_chunks:
+    while elements < MAX_CHUNK_ELEMENTS and round_elements >= 2 * elements * least_chunks:
         elements *= 2
     return elements
 
@@ -134,7 +134,7 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
 
 
 def _step_seconds(charter: Charter, options: RunOptions) -> float:
-    return max(LEAST_STEP_S, peer_step_seconds(charter, options))
+    return max(MIN_STEP_S, peer_step_seconds(charter, options))
 
 
 def _moving_seconds(charter: Charter, options: RunOptions) -> float:

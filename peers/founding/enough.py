@@ -14,13 +14,13 @@ import msgspec
 from peers.founding.recipe import TOKENS_A_PARAMETER, gpu_seconds, rounded, step_seconds
 from swarm.charter.manifest import Charter
 
-LEAST_OUTER_STEPS = 20
+MIN_OUTER_STEPS = 20
 """Of each fragment. With fewer, replicas train apart for too much of the run."""
-MOST_STUDIED = 128
+MAX_STUDIED = 128
 """Replicas in the largest published study of DiLoCo."""
 _CRITICAL_TOKENS, _EXPONENT = 0.0471 * 2048, 0.462
 """The critical batch size as a power of the least tokens that reach a loss (arXiv 2505.13738, figure 1)."""
-_MOST_TOKENS_A_PARAMETER = 1280
+_MAX_TOKENS_A_PARAMETER = 1280
 """That law was fitted up to here. Without a corpus, `found` plans millions of tokens for each parameter of a toy."""
 
 
@@ -38,20 +38,20 @@ class Enough(msgspec.Struct, frozen=True, kw_only=True):
     peers_by_batch: float
     """Peers whose steps together make the critical batch size. A faster peer makes more steps, not larger ones."""
     gpus_by_outer_steps: float
-    """Gaming GPUs that use up the tokens in `LEAST_OUTER_STEPS`."""
+    """Gaming GPUs that use up the tokens in `MIN_OUTER_STEPS`."""
     is_beyond_studies: bool
 
 
 def predicted(charter: Charter) -> Enough:
     """The limits of a charter. Without planned tokens, the run is compute-optimal."""
     training, parameters = charter.training, charter.model.all_parameters
-    tokens = min(charter.lr_decay.tokens or TOKENS_A_PARAMETER * parameters, _MOST_TOKENS_A_PARAMETER * parameters)
+    tokens = min(charter.lr_decay.tokens or TOKENS_A_PARAMETER * parameters, _MAX_TOKENS_A_PARAMETER * parameters)
     # At the critical batch size a run needs twice the least tokens (arXiv 1812.06162).
     critical_tokens = _CRITICAL_TOKENS * (tokens / 2) ** _EXPONENT
     by_batch = critical_tokens / (training.batch_size * training.sequence_length)
     least_steps = 1 if training.due == "seconds" else training.round_steps
     round_s = max(training.round_seconds, least_steps * step_seconds(charter))
-    by_outer_steps = gpu_seconds(parameters, tokens) / (LEAST_OUTER_STEPS * training.fragments * round_s)
+    by_outer_steps = gpu_seconds(parameters, tokens) / (MIN_OUTER_STEPS * training.fragments * round_s)
     gpus = max(1, int(rounded(min(by_batch, by_outer_steps))))
     return Enough(
         gpus=gpus,
@@ -61,5 +61,5 @@ def predicted(charter: Charter) -> Enough:
         critical_batch_tokens=int(rounded(critical_tokens)),
         peers_by_batch=rounded(by_batch),
         gpus_by_outer_steps=rounded(by_outer_steps),
-        is_beyond_studies=gpus > MOST_STUDIED,
+        is_beyond_studies=gpus > MAX_STUDIED,
     )

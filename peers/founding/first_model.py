@@ -24,7 +24,7 @@ from swarm.storage.placement import IN_MEMORY
 
 _USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
 """Of a gaming PC, by the least GB of its card."""
-_LEAST_LEAN = 10**8
+_MIN_LEAN = 10**8
 """Parameters. Smaller models are for trials on a CPU, where float32 is faster."""
 _PEERS = 8
 """Peers in the assumed run. In a larger run a peer sends hardly more."""
@@ -33,7 +33,7 @@ LENGTH = 2048
 _DAYS_S = 90 * 86_400
 _WORDS = 32_000
 _WIDTHS = range(128, 16_384, 32)
-_MOST_LAYERS = 1000
+_MAX_LAYERS = 1000
 """Ten times those of the deepest open models. transformers would take minutes to build many more."""
 
 
@@ -103,7 +103,7 @@ def with_first_model(charter: Charter, options: RunOptions) -> Charter:
     pc = described(options.gpu_gb, usual_memory_gb(options.gpu_gb) * 5 / 8)
     for draft in drafts:
         run = with_settings(draft, options)
-        ways = [pc.on("float32"), *([pc.on("lean")] if run.model.parameters >= _LEAST_LEAN else [])]
+        ways = [pc.on("float32"), *([pc.on("lean")] if run.model.parameters >= _MIN_LEAN else [])]
         if any(way.fit(run) is Fit.GOOD and way.needs(run).placement == IN_MEMORY for way in ways):
             return draft
     return drafts[-1]
@@ -139,8 +139,8 @@ def run_of_config(config_json: str, optimizer: Optimizer) -> Charter:
     """The same with the parameters as transformers counts them. Imports torch. Raises ModelError."""
     fields = json.loads(config_json)
     layers = text_config(fields).get("num_hidden_layers") if isinstance(fields, dict) else None
-    if isinstance(layers, int) and not 0 < layers <= _MOST_LAYERS:
-        raise ModelError(f"the config has num_hidden_layers {layers}: give 1 to {_MOST_LAYERS:,}")
+    if isinstance(layers, int) and not 0 < layers <= _MAX_LAYERS:
+        raise ModelError(f"the config has num_hidden_layers {layers}: give 1 to {_MAX_LAYERS:,}")
 
     import torch
 

@@ -132,7 +132,7 @@ def _no_text(name: str, size_bytes: int, typed: str) -> LeftOut | None:
 
 RETRIES = 5
 """Of one range, with pauses that grow from one second to eight."""
-_FIRST_BYTES, _MOST_BYTES = 2**16, 2**23
+_FIRST_BYTES, _MAX_BYTES = 2**16, 2**23
 """Ranges double from the one size to the other: a small corpus downloads little, and a large one asks seldom."""
 
 
@@ -219,7 +219,7 @@ class HubFile(io.RawIOBase):
         if len(response.content) != end - start:
             raise DataError(f"{self._path} of {dataset.repo} arrives with a wrong size: try again later")
         self._start, self._held = start, response.content
-        self._range_bytes = min(_MOST_BYTES, 2 * self._range_bytes)
+        self._range_bytes = min(_MAX_BYTES, 2 * self._range_bytes)
         told = min(self.untold_bytes, end - start)
         self.untold_bytes -= told
         self._progress(told)

@@ -21,7 +21,7 @@ from swarm.identity.key import Identity
 
 _PRIVATE_ROUNDS = 30
 """A privacy budget needs an end. With the usual inner steps, this makes about a thousand."""
-_LEAST_NOISE = 0.3
+_MIN_NOISE = 0.3
 
 
 def with_members(options: RunOptions, countries: Mapping[str, str], regions: Sequence[Region]) -> RunOptions:
@@ -112,7 +112,7 @@ def _with_noise(charter: Charter, options: RunOptions) -> Charter:
 
     require_opacus()
     rate, steps = sample_rate(PLANNED_RECORDS, BATCH_RECORDS), (options.rounds or 0) * charter.training.inner_steps
-    low, high = _LEAST_NOISE, MAX_NOISE
+    low, high = _MIN_NOISE, MAX_NOISE
     while high > 1.01 * low:
         noise = round(math.sqrt(low * high), 3)
         spent = epsilon_of([Charge(noise, rate, steps)], charter.privacy.delta)

@@ -18,7 +18,7 @@ from swarm.charter.needs import stated
 from swarm.charter.rules import MAX_ROUND_S
 from swarm.errors import UsageError
 
-_LEAST_ROUND_S = 5.0
+_MIN_ROUND_S = 5.0
 """Leaves a CPU time for some steps of a small net."""
 _RATE = 1e-3
 """The default of torch's AdamW."""
@@ -59,7 +59,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
     )
     training = replace(training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
-    usual_s = min(MAX_ROUND_S, max(_LEAST_ROUND_S, link_round_seconds(charter, options.link_mbit)))
+    usual_s = min(MAX_ROUND_S, max(_MIN_ROUND_S, link_round_seconds(charter, options.link_mbit)))
     return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
 
 

@@ -16,13 +16,13 @@ from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_CHUNK_ELEMENTS
 _WORTH = 0.03
 """Share of the inner steps' time. A wait up to this share costs less than steps on older weights."""
 _FRAGMENTS = 4
-_MOST_FRAGMENT_ELEMENTS = 2_250_000_000
+_MAX_FRAGMENT_ELEMENTS = 2_250_000_000
 """9 GB of float32. A node holds a few such vectors beside its state, and a job hands one over in each round."""
-_MOST_CHUNKS = 2**16
+_MAX_CHUNKS = 2**16
 """Beyond so many, chunks grow again: every round hashes a leaf for each, and the ledger has lines for each."""
-_MOST_CHUNK_ELEMENTS = 2**20
+_MAX_CHUNK_ELEMENTS = 2**20
 """A piece of the state then has 4 MB, which the slowest link carries in three seconds."""
-_LEAST_CHUNKS = 64
+_MIN_CHUNKS = 64
 """In each round, so that every peer of a full group can own one."""
 SHORT, LONG = Nesterov(lr=1.0, momentum=0.5), Nesterov(lr=1.0, momentum=0.7)
 """Outer steps for trainers that wait, for any number of peers (`tapestry bench curves`)."""
@@ -106,16 +106,16 @@ def usual_fragments(charter: Charter) -> int:
 
 def fragments_by_size(charter: Charter) -> int:
     parameters = charter.model.parameters
-    wanted = max(_FRAGMENTS, -(-parameters // _MOST_FRAGMENT_ELEMENTS))
+    wanted = max(_FRAGMENTS, -(-parameters // _MAX_FRAGMENT_ELEMENTS))
     return max(1, min(wanted, -(-parameters // charter.reduce.chunk_elements) // CHUNKS_A_FRAGMENT))
 
 
 def usual_chunk_elements(parameters: int) -> int:
     """Elements of a chunk. Every frame costs its sender 400 bytes of disk for good, so large models get large ones."""
     elements = Reduce().chunk_elements
-    while elements < _MOST_CHUNK_ELEMENTS and parameters >= 2 * elements * _LEAST_CHUNKS * _FRAGMENTS:
+    while elements < _MAX_CHUNK_ELEMENTS and parameters >= 2 * elements * _MIN_CHUNKS * _FRAGMENTS:
         elements *= 2
-    while elements < MAX_CHUNK_ELEMENTS and parameters > elements * _MOST_CHUNKS:
+    while elements < MAX_CHUNK_ELEMENTS and parameters > elements * _MAX_CHUNKS:
         elements *= 2
     return elements
 

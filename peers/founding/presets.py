@@ -14,8 +14,8 @@ from peers.founding import clusters
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.recipe import (
-    LEAST_ROUND_S,
-    LEAST_STEP_S,
+    MIN_ROUND_S,
+    MIN_STEP_S,
     TINY,
     is_for_clusters,
     peer_step_seconds,
@@ -86,7 +86,7 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
         link_s = link_round_seconds(with_codec(charter, options.codec or "int2"), options.link_mbit)
         steps = max(_FEWEST_INNER_STEPS, training.fragments, int(link_s * training.fragments / step_s))
         training = replace(training, inner_steps=min(training.inner_steps, steps))
-    steps_s = max(LEAST_ROUND_S, step_s * training.inner_steps / training.fragments)
+    steps_s = max(MIN_ROUND_S, step_s * training.inner_steps / training.fragments)
     if options.codec is None and link_round_seconds(charter, options.link_mbit) > (options.round_seconds or steps_s):
         charter = with_codec(charter, "int2")
     usual_s = min(MAX_ROUND_S, max(rounded(steps_s), link_round_seconds(charter, options.link_mbit)))
@@ -136,7 +136,7 @@ def with_ranges(charter: Charter) -> Charter:
         return charter
     steps, warmup_steps = training.inner_steps, max(1, training.recipe.warmup_steps)
     if training.due == "seconds":
-        steps = max(1, training.fragments * int(training.round_seconds / max(LEAST_STEP_S, step_seconds(charter))))
+        steps = max(1, training.fragments * int(training.round_seconds / max(MIN_STEP_S, step_seconds(charter))))
     rising = min(steps, warmup_steps)
     full_steps = rising * (rising + 1) / (2 * warmup_steps) + steps - rising
     first = lasting = rounded(_FIRST_SHARE * training.inner_lr * full_steps)

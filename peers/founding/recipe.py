@@ -20,7 +20,7 @@ from swarm.charter.sizes import part_bytes, result_bytes
 
 PEERS = 8
 """The swarm that batches are chosen for. The schedule follows tokens, so it suits any other size."""
-MOST_EPOCHS = 4
+MAX_EPOCHS = 4
 """Further repetition of a text teaches little."""
 TINY = 5_000_000
 """Models with fewer parameters are for trying things out on a CPU."""
@@ -32,44 +32,44 @@ _NODE_NS, _SENT_NS, _SECURE_FACTOR = 12.0, 24.0, 1.35
 `tapestry bench allreduce`, and to `tests.lab.cluster.nodes` with 300 M parameters."""
 NODE_CORES, _NODE_SPEED_UP = 8, 4.0
 """Plans assume that a node has so many cores, and keeps half of them busy."""
-_CLUSTER_STEP_S, _MOST_CLUSTER_STEP_TOKENS = 15.0, 2**22
+_CLUSTER_STEP_S, _MAX_CLUSTER_STEP_TOKENS = 15.0, 2**22
 """So long a step gives each GPU several sequences of a 70 B model."""
-LEAST_ROUND_S = 1.0
-LEAST_STEP_S = 0.05
+MIN_ROUND_S = 1.0
+MIN_STEP_S = 0.05
 """The step of a tiny model takes so long on any device, because its overhead outweighs its arithmetic."""
 USUAL_SWARM, _USUAL_PEERS = f"{PEERS} PCs for 8 hours a day", PEERS / 3
 """Assumed without `--peers`: in words, and as machines that train at once."""
 SPARE_SHARE = 0.15
 """Of a plan's time. In `tapestry bench home`, downloads and outages delay its end by 2 to 13 %."""
 DAY_S = 86_400
-_CPU_STEP_S, _LEAST_LENGTH = 5.0, 128
+_CPU_STEP_S, _MIN_LENGTH = 5.0, 128
 """A CPU's step is cut to this time, since Ctrl+C and every round wait for a whole step."""
 _MASKED_BITS = 32
 """A parameter under secure sums: 16 bits of the update, and 16 of the sum."""
 TOKENS_A_PARAMETER = 20
 """With fewer, a smaller model would learn more from the same computing."""
 _EPOCHS_PRETRAINED = 2
-_LEAST_STEPS = 500
+_MIN_STEPS = 500
 """A run with few tokens gets smaller batches, so that it has so many steps."""
 _WARM_UP, _WARM_UP_PRETRAINED = 500, 100
 """Steps of each of `PEERS`; and of all peers together for an adopted model, which friends may train one at a time."""
 _INNER_STEPS = 30
-_MOST_RATES = {"adamw": 2e-3, "muon": 7e-3}
+_MAX_RATES = {"adamw": 2e-3, "muon": 7e-3}
 """The best rates of the smallest models (`tapestry bench scaling`)."""
-_ADAPTER_RATE, _MOST_ADAPTER_RATE = 3.4e-4, 1e-3
+_ADAPTER_RATE, _MAX_ADAPTER_RATE = 3.4e-4, 1e-3
 """That makes 2e-4 at eight billion parameters, as in QLoRA (arXiv 2305.14314)."""
 _ADAPTER_STEP_TOKENS = 2**13
 """Some dozen conversations. Instruction data is small, and larger batches would leave few steps."""
-_MOST_STEP_TOKENS = 2**16
+_MAX_STEP_TOKENS = 2**16
 """With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
 
 
 def rate_of(model: Model, optimizer: str = "adamw") -> float:
     """The inner optimizer's peak rate."""
     if model.is_adapter:  # it needs about ten times the rate of the weights below it
-        rate, most = _ADAPTER_RATE, _MOST_ADAPTER_RATE
+        rate, most = _ADAPTER_RATE, _MAX_ADAPTER_RATE
     else:  # a pretrained model forgets at the rates that a fresh one needs
-        rate, most = (3e-5, 3e-5) if model.checkpoint_digest else (7e-4, _MOST_RATES[optimizer])
+        rate, most = (3e-5, 3e-5) if model.checkpoint_digest else (7e-4, _MAX_RATES[optimizer])
     return rounded(min(most, rate * (_ANCHOR / model.all_parameters) ** 0.25))
 
 
@@ -89,18 +89,18 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
     length = options.sequence_length or _usual_length(charter.model)
     cpu_tokens = _CPU_STEP_S / peer_seconds(charter.model, 1, options) if is_for_cpus(options) else None
     if cpu_tokens and not options.sequence_length:
-        length = min(length, max(_LEAST_LENGTH, _power_of_two(cpu_tokens / 2)))
+        length = min(length, max(_MIN_LENGTH, _power_of_two(cpu_tokens / 2)))
     tokens = options.tokens or _planned_tokens(charter, options)
     if parameters < TINY:
         batch_size, inner_steps = Training().batch_size, Training().inner_steps
         warmup_steps = inner_steps // 5
     else:
         step_tokens = (2**19 if is_pretrained else 2**21) / PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
-        most_tokens = _ADAPTER_STEP_TOKENS if charter.model.is_adapter else _MOST_STEP_TOKENS
+        most_tokens = _ADAPTER_STEP_TOKENS if charter.model.is_adapter else _MAX_STEP_TOKENS
         if is_for_clusters(charter.model, options):
             step_tokens = 2**21 / PEERS * math.sqrt(parameters / _ANCHOR)
-            most_tokens = min(_MOST_CLUSTER_STEP_TOKENS, _CLUSTER_STEP_S / peer_seconds(charter.model, 1, options))
-        sequences = min(step_tokens, most_tokens, tokens / (PEERS * _LEAST_STEPS)) / length
+            most_tokens = min(_MAX_CLUSTER_STEP_TOKENS, _CLUSTER_STEP_S / peer_seconds(charter.model, 1, options))
+        sequences = min(step_tokens, most_tokens, tokens / (PEERS * _MIN_STEPS)) / length
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
         inner_steps = _INNER_STEPS
         warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else PEERS * _WARM_UP
@@ -264,7 +264,7 @@ def _planned_tokens(charter: Charter, options: RunOptions) -> int:
     tokens = possible_tokens(charter, options)
     if corpora := charter.data.corpora[: -1 if options.replays else None]:
         main = max(corpora, key=lambda corpus: corpus.share)
-        of_text = (_EPOCHS_PRETRAINED if charter.model.checkpoint_digest else MOST_EPOCHS) * main.tokens / main.share
+        of_text = (_EPOCHS_PRETRAINED if charter.model.checkpoint_digest else MAX_EPOCHS) * main.tokens / main.share
         is_toy = parameters < TINY and not charter.model.checkpoint_digest  # its few pages would end it within seconds
         tokens = min(tokens, max(of_text, TOKENS_A_PARAMETER * parameters if is_toy else 0))
     elif charter.model.is_adapter:  # the members' text is unknown, but an adapter holds only so much

@@ -12,7 +12,7 @@ from peers.founding.enough import predicted
 from peers.founding.first_model import usual_memory_gb
 from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds
-from peers.founding.recipe import DAY_S, MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
+from peers.founding.recipe import DAY_S, MAX_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
 from peers.machine import wear
 from peers.machine.accelerator import Rung
 from peers.machine.fit import Fit, described
@@ -20,7 +20,7 @@ from peers.machine.needs import Needs, needs_of, rungs_for
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_time
 from swarm.chain.run import Run
-from swarm.chain.schedule import MOST_INNER_FACTOR
+from swarm.chain.schedule import MAX_INNER_FACTOR
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov
 from swarm.charter.model import text_config
 
@@ -78,7 +78,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     shape = f"{training.batch_size:,} x {training.sequence_length:,}"
     expiry = datetime.fromtimestamp(charter.run.expires, UTC)
     whose = "all peers together" if training.due == "seconds" else "each peer"
-    raised = f"; up to {MOST_INNER_FACTOR:g} times that with many peers" * Run(charter).is_adaptive
+    raised = f"; up to {MAX_INNER_FACTOR:g} times that with many peers" * Run(charter).is_adaptive
     of_adapter = [
         ("adapter", f"LoRA of rank {model.adapter.rank}, alpha {model.adapter.alpha}", "--lora"),
         ("layers", ",".join(model.adapter.targets), "--lora-targets"),
@@ -179,10 +179,10 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
             "with --replay"
         )
     found += [
-        f"corpus {corpus.name} is repeated for {times:,.1f} epochs, and more than {MOST_EPOCHS} teach little: bring "
+        f"corpus {corpus.name} is repeated for {times:,.1f} epochs, and more than {MAX_EPOCHS} teach little: bring "
         "more text, or lower --tokens or its share"
         for corpus, times in zip(corpora, epochs(corpora, charter.lr_decay.tokens), strict=True)
-        if round(times, 1) > MOST_EPOCHS
+        if round(times, 1) > MAX_EPOCHS
     ]
     if not model.checkpoint_digest and charter.lr_decay.tokens < TOKENS_A_PARAMETER * model.parameters:
         found.append(

@@ -24,8 +24,8 @@ from swarm.vector.grid import Readable, Vector
 
 TOLERANCES = {"float32": 1e-3, "bfloat16": 0.15}
 """Of the median difference, in standard deviations of the losses. Rounding may send single tokens to other experts."""
-_LEAST_NATS = 1e-5
-_MOST_TOKENS = 128
+_MIN_NATS = 1e-5
+_MAX_TOKENS = 128
 _STRIDE = 7919
 _ATTENTION = re.compile(r"(.*?\.(\d+)\.).*(attn|attention)")
 _GAIN = 3.0
@@ -41,7 +41,7 @@ class Probe:
         for place in places(named_parameters(model)):
             torch.utils.swap_tensors(place.whole, nn.Parameter(without_memory(place.whole), requires_grad=False))
             self._places[id(place.whole)] = slice(place.start, place.stop)
-        length, vocabulary = min(sequence_length, _MOST_TOKENS), model.get_input_embeddings().weight.shape[0]
+        length, vocabulary = min(sequence_length, _MAX_TOKENS), model.get_input_embeddings().weight.shape[0]
         # A trained model predicts the repetitions, but only if its attention works.
         self.tokens = [(1 + position % max(2, length // 4)) * _STRIDE % vocabulary for position in range(length + 1)]
 
@@ -57,7 +57,7 @@ class Probe:
         if len(losses) != len(self.tokens) - 1:
             raise RefusedError(f"it has scored {len(losses)} tokens of {len(self.tokens) - 1}")
         own_L = np.array(self.losses(base_N))
-        apart, most = np.median(np.abs(own_L - losses)), max(_LEAST_NATS, TOLERANCES[precision] * own_L.std())
+        apart, most = np.median(np.abs(own_L - losses)), max(_MIN_NATS, TOLERANCES[precision] * own_L.std())
         if not apart <= most:
             raise RefusedError(
                 f"it computes another model: with the same weights its losses differ by {apart:.2g} nats, and "

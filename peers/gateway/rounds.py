@@ -36,7 +36,7 @@ SCORED_EVERY_PASSES = 3
 """A score sends the whole base, which adds a sixth to the folder's traffic."""
 RETRY_S, _LONGEST_RETRY_S = 2.0, 300.0
 _POLL_S, _REPORT_EVERY_S = 0.1, 1.0
-_MOST_PIECES, _MOST_TEXT_BYTES, _MOST_TEXTS = 16, 600, 16
+_MAX_PIECES, _MAX_TEXT_BYTES, _MAX_TEXTS = 16, 600, 16
 """The node ends a trainer that says too much (`swarm.node.training.control`)."""
 _TEXT_EVERY_S = 4.0
 
@@ -276,7 +276,7 @@ class Gateway:
         self._say(messages.Warned(_short(text)))
 
     def _say(self, message: messages.Busy | messages.Warned) -> None:
-        if self._said_s < process_s() + _MOST_TEXTS * _TEXT_EVERY_S:
+        if self._said_s < process_s() + _MAX_TEXTS * _TEXT_EVERY_S:
             self._said_s = max(self._said_s, process_s()) + _TEXT_EVERY_S
             self._send(message)
 
@@ -286,11 +286,11 @@ class Gateway:
 
 
 def _short(text: str) -> str:
-    return printable(text[:_MOST_TEXT_BYTES]).encode(errors="replace")[:_MOST_TEXT_BYTES].decode(errors="ignore")
+    return printable(text[:_MAX_TEXT_BYTES]).encode(errors="replace")[:_MAX_TEXT_BYTES].decode(errors="ignore")
 
 
 def _scored(number: int, losses: list[float]) -> messages.Scored:
     if not losses or not math.isfinite(mean := sum(losses) / len(losses)):
         return messages.Scored(number, None, has_diverged=bool(losses))
-    pieces = np.array_split(losses, min(len(losses), _MOST_PIECES))
+    pieces = np.array_split(losses, min(len(losses), _MAX_PIECES))
     return messages.Scored(number, mean, pieces=tuple(float(piece.mean()) for piece in pieces))

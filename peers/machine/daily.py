@@ -15,14 +15,14 @@ from peers.machine.needs import needs_of, round_traffic
 from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
-from swarm.chain.committee import LARGE_ROSTER, MOST_VOTERS, VOTERS
+from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
 from swarm.chain.run import Run
 from swarm.chain.seat import SEAT_BYTES, has_short_seats
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.node.discovery.announcements import rest_s
-from swarm.node.discovery.clocks import CHECK_EVERY_S, MOST_ASKED
-from swarm.node.reporting.evidence import MOST_SHOWN
+from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
+from swarm.node.reporting.evidence import MAX_SHOWN
 from swarm.reduce import cohorts
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Owning, shares
 from swarm.round.due import usual_pause_s
@@ -61,7 +61,7 @@ class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
     """Of both kinds."""
 
     @property
-    def seats(self) -> int:
+    def participants(self) -> int:
         return self.trainers + self.auxiliary
 
     def joined(self, *, trains: bool, is_dialable: bool) -> "RunPeers":
@@ -69,7 +69,7 @@ class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
         auxiliary = self.auxiliary + (not trains)
         trainers = max(1, 2 - auxiliary, self.trainers + trains)
         # The DHT shows only a sample of a large run.
-        least = auxiliary + round(_DIALABLE_SHARE * trainers) if self.seats > WHOLE_ENTRIES else 1
+        least = auxiliary + round(_DIALABLE_SHARE * trainers) if self.participants > WHOLE_ENTRIES else 1
         return RunPeers(trainers=trainers, auxiliary=auxiliary, dialable=max(least, self.dialable + is_dialable))
 
 
@@ -110,7 +110,7 @@ class PeerInRun:
 
     @property
     def among(self) -> str:
-        return f"among {self.company.seats} peers, {self.company.dialable} of them dialable"
+        return f"among {self.company.participants} peers, {self.company.dialable} of them dialable"
 
     @property
     def once(self) -> str:
@@ -134,7 +134,11 @@ class PeerInRun:
         growth = evidence + 2 * partners * RECEIPT_BYTES + HEAD_BYTES + PAGE_BYTES * math.ceil(record / PAGE_BYTES)
         written = growth + self._saved_bytes(round_s, needs.rung or "float32") + PAGE_BYTES * 3 * (partners + 3)
         written += needs.round_written_bytes
-        entries = min(company.seats, MAX_GROUP_PEERS) + min(company.dialable, 20) + self.is_dialable * company.seats
+        entries = (
+            min(company.participants, MAX_GROUP_PEERS)
+            + min(company.dialable, 20)
+            + self.is_dialable * company.participants
+        )
         upkeep = self._announcements(round_s) * entries * _ANNOUNCEMENT_BYTES
         upkeep += round_s * UPKEEP_BYTES_PER_S[self.is_dialable]
         traffic = sum(self.round_bytes) + 2 * small * _SMALL_FRAME_BYTES + 2 * record + upkeep
@@ -151,48 +155,50 @@ class PeerInRun:
     @cached_property
     def _shares(self) -> list[float]:
         """The dialable peers' shares of the chunks, as the plan of an all-reduce gives them. This peer is the first."""
-        run, (seats, dialable) = self._run, (self.company.seats, max(1, self.company.dialable))
+        run, (participants, dialable) = self._run, (self.company.participants, max(1, self.company.dialable))
         servers = min(dialable - self.is_dialable, self.company.auxiliary - (not self.choices.has_trainer))
         rates_bps = [min(MAX_RATE_BPS, int(self.link_bps))] * (dialable - servers) + [MAX_RATE_BPS] * servers
         if not self.charter.training.round_seconds:
-            return [1 / max(dialable, seats // MAX_GROUP_PEERS)] * dialable
-        if seats > MAX_GROUP_PEERS:
-            loads = cohorts.owners(dict(enumerate(rates_bps)), {}, seats, run.peer_bps)
+            return [1 / max(dialable, participants // MAX_GROUP_PEERS)] * dialable
+        if participants > MAX_GROUP_PEERS:
+            loads = cohorts.owners(dict(enumerate(rates_bps)), {}, participants, run.peer_bps)
             weights = [loads.get(number, 0) for number in range(dialable)]
         else:
             if min(self._reduced(1 / dialable)) < _MEASURED_BYTES:
                 rates_bps = [0] * dialable
-            weights = Owning.of(run, frozenset()).halved(shares(rates_bps, seats), rates_bps, seats)
+            weights = Owning.of(run, frozenset()).halved(shares(rates_bps, participants), rates_bps, participants)
         return [weight / sum(weights) for weight in weights]
 
     def _reduced(self, owned: float) -> tuple[float, float]:
         company, trains = self.company, self.choices.has_trainer
-        return round_traffic(self.charter, seats=company.seats, trainers=company.trainers, owned=owned, trains=trains)
+        return round_traffic(
+            self.charter, participants=company.participants, trainers=company.trainers, owned=owned, trains=trains
+        )
 
     def _chunk_frames(self) -> tuple[float, float]:
         """Parts and results that it sends in a round, and those that it receives."""
         company, trains, owned, chunks = self.company, self.choices.has_trainer, self.owned, self._run.grid.chunks
-        sent = trains * (1 - owned) + owned * (company.seats - 1)
+        sent = trains * (1 - owned) + owned * (company.participants - 1)
         return chunks * sent, chunks * (owned * (company.trainers - trains) + 1 - owned)
 
     def _small_frames(self, round_s: float) -> float:
         """All other frames that it sends in a round."""
-        run, seats, dialable = self._run, self.company.seats, self.company.dialable
+        run, participants, dialable = self._run, self.company.participants, self.company.dialable
         polls = round_s / usual_pause_s(run, round_s) * 0.8
-        lanes = sum(map(bool, self._shares)) if seats <= MAX_GROUP_PEERS else 1
+        lanes = sum(map(bool, self._shares)) if participants <= MAX_GROUP_PEERS else 1
         # A question is two frames, with its hello. So are a lane's opening and a join.
-        called = min(MOST_SHOWN, dialable - self.is_dialable)
+        called = min(MAX_SHOWN, dialable - self.is_dialable)
         frames = 2 * (polls + lanes - bool(self.owned) + 1) + 3 * called + self._announcements(round_s)
-        clocks = min(MOST_ASKED, seats - 1) * round_s / CHECK_EVERY_S
+        clocks = min(MAX_ASKED, participants - 1) * round_s / CHECK_EVERY_S
         if not self.is_dialable:
-            return frames + 3 * clocks * dialable / seats + _RELAYED_FRAMES
+            return frames + 3 * clocks * dialable / participants + _RELAYED_FRAMES
         busy_s = min(0.8 * round_s, 8 * max(self.round_bytes) / self.link_bps)
-        as_leader = seats * (busy_s / max(HEARTBEAT_S, run.beat_s) + polls + 3)
-        relayed = _RELAYED_FRAMES * (seats - dialable) ** 2 / seats / dialable
+        as_leader = participants * (busy_s / max(HEARTBEAT_S, run.beat_s) + polls + 3)
+        relayed = _RELAYED_FRAMES * (participants - dialable) ** 2 / participants / dialable
         return frames + 3 * clocks + self._partners() - called + relayed + self._leading_share() * as_leader
 
     def _voters(self) -> int:
-        return MOST_VOTERS if self.charter.quorum.spread and self.company.seats >= LARGE_ROSTER else VOTERS
+        return MAX_VOTERS if self.charter.quorum.spread and self.company.participants >= LARGE_ROSTER else VOTERS
 
     def _leading_share(self) -> float:
         """The part of the rounds that it leads. A newcomer is in a committee only if that lacks dialable peers."""
@@ -201,22 +207,24 @@ class PeerInRun:
             return 1 / company.dialable
         voters = self._voters()
         has_place = company.auxiliary < VOTERS or not self.choices.has_trainer
-        votes = (self.votes and has_place) or company.dialable <= voters // 2 + 1 or company.seats <= voters
+        votes = (self.votes and has_place) or company.dialable <= voters // 2 + 1 or company.participants <= voters
         return votes / min(voters, company.dialable)
 
     def _partners(self) -> float:
         """Exchanges of heads and receipts in a round. Every peer calls dialable ones."""
         others = self.company.dialable - self.is_dialable
-        callers = (self.company.seats - 1) * min(1.0, MOST_SHOWN / max(1, self.company.dialable))
-        return min(MOST_SHOWN, others) + self.is_dialable * callers
+        callers = (self.company.participants - 1) * min(1.0, MAX_SHOWN / max(1, self.company.dialable))
+        return min(MAX_SHOWN, others) + self.is_dialable * callers
 
     def _announcements(self, round_s: float) -> float:
         return 1 + round_s / max(5.0, rest_s(self._run))
 
     def _record_bytes(self) -> float:
-        seats = self.company.seats
-        signed = min(seats, self._voters() + self.company.auxiliary) if has_short_seats(self._run) else seats
-        return signed * _JOIN_BYTES + (seats - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
+        participants = self.company.participants
+        signed = (
+            min(participants, self._voters() + self.company.auxiliary) if has_short_seats(self._run) else participants
+        )
+        return signed * _JOIN_BYTES + (participants - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
 
     def _saved_bytes(self, round_s: float, rung: Rung) -> float:
         """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""

@@ -17,9 +17,9 @@ from peers.machine.sandboxed import SandboxResult
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.driver_errors import is_driver_error, reset_remedy
 
-_LEAST_AMD_BYTES = 4 * 2**30
+_MIN_AMD_BYTES = 4 * 2**30
 """A chip with less memory of its own is a processor's graphics unit, which torch's usual build may not support."""
-_MOST_INTEGRATED_SIMDS = 32
+_MAX_INTEGRATED_SIMDS = 32
 """Those of a Radeon 890M. Its memory would not tell, since the BIOS may give it much."""
 _AMD_RUNS_AS = {1003: "10.3.0", 1100: "11.0.0"}
 """RDNA 2 and 3: a chip for which torch has no code runs that of its generation's largest."""
@@ -189,7 +189,7 @@ def amd_loads(root: Path, *, has_trainer: bool = False) -> list[Load]:
     found: list[Load] = []
     for card in (root / "sys/class/drm").glob("card*/device"):
         used, total = _number(card / "mem_info_vram_used"), _number(card / "mem_info_vram_total")
-        if total > _LEAST_AMD_BYTES:
+        if total > _MIN_AMD_BYTES:
             # Reading the utilisation would wake a suspended card.
             busy_percent = 0 if has_trainer or _is_suspended(card) else _number(card / "gpu_busy_percent")
             found.append(Load(used, total - used, busy_percent))
@@ -199,7 +199,7 @@ def amd_loads(root: Path, *, has_trainer: bool = False) -> list[Load]:
 def hide_integrated(root: Path) -> None:
     """Keeps a processor's graphics unit beside an AMD card from all later processes, unless the user names devices."""
     sizes = [simds for simds, _ in _amd_chips(root)]
-    kept = [str(index) for index, simds in enumerate(sizes) if simds > _MOST_INTEGRATED_SIMDS or simds == max(sizes)]
+    kept = [str(index) for index, simds in enumerate(sizes) if simds > _MAX_INTEGRATED_SIMDS or simds == max(sizes)]
     if len(kept) < len(sizes) and os.environ.keys().isdisjoint(_VISIBLE):
         os.environ["ROCR_VISIBLE_DEVICES"] = ",".join(kept)
 

@@ -82,7 +82,7 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
     vectors = footprint(charter, placement, has_trainer=has_trainer)
     in_memory = footprint(charter, IN_MEMORY, has_trainer=has_trainer)
     peers, rule = max(2, len(charter.genesis.peers)), charter.deadlines
-    round_bytes = round(round_traffic(charter, seats=peers, trainers=peers, owned=1 / peers, trains=True)[0])
+    round_bytes = round(round_traffic(charter, participants=peers, trainers=peers, owned=1 / peers, trains=True)[0])
     return Needs(
         parameters=charter.model.parameters,
         node_bytes=_NODE_BYTES + vectors.own_bytes,
@@ -254,7 +254,7 @@ def _saved_bytes(charter: Charter, choices: Choices, rung: Rung) -> int:
 
 
 def round_traffic(
-    charter: Charter, *, seats: float, trainers: float, owned: float, trains: bool
+    charter: Charter, *, participants: float, trainers: float, owned: float, trains: bool
 ) -> tuple[float, float]:
     """The bytes that a peer sends and receives in one all-reduce.
 
@@ -265,6 +265,6 @@ def round_traffic(
     elements = charter.model.parameters / charter.training.fragments
     part = _MASKED_BYTES if isinstance(charter.aggregation, SecureSum) else part_bytes(charter.reduce)
     result = result_bytes(charter.reduce)
-    sent = trains * (1 - owned) * part + owned * (seats - 1) * result
+    sent = trains * (1 - owned) * part + owned * (participants - 1) * result
     received = owned * (trainers - trains) * part + (1 - owned) * result
     return elements * sent, elements * received

@@ -19,7 +19,7 @@ USUAL_CUDA = "13.0"
 """That of PyPI's build."""
 _JETSONS = frozenset({53, 62, 72, 87, 101})
 """These chips do not run the code for other cards of their generation."""
-_LEAST_DRIVER = {"12": 525, "13": 580}
+_MIN_DRIVER = {"12": 525, "13": 580}
 """By the major version of CUDA."""
 BEST_DRIVER = 580
 """The only series that runs both builds and every card that they have code for: later ones drop all before Turing."""
@@ -87,7 +87,7 @@ def remedy(driver: Driver, installed: str | None) -> str:
     usable.sort(key=lambda card: -(card.capability or 0))
     runs = {cuda: [has_code(cuda, card) for card in usable] for cuda in COMPILED_FOR}
     fitting = [cuda for cuda in COMPILED_FOR if runs[cuda] == max(runs.values())]
-    startable = [cuda for cuda in fitting if (driver.series or BEST_DRIVER) >= _LEAST_DRIVER[cuda.partition(".")[0]]]
+    startable = [cuda for cuda in fitting if (driver.series or BEST_DRIVER) >= _MIN_DRIVER[cuda.partition(".")[0]]]
     cuda = installed if installed in (startable or fitting) else (startable or fitting)[0]
     kept = [card for card in usable if has_code(cuda, card)]
     steps: list[str] = []

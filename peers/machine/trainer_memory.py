@@ -30,7 +30,7 @@ _STATE_BYTES = 1 + 4 / 256
 """Of an element of an 8-bit state, with its share of a block's scale."""
 _PIECE_ELEMENTS, _PIECE_BYTES = 2**23, 48
 """A lean optimizer's largest piece, and the bytes for each element of it (peers.training.lean.stepping)."""
-_MOST_PINNED_BYTES, _PIECE_PINNED_BYTES = 2**30, 2**27
+_MAX_PINNED_BYTES, _PIECE_PINNED_BYTES = 2**30, 2**27
 """Streamed layers and the optimizer's pieces pass through pinned buffers (peers.training.copies)."""
 
 
@@ -155,7 +155,7 @@ def streamed(charter: Charter, choices: Choices) -> Taken:
     """One accelerator works."""
     shape, length = shape_of(charter.model), charter.training.sequence_length
     aside = round(_aside_bytes(charter, 0, HALF_BYTES) * charter.model.parameters)
-    pinned = min(_MOST_PINNED_BYTES, 4 * HALF_BYTES * shape.of_layer)  # a layer each way, in powers of two
+    pinned = min(_MAX_PINNED_BYTES, 4 * HALF_BYTES * shape.of_layer)  # a layer each way, in powers of two
     pinned += _PIECE_PINNED_BYTES
     passing = step_memory.least_streamed_bytes(shape, length, _precision(choices))
     host = _TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + lean_bytes(charter) + aside + pinned

@@ -21,7 +21,7 @@ from peers.data.tokens import TextTokenizer
 from peers.models.loss import causal_loss
 from peers.models.packing import within_documents
 from peers.models.reading import Reading
-from peers.models.scoring import MAX_SCORED_BYTES, MOST_PIECES, evaluating
+from peers.models.scoring import MAX_PIECES, MAX_SCORED_BYTES, evaluating
 
 
 class Answers(NamedTuple):
@@ -57,7 +57,7 @@ def first_answers(
         return []
     order_C, ends_R = fill(np.array([len(each) for each in found]), length + 1)
     rows = [sequence_of((found[number] for number in row), length) for row in np.split(order_C, ends_R[:-1])]
-    pieces = [np.stack(rows[first::MOST_PIECES]) for first in range(min(MOST_PIECES, len(rows)))]
+    pieces = [np.stack(rows[first::MAX_PIECES]) for first in range(min(MAX_PIECES, len(rows)))]
     return [Answers(piece_bL, max(1, answer_bytes(piece_bL.ravel(), reading.words))) for piece_bL in pieces]
 
 

@@ -29,8 +29,8 @@ MISSING = "is missing"
 _FICLONE = 0x40049409
 """Python names it from 3.12 on."""
 QUICK_S, PATIENT_S = 15.0, 600.0
-"""Times over which the hub must keep up `LEAST_BPS`: while peers may be faster, and when they have given nothing."""
-LEAST_BPS = 8e6
+"""Times over which the hub must keep up `MIN_BPS`: while peers may be faster, and when they have given nothing."""
+MIN_BPS = 8e6
 SILENT_S = 5.0
 _SHORTEST_CUT_BYTES = 2**20
 """A download that breaks off after so many bytes goes on at once."""
@@ -282,8 +282,8 @@ class _Download:
     def _require_pace(self, size_bytes: int) -> None:
         self.came_bytes += size_bytes
         if (took_s := process_s() - self.since_s) >= self.window_s:
-            if 8 * self.came_bytes < LEAST_BPS * took_s:
-                raise ModelError(f"it sends less than {LEAST_BPS / 1e6:.0f} Mbit/s")
+            if 8 * self.came_bytes < MIN_BPS * took_s:
+                raise ModelError(f"it sends less than {MIN_BPS / 1e6:.0f} Mbit/s")
             self.since_s, self.came_bytes = process_s(), 0
 
 

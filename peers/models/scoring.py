@@ -15,7 +15,7 @@ from peers.machine.device import compute_device, is_out_of_memory, release_memor
 WINDOWS_AT_ONCE = 16
 MAX_SCORED_BYTES = 65_536
 """Bytes of held-out text scored for each new base: enough for a figure, without a long wait for the other peers."""
-MOST_PIECES = 16
+MAX_PIECES = 16
 """The spread over these pieces tells how certain a loss is."""
 _MAX_LOGITS = 2**24
 """Logits of one scored batch: 64 MiB."""
@@ -36,8 +36,8 @@ def evaluating(model: nn.Module) -> Generator[Any]:
 def pieces_of(text: bytes, window: int) -> list[bytes]:
     """The scored beginning of a text, in equal pieces of whole windows: as many as possible, up to 16."""
     scored = text[:MAX_SCORED_BYTES]
-    size = max(1, len(scored) // window // MOST_PIECES) * window
-    count = max(1, min(MOST_PIECES, len(scored) // size))
+    size = max(1, len(scored) // window // MAX_PIECES) * window
+    count = max(1, min(MAX_PIECES, len(scored) // size))
     return [scored[number * size : (number + 1) * size] for number in range(count)]
 
 

@@ -44,11 +44,11 @@ from swarm.storage.store import DiskStore, snapshot_rounds
 
 _FAST_BPS = 1e9
 """A short trial cannot measure links faster than this."""
-_LEAST_BPS = 8_000.0
+_MIN_BPS = 8_000.0
 """Assumed speed of a link that carried nothing in the trial."""
 _KEPT = "jurisdiction"
 """The file in the state folder that remembers a volunteer's answer."""
-_MOST_LISTED = 12
+_MAX_LISTED = 12
 """Most jurisdictions that an error message lists."""
 
 
@@ -131,7 +131,7 @@ def _frozen(model: Model, found: Found, planned: Planned) -> list[str]:
     source = "other peers"
     if Hub(model.origin).named:
         source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
-    minutes = 8 * size_bytes / max(found.down_bps, _LEAST_BPS) / 60 if found.down_bps else 0.0
+    minutes = 8 * size_bytes / max(found.down_bps, _MIN_BPS) / 60 if found.down_bps else 0.0
     lasting = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
     return [f"it downloads {in_bytes(size_bytes)} of {model.origin} once, from {source}{lasting}"]
 
@@ -150,7 +150,7 @@ def _place(charter: Charter, found: Found, planned: Planned) -> tuple[PeerInRun,
     is_dialable = found.reachable is None or found.reachable.how not in ("behind NAT", "through a proxy")
     others = RunPeers(trainers=found.peers, auxiliary=found.auxiliary, dialable=found.dialable)
     company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
-    link_bps = max(planned.room.link_bps or HOME_BPS, _LEAST_BPS)
+    link_bps = max(planned.room.link_bps or HOME_BPS, _MIN_BPS)
     place = PeerInRun(
         charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
     )
@@ -293,7 +293,7 @@ def _of_run(code: str, option: str, charter: Charter) -> str:
 
 def _choice(charter: Charter) -> str:
     codes = sorted(charter.jurisdictions)
-    return f"one of {listed(codes)}" if len(codes) <= _MOST_LISTED else "a country's name or ISO 3166 code"
+    return f"one of {listed(codes)}" if len(codes) <= _MAX_LISTED else "a country's name or ISO 3166 code"
 
 
 def _passport(options: Options, charter: Charter, me: str, scout: PreflightProcess, screen: Screen) -> Path:

@@ -56,7 +56,7 @@ def check_ready(typed: Options) -> list[str]:
     memory_limit_bytes(typed.memory_gb)
     monthly_bytes(typed.monthly_gb)
     _check_rung(typed)
-    causes = [*_addresses(typed), *_papers(typed), *_data(typed), *folder_faults(typed)]
+    causes = [*_addresses(typed), *_credentials(typed), *_data(typed), *folder_faults(typed)]
     if not causes:
         script_words(typed.trainer)
         sandbox_level(typed.sandbox)
@@ -135,7 +135,7 @@ def _addresses(typed: Options) -> Iterator[TapestryError]:
             yield error
 
 
-def _papers(typed: Options) -> Iterator[TapestryError]:
+def _credentials(typed: Options) -> Iterator[TapestryError]:
     try:
         country = typed.country()
     except UsageError as error:

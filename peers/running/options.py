@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
 ANNOUNCE_HELP = "Name, address or multiaddr for others to dial, such as a router's that forwards the port. Repeatable."
 CHECKPOINT_DISK_HELP = "An auxiliary peer's disk space for older checkpoints; a third of the free space if left out."
-_MOST_DISK_GB = _MOST_MEMORY_GB = 1e6
-_LEAST_MEMORY_GB = 0.1
-_LEAST_MONTHLY_GB, _MOST_MONTHLY_GB = 0.001, 1e6
+_MAX_DISK_GB = _MAX_MEMORY_GB = 1e6
+_MIN_MEMORY_GB = 0.1
+_MIN_MONTHLY_GB, _MAX_MONTHLY_GB = 0.001, 1e6
 _MONTHLY_HELP = "The most traffic in any 31 days, both ways together. The peer rests while that is used up."
 MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit lie in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
@@ -173,22 +173,22 @@ class Options(TrainerOptions, _FirstOptions):
 
 def checkpoint_bytes(typed_gb: float | None) -> int | None:
     """The value of `--checkpoint-disk`. Raises UsageError."""
-    if typed_gb is not None and not 0 <= typed_gb <= _MOST_DISK_GB:
-        raise UsageError(f"--checkpoint-disk {typed_gb:g}: give 0 to {_MOST_DISK_GB:,.0f} GB")
+    if typed_gb is not None and not 0 <= typed_gb <= _MAX_DISK_GB:
+        raise UsageError(f"--checkpoint-disk {typed_gb:g}: give 0 to {_MAX_DISK_GB:,.0f} GB")
     return None if typed_gb is None else round(typed_gb * 1e9)
 
 
 def memory_limit_bytes(typed_gb: float | None) -> int | None:
     """The value of `--memory-gb`. Raises UsageError."""
-    if typed_gb is not None and not _LEAST_MEMORY_GB <= typed_gb <= _MOST_MEMORY_GB:
-        raise UsageError(f"--memory-gb {typed_gb:g}: give {_LEAST_MEMORY_GB:g} to {_MOST_MEMORY_GB:,.0f} GB")
+    if typed_gb is not None and not _MIN_MEMORY_GB <= typed_gb <= _MAX_MEMORY_GB:
+        raise UsageError(f"--memory-gb {typed_gb:g}: give {_MIN_MEMORY_GB:g} to {_MAX_MEMORY_GB:,.0f} GB")
     return None if typed_gb is None else round(typed_gb * 1e9)
 
 
 def monthly_bytes(typed_gb: float | None) -> int:
     """The value of `--monthly-gb`; 0 for no cap. Raises UsageError."""
-    if typed_gb is not None and not _LEAST_MONTHLY_GB <= typed_gb <= _MOST_MONTHLY_GB:
-        raise UsageError(f"--monthly-gb {typed_gb:g}: give {_LEAST_MONTHLY_GB:g} to {_MOST_MONTHLY_GB:,.0f} GB")
+    if typed_gb is not None and not _MIN_MONTHLY_GB <= typed_gb <= _MAX_MONTHLY_GB:
+        raise UsageError(f"--monthly-gb {typed_gb:g}: give {_MIN_MONTHLY_GB:g} to {_MAX_MONTHLY_GB:,.0f} GB")
     return round((typed_gb or 0) * 1e9)
 
 

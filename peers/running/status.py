@@ -14,7 +14,7 @@ from swarm.events.tail import LOG_NAME
 from swarm.storage.disk import replace_file
 
 _WHY_IDLE = "why-idle"
-_TAIL_BYTES = _LEAST_FREE_BYTES = 1_000_000
+_TAIL_BYTES = _MIN_FREE_BYTES = 1_000_000
 
 
 def note_idle(state: Path, reason: str) -> None:
@@ -32,7 +32,7 @@ def why_idle(state: Path) -> str:
 
 def disk_fault(state: Path) -> str:
     """A peer with a full disk can write neither events nor a reason."""
-    is_full = state.is_dir() and shutil.disk_usage(state).free < _LEAST_FREE_BYTES
+    is_full = state.is_dir() and shutil.disk_usage(state).free < _MIN_FREE_BYTES
     return "its disk is full: make room, for example with `uv cache clean`" * is_full
 
 

@@ -59,7 +59,7 @@ EXPORT_LIMIT_S = 3600.0
 _TICK_S = 0.2
 OUTPUT = "output.log"
 """The output of a user's own script, in its scratch folder."""
-MOST_OUTPUT_BYTES = 16_000_000
+MAX_OUTPUT_BYTES = 16_000_000
 TRAINER_SURVIVES = events.Note(
     text="the trainer was killed, but has not ended yet. If it stays, it is stuck in a driver: restart the machine",
     is_warning=True,
@@ -255,7 +255,7 @@ class Peer:
             for note in () if self._search is None else self._search.news():
                 self._on_event(events.Stamped(at=unix_s(), event=note))
             if self._output_fd is not None:
-                trim(self._output_fd, MOST_OUTPUT_BYTES)
+                trim(self._output_fd, MAX_OUTPUT_BYTES)
             if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
                 self._kill_trainer(trainer)
             self.is_machine_free = trainer is None or trainer.poll() is not None

@@ -33,7 +33,7 @@ Loss = Callable[[nn.Module, Tensor], Tensor]
 """Mean loss of a model on the targets among tokens [B, L+1]."""
 Setting = tuple[int, bool]
 """The micro-batch, and whether activations are computed twice."""
-MOST_TOKENS = 4096
+MAX_TOKENS = 4096
 """Of an accelerator's micro-batch. More would take memory, and gain next to nothing (`make lab NAME=cuda`)."""
 GROWS_EVERY_S = 30.0
 """Each search costs failed passes, so another program's ups and downs are followed only so often."""

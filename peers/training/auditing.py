@@ -27,7 +27,7 @@ from swarm.chain.run import Run
 from swarm.clock import process_s
 from swarm.diloco.buffers import vector_by_config
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MOST_CLAIMED, Audit, AuditFiles
+from swarm.node.audits.trainer_side import MAX_CLAIMED, Audit, AuditFiles
 from swarm.vector.flatten import TensorSpan, places
 from swarm.vector.grid import Vector
 
@@ -49,7 +49,7 @@ class Auditing:
         """Call it before each update, with the number of all sequences that steps have taken."""
         starts = [self._starts.popleft() for _ in range(min(len(self._starts), taken - self._claimed))]
         self._claimed, by_shard = taken, defaultdict[tuple[str, int, wire.TokenBytes], list[int]](list)
-        for shard, token_bytes, at in islice(filter(None, starts), MOST_CLAIMED):
+        for shard, token_bytes, at in islice(filter(None, starts), MAX_CLAIMED):
             by_shard[*shard, token_bytes].append(at)
         read = tuple(wire.Sequences(*shard, tuple(found)) for shard, found in by_shard.items())
         self._files.keep_claim(round_number, wire.Claim(read, self._can_audit))

@@ -31,7 +31,7 @@ from swarm.clock import process_s, thread_cpu_s
 
 WORTH_AFTER_S = 1800.0
 """Seconds of work before a processor compiles, and before any device compiles for another micro-batch."""
-_LEAST_TIMED, _MOST_TIMED, _TIMED_S = 3, 15, 1.0
+_MIN_TIMED, _MAX_TIMED, _TIMED_S = 3, 15, 1.0
 """Gradients timed each way. Short ones vary more, and get more turns within so many seconds."""
 TINY_PARAMETERS = 2_000_000
 _REMEDY = "; for faster steps, install g++ and Python's headers (python3-dev)"
@@ -104,7 +104,7 @@ class Compiling:
         plain: list[float] = []
         quick: list[float] = []
         agree = self._accumulator.ranks.broadcast
-        while len(plain) < _LEAST_TIMED or agree(len(plain) < _MOST_TIMED and sum(plain) < _TIMED_S):
+        while len(plain) < _MIN_TIMED or agree(len(plain) < _MAX_TIMED and sum(plain) < _TIMED_S):
             plain_s, compiled_s = self._gradient_s(tokens_BL, None), self._gradient_s(tokens_BL, compiled)
             if isinstance(compiled_s, Failed):
                 return compiled_s

@@ -19,7 +19,7 @@ from torch import Tensor
 from peers.machine.device import cause_of
 
 _BLOCKS = 16
-_LEAST_BLOCK_BYTES, _MOST_BLOCK_BYTES = 2**12, 2**25
+_MIN_BLOCK_BYTES, _MAX_BLOCK_BYTES = 2**12, 2**25
 """Powers of two, to which torch's pinned allocator would round up."""
 _ALIGNED_BYTES = 256
 
@@ -67,7 +67,7 @@ class Copies:
         module: Any = torch.get_device_module(kind)
         if kind == "cpu" or not hasattr(module, "Stream"):
             return
-        block_bytes = min(max(1 << (usual_bytes // _BLOCKS).bit_length(), _LEAST_BLOCK_BYTES), _MOST_BLOCK_BYTES)
+        block_bytes = min(max(1 << (usual_bytes // _BLOCKS).bit_length(), _MIN_BLOCK_BYTES), _MAX_BLOCK_BYTES)
         try:
             self._up, self._down = _Ring(module, block_bytes), _Ring(module, block_bytes)
         except RuntimeError as error:

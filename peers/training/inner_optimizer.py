@@ -37,7 +37,7 @@ from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DeviceError
 from swarm.vector.corrected import correction_of
 
-_LEAST_OF_8_BITS = 4096
+_MIN_OF_8_BITS = 4096
 """Tensors with fewer elements keep 32-bit states."""
 Groups = list[dict[str, Any]]
 
@@ -154,10 +154,10 @@ def _adamw(groups: Groups, *, lr: float, betas: tuple[float, float]) -> torch.op
 
 
 def _adamw_of_8_bits(
-    groups: Groups, *, lr: float, betas: tuple[float, float], least: int = _LEAST_OF_8_BITS
+    groups: Groups, *, lr: float, betas: tuple[float, float], least: int = _MIN_OF_8_BITS
 ) -> torch.optim.Optimizer:
     device = groups[0]["params"][0].device
-    tried = nn.Parameter(torch.zeros(_LEAST_OF_8_BITS, device=device))
+    tried = nn.Parameter(torch.zeros(_MIN_OF_8_BITS, device=device))
     tried.grad = torch.ones_like(tried)
     try:
         import_bitsandbytes()

@@ -34,7 +34,7 @@ from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 _DYING_LIMIT_S, _DYING_LOOK_S = 10.0, 0.02
 _READ_BYTES = 65_536
 _LISTS_CHILDREN = os.access("/proc/thread-self/children", os.R_OK)
-MOST_WORDS_BYTES = 65_536
+MAX_WORDS_BYTES = 65_536
 NODE_GONE = 3
 """Exit code of a trainer whose node process ended first. The node reports the cause; the trainer has nothing to add."""
 HANGS_AFTER_S = 120.0
@@ -64,7 +64,7 @@ class LastWords:
     def _read(self) -> None:
         with self._pipe:
             while data := os.read(self._pipe.fileno(), _READ_BYTES):
-                self._kept = (self._kept + data)[-MOST_WORDS_BYTES:]
+                self._kept = (self._kept + data)[-MAX_WORDS_BYTES:]
 
 
 class Movement:

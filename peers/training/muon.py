@@ -25,8 +25,8 @@ from swarm.diloco.ranks import ALONE, Ranks
 
 _A, _B, _C = 3.4445, -4.7750, 2.0315
 """Those of `torch.optim.Muon`. They take singular values to between 0.7 and 1.2 in few iterations, and never to 1."""
-_LEAST_NORM = 1e-7
-_LEAST_ROWS = 32
+_MIN_NORM = 1e-7
+_MIN_ROWS = 32
 """For pairs of iterations: their rounding errors average out over the rows."""
 _RMS = 0.2
 """Of an element's step, in learning rates: about AdamW's, so that one rate fits both (arXiv 2502.16982)."""
@@ -38,7 +38,7 @@ def normalised(x_SRC: Tensor, dtype: torch.dtype) -> Tensor:
 
     The type changes last, since small gradients would vanish in fp16. From here on no value can overflow it.
     """
-    norms_S11: Any = torch.linalg.vector_norm(x_SRC, dim=(1, 2), keepdim=True).clamp_(min=_LEAST_NORM)
+    norms_S11: Any = torch.linalg.vector_norm(x_SRC, dim=(1, 2), keepdim=True).clamp_(min=_MIN_NORM)
     return torch.div(x_SRC, norms_S11, out=x_SRC if x_SRC.dtype == dtype else torch.empty_like(x_SRC, dtype=dtype))
 
 
@@ -52,7 +52,7 @@ def orthogonalised(x_SRC: Tensor) -> Tensor:
     Shapes: S matrices of R rows and C columns, R <= C.
     """
     _, rows, columns = x_SRC.shape
-    in_pairs = rows >= _LEAST_ROWS and 2 * columns > 3 * rows
+    in_pairs = rows >= _MIN_ROWS and 2 * columns > 3 * rows
     for iterate in (_twice, _twice, _once) if in_pairs else (_once,) * 5:
         x_SRC = iterate(x_SRC)
     return x_SRC

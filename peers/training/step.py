@@ -32,7 +32,7 @@ from peers.models.model import build_to_train
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
 from peers.training.accumulation import (
-    MOST_TOKENS,
+    MAX_TOKENS,
     Accumulator,
     computes_activations_twice,
     return_freed_between_layers,
@@ -286,7 +286,7 @@ class InnerStep:
             return_freed_between_layers(self.model)
         on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
         # A narrow model gets twice the tokens, or its kernels would be shorter than their launches.
-        tokens = MOST_TOKENS * (2 if self.model.get_input_embeddings().weight.shape[1] < 1024 else 1)
+        tokens = MAX_TOKENS * (2 if self.model.get_input_embeddings().weight.shape[1] < 1024 else 1)
         passes = 1 if options.is_sharded else math.ceil(self.rows * self.training.sequence_length / tokens)
         most = min(self.rows, on_cpu) if is_on_cpu else math.ceil(self.rows / passes)
         return Accumulator(self.model, loss, self.device, most, self._on_change, self._precision, options.ranks)

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Seat, Standing, convicted, peers_in
+from swarm.chain.seat import Participant, Standing, convicted, peers_in
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -28,40 +28,56 @@ from swarm.net import wire
 
 Service = tuple[tuple[PeerId, int], ...]
 """Rounds of service, sorted by peer; negative for a barred owner."""
-VOTERS, MOST_VOTERS = 3, 5
+VOTERS, MAX_VOTERS = 3, 5
 LARGE_ROSTER = 10
 PROVEN_ROUNDS = 2
 """The service from which a volunteer owns chunks. Guards leave noise out of most chunks by its second round."""
 
 
-def committee(roster: Roster, service: Service) -> list[Seat]:
+def committee(roster: Roster, service: Service) -> list[Participant]:
     """The seats that vote on the round after a roster's."""
     served = dict(service)
 
-    def rank(seat: Seat) -> tuple[int, bool, int, int, PeerId]:
-        kind = 2 if seat.member == OPEN_MEMBER else 0 if seat.is_auxiliary else 1
-        return kind, seat.is_part_time, -roster.standing[seat.peer], -served.get(seat.peer, 0), seat.peer
+    def rank(participant: Participant) -> tuple[int, bool, int, int, PeerId]:
+        kind = 2 if participant.member == OPEN_MEMBER else 0 if participant.is_auxiliary else 1
+        return (
+            kind,
+            participant.is_part_time,
+            -roster.standing[participant.peer],
+            -served.get(participant.peer, 0),
+            participant.peer,
+        )
 
-    ranked = sorted(roster.seats, key=rank)
-    staying = [seat for seat in ranked if not seat.leaves and roster.standing[seat.peer] is not Standing.FAILED]
-    for pool in [seat for seat in staying if seat.member != OPEN_MEMBER], staying:
+    ranked = sorted(roster.participants, key=rank)
+    staying = [
+        participant
+        for participant in ranked
+        if not participant.leaves and roster.standing[participant.peer] is not Standing.FAILED
+    ]
+    for pool in [participant for participant in staying if participant.member != OPEN_MEMBER], staying:
         if len(roster.sites) >= LARGE_ROSTER:
-            five = _chosen([seat for seat in pool if not seat.is_part_time], MOST_VOTERS, roster.sites)
-            if len({roster.sites[seat.peer] for seat in five}) == MOST_VOTERS:
+            five = _chosen(
+                [participant for participant in pool if not participant.is_part_time], MAX_VOTERS, roster.sites
+            )
+            if len({roster.sites[participant.peer] for participant in five}) == MAX_VOTERS:
                 return five
         if three := _chosen(pool, VOTERS, roster.sites):
             return three
-    return [next(seat for seat in (*staying, *ranked) if seat.dialable)]
+    return [next(participant for participant in (*staying, *ranked) if participant.dialable)]
 
 
-def _chosen(ranked: Sequence[Seat], count: int, sites: Mapping[PeerId, int]) -> list[Seat]:
+def _chosen(ranked: Sequence[Participant], count: int, sites: Mapping[PeerId, int]) -> list[Participant]:
     """So many seats, most of them dialable, at as many sites as possible; none if there are too few."""
-    chosen, taken = dict[PeerId, Seat](), Counter[int | None]()
+    chosen, taken = dict[PeerId, Participant](), Counter[int | None]()
     for place in range(count):
-        left = [seat for seat in ranked if seat.peer not in chosen and (seat.dialable or place > count // 2)]
+        left = [
+            participant
+            for participant in ranked
+            if participant.peer not in chosen and (participant.dialable or place > count // 2)
+        ]
         if not left:
             return []
-        best = min(left, key=lambda seat: taken[sites.get(seat.peer)])
+        best = min(left, key=lambda participant: taken[sites.get(participant.peer)])
         chosen[best.peer] = best
         taken[sites.get(best.peer)] += 1
     return list(chosen.values())
@@ -77,7 +93,11 @@ def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]
     after = served = dict(before)
     if roster.has_updates:
         helped = {peer for peer in helpers(roster, contributors) if roster.standing[peer] is not Standing.FAILED}
-        helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary and seat.member != OPEN_MEMBER}
+        helped |= {
+            participant.peer
+            for participant in roster.participants
+            if participant.is_auxiliary and participant.member != OPEN_MEMBER
+        }
         after = {peer: rounds + 1 if rounds < 0 else rounds // 2 for peer, rounds in before}
         after |= {peer: served.get(peer, 0) + 1 for peer in helped}
     proven = convicted(roster.refused, roster.round)
@@ -91,18 +111,22 @@ def helpers(roster: Roster, contributors: Sequence[bytes]) -> set[PeerId]:
     One chunk is not enough: an owner that has just started has yet to find noise, and an owner may count itself.
     """
     bitmaps = Counter(bitmap for bitmap in contributors if any(bitmap))
-    chunks = [0] * len(roster.seats)
+    chunks = [0] * len(roster.participants)
     for bitmap, count in bitmaps.items():
-        for seat in roster.contributors(bitmap):
-            chunks[seat] += count
+        for participant in roster.contributors(bitmap):
+            chunks[participant] += count
     total = bitmaps.total()
-    return {seat.peer for seat, count in zip(roster.seats, chunks, strict=True) if seat.tokens and 2 * count > total}
+    return {
+        participant.peer
+        for participant, count in zip(roster.participants, chunks, strict=True)
+        if participant.tokens and 2 * count > total
+    }
 
 
 def unproven(roster: Roster, service: Service) -> frozenset[PeerId]:
     """Volunteers that own chunks only if no other peer can. An owner can spoil the mean of its chunks."""
     served = dict(service)
-    volunteers = (seat.peer for seat in roster.seats if seat.member == OPEN_MEMBER)
+    volunteers = (participant.peer for participant in roster.participants if participant.member == OPEN_MEMBER)
     return frozenset(peer for peer in volunteers if served.get(peer, 0) < PROVEN_ROUNDS)
 
 

@@ -1,7 +1,7 @@
 """The voters of a round, their quorum, and the leader of each attempt.
 
 All of it follows from the last record (or the charter), so every peer computes the same. A quorum is more than half of
-the voices, which belong to members (`seat.Voices`). All code that counts votes asks here.
+the voices, which belong to members (`seat.VoteWeights`). All code that counts votes asks here.
 """
 
 import hashlib
@@ -12,7 +12,7 @@ from functools import cached_property, lru_cache
 from swarm.chain.committee import Service, committee, service_after
 from swarm.chain.roster import Roster, sites_of
 from swarm.chain.run import Run
-from swarm.chain.seat import Seat, Voices, has_short_seats, may_be_short, pack, voices
+from swarm.chain.seat import Participant, VoteWeights, has_short_seats, may_be_short, pack, vote_weights
 from swarm.charter.admission import Admitted
 from swarm.charter.epochs import GENESIS_RULES, Rules
 from swarm.charter.passport import SignedPassport
@@ -25,7 +25,7 @@ _REMEMBERED_ORDERS = 64
 
 
 @dataclass(frozen=True)
-class Electorate:
+class VoterSet:
     """The voters of a round. A quorum is more than half of the voices; fewer decide only if the charter says so."""
 
     peers: frozenset[PeerId]
@@ -37,7 +37,7 @@ class Electorate:
     """Number of the founders' restart in force."""
     restarts: tuple[bytes, ...] = ()
     """The founders' restarts that made this electorate, by term; none after the next record."""
-    replaced: "Electorate | None" = None
+    replaced: "VoterSet | None" = None
     """The electorate that the last restart replaced."""
     may_thin: bool = False
     """Quorum kind `available`: if a roster has fewer electors than a quorum, more than half of them decide."""
@@ -53,8 +53,8 @@ class Electorate:
         return self.peers | self.witnesses
 
     @cached_property
-    def voices(self) -> Voices:
-        return voices(self.peers, self.witnesses, dict(self.members))
+    def vote_weights(self) -> VoteWeights:
+        return vote_weights(self.peers, self.witnesses, dict(self.members))
 
     def withdrawn(self, rules: Rules) -> frozenset[PeerId]:
         """Voters whose votes do not count: these rules refuse the passport that they have on the last record.
@@ -68,7 +68,7 @@ class Electorate:
 
     def has_quorum(self, peers: Iterable[PeerId]) -> bool:
         """Whether the voices of `peers` are more than half of all."""
-        return self.voices.is_majority(peers)
+        return self.vote_weights.is_majority(peers)
 
     @cached_property
     def leading(self) -> frozenset[PeerId]:
@@ -78,19 +78,19 @@ class Electorate:
     @property
     def is_thin(self) -> bool:
         """Whether the loss of one voter can leave no quorum."""
-        heaviest = max(self.voices.shares, key=lambda peer: self.voices.shares[peer])
+        heaviest = max(self.vote_weights.shares, key=lambda peer: self.vote_weights.shares[peer])
         return not self.has_quorum(self.voters - {heaviest})
 
     def first_quorum(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """The first voters of `peers`, in their order, that are a quorum; all of them if there is none."""
         found: list[PeerId] = []
-        needed, have = sum(self.voices.shares.values()) // 2, 0
+        needed, have = sum(self.vote_weights.shares.values()) // 2, 0
         for peer in peers:
             if have > needed:
                 break
             if peer in self.voters:
                 found.append(peer)
-                have += self.voices.shares[peer]
+                have += self.vote_weights.shares[peer]
         return found
 
     def may_close(self, roster: Iterable[PeerId]) -> bool:
@@ -103,15 +103,15 @@ class Electorate:
         """Whether votes of these peers commit a value with this roster."""
         electors = self.peers.intersection(roster)
         if self.may_thin and not self.has_quorum(electors):
-            return self.voices.is_majority(electors.intersection(votes), electors)
+            return self.vote_weights.is_majority(electors.intersection(votes), electors)
         return self.has_quorum(votes)
 
     @property
-    def origin(self) -> "Electorate":
+    def origin(self) -> "VoterSet":
         """The electorate that the last record left, before any restart."""
         return self if self.replaced is None else self.replaced.origin
 
-    def of_term(self, term: int) -> "Electorate | None":
+    def of_term(self, term: int) -> "VoterSet | None":
         """The electorate of an earlier term since the last record, or this one; None if there was no such term."""
         if term == self.term:
             return self
@@ -128,19 +128,19 @@ class Electorate:
 
     def has_ballot(self, run_id: str, round_number: int, ballot: Ballot) -> bool:
         """Whether a ballot names the right leader for its attempt and term."""
-        electorate = self.of_term(ballot.term)
-        if electorate is None or ballot.attempt < 1:
+        voter_set = self.of_term(ballot.term)
+        if voter_set is None or ballot.attempt < 1:
             return False
-        return ballot == electorate.ballot(run_id, round_number, ballot.attempt)
+        return ballot == voter_set.ballot(run_id, round_number, ballot.attempt)
 
     @classmethod
-    def genesis(cls, run: Run) -> "Electorate":
+    def genesis(cls, run: Run) -> "VoterSet":
         genesis = run.charter.genesis
         named = named_members(genesis.peers, genesis.members)
         return cls(frozenset(genesis.peers), frozenset(genesis.witnesses), members=named)
 
     @classmethod
-    def after(cls, run: Run, roster: Roster, voters: "Electorate | None" = None, service: Service = ()) -> "Electorate":
+    def after(cls, run: Run, roster: Roster, voters: "VoterSet | None" = None, service: Service = ()) -> "VoterSet":
         """The electorate after a round that `voters` (the charter's, if left out) committed with this roster.
 
         Under quorum kind `available` the first round still takes a quorum, since a run begins together. If founders
@@ -149,17 +149,23 @@ class Electorate:
         if voters is not None and roster.ballot.term < voters.term:
             return cls(voters.peers, voters.witnesses, term=voters.term, members=voters.members, service=service)
         is_committee = run.charter.quorum.kind == "committee"
-        seats = committee(roster.signed, service) if is_committee else [s for s in roster.seats if not s.leaves]
-        if not any(seat.dialable for seat in seats):
-            seats = roster.seats  # the peers that stay could not lead
+        participants = (
+            committee(roster.signed, service) if is_committee else [s for s in roster.participants if not s.leaves]
+        )
+        if not any(participant.dialable for participant in participants):
+            participants = roster.participants  # the peers that stay could not lead
         return cls(
-            frozenset(seat.peer for seat in seats),
+            frozenset(participant.peer for participant in participants),
             frozenset(run.charter.genesis.witnesses) if voters is None else voters.witnesses,
-            frozenset(seat.peer for seat in seats if not seat.dialable),
+            frozenset(participant.peer for participant in participants if not participant.dialable),
             term=0 if voters is None else voters.term,
             may_thin=run.charter.quorum.kind == "available",
-            members=frozenset((seat.peer, seat.member) for seat in seats if not is_committee),
-            passports=frozenset(seat.passport for seat in seats if seat.passport is not None),
+            members=frozenset(
+                (participant.peer, participant.member) for participant in participants if not is_committee
+            ),
+            passports=frozenset(
+                participant.passport for participant in participants if participant.passport is not None
+            ),
             service=service,
         )
 
@@ -182,21 +188,21 @@ def few_of(peers: Sequence[PeerId], most: int, salt: str) -> list[PeerId]:
 
 
 @lru_cache(_REMEMBERED_ORDERS)
-def _leaders(electorate: Electorate, run_id: str, round_number: int, first: int) -> list[PeerId]:
+def _leaders(voter_set: VoterSet, run_id: str, round_number: int, first: int) -> list[PeerId]:
     """The leaders from attempt `first` on, in order. Cached, since every join, value and frame asks for them."""
 
     def place(peer: PeerId) -> bytes:
         return hashlib.sha256(f"{run_id}/{round_number}/{first}/{peer}".encode()).digest()
 
-    return sorted(electorate.leading, key=place)
+    return sorted(voter_set.leading, key=place)
 
 
 def roster_for(
     run: Run,
-    electorate: Electorate,
+    voter_set: VoterSet,
     round_number: int,
     ballot: wire.Ballot,
-    joins: Sequence[tuple[wire.Sealed, Seat]],
+    joins: Sequence[tuple[wire.Sealed, Participant]],
     refused: tuple[wire.Sealed, ...] = (),
     same_address: tuple[tuple[int, ...], ...] = (),
 ) -> wire.Roster:
@@ -205,25 +211,31 @@ def roster_for(
     Paxos and the choice of voters rest on signatures alone. So the voters of the round keep their signed joins, and so
     do the peers that vote next if all updates count.
     """
-    short: dict[PeerId, Seat] = {}
+    short: dict[PeerId, Participant] = {}
     if has_short_seats(run):
-        seats = tuple(sorted((seat for _, seat in joins), key=lambda seat: seat.peer))
-        sites = sites_of(run, seats, same_address)
-        voters = _voters(electorate, Roster(round_number, ballot, seats, (), refused=refused, sites=sites))
-        short = {seat.peer: seat for seat in seats if may_be_short(seat) and seat.peer not in voters}
-    signed = tuple(sealed for sealed, seat in joins if seat.peer not in short)
+        participants = tuple(
+            sorted((participant for _, participant in joins), key=lambda participant: participant.peer)
+        )
+        sites = sites_of(run, participants, same_address)
+        voters = _voters(voter_set, Roster(round_number, ballot, participants, (), refused=refused, sites=sites))
+        short = {
+            participant.peer: participant
+            for participant in participants
+            if may_be_short(participant) and participant.peer not in voters
+        }
+    signed = tuple(sealed for sealed, participant in joins if participant.peer not in short)
     return wire.Roster(
         run.id, round_number, ballot, signed, run.rules.in_force, pack(short.values()), refused, same_address
     )
 
 
-def check_voters_signed(electorate: Electorate, roster: Roster) -> None:
+def check_voters_signed(voter_set: VoterSet, roster: Roster) -> None:
     """Raises ProtocolError if a voter of this round or the next has a short seat."""
-    short = {seat.peer for seat in roster.seats if seat.is_short}
-    if short and not short.isdisjoint(_voters(electorate, roster)):
+    short = {participant.peer for participant in roster.participants if participant.is_short}
+    if short and not short.isdisjoint(_voters(voter_set, roster)):
         raise ProtocolError("a roster that lacks the signed join of a voter")
 
 
-def _voters(electorate: Electorate, roster: Roster) -> frozenset[PeerId]:
-    service = service_after(electorate.origin.service, roster, [roster.givers])
-    return electorate.voters.union(seat.peer for seat in committee(roster, service))
+def _voters(voter_set: VoterSet, roster: Roster) -> frozenset[PeerId]:
+    service = service_after(voter_set.origin.service, roster, [roster.givers])
+    return voter_set.voters.union(participant.peer for participant in committee(roster, service))

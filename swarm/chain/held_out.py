@@ -14,7 +14,7 @@ from swarm.chain.seat import MAX_HELD_OUT_AGE
 
 Point = tuple[int, float]
 """A round, and the held-out loss of the state after it."""
-_LEAST_NATS, _LEAST_SHARE = 0.25, 0.1
+_MIN_NATS, _MIN_SHARE = 0.25, 0.1
 """A jump is above the usual loss by both of these."""
 _SOUND = 0.2
 """The share of that margin within which a state is worth going back to."""
@@ -24,7 +24,7 @@ _GAIN, _CREEP = 0.001, 0.02
 """A loss is better if it is lower by the first share. It creeps upward if all recent scores are higher by the other."""
 _PATIENCE = 1.25
 """Losses fall with a power of the rounds, so the wait for a gain grows with the run: up to this times its age."""
-_MOST_WAIT_ROUNDS = 600
+_MAX_WAIT_ROUNDS = 600
 """Two days of a public run. Its loss rises every morning, when the PCs of the night leave."""
 
 
@@ -33,7 +33,11 @@ def loss_in(roster: Roster) -> Point | None:
 
     Medians, so that fewer than half of those seats cannot move it.
     """
-    stated = [(seat.held_out_age, seat.held_out) for seat in roster.seats if seat.held_out is not None]
+    stated = [
+        (participant.held_out_age, participant.held_out)
+        for participant in roster.participants
+        if participant.held_out is not None
+    ]
     if not stated:
         return None
     age = median_low(age for age, _ in stated)
@@ -116,7 +120,7 @@ class Curve:
         best = point if self.best is None or loss <= self.best[1] else self.best
         curve = replace(self, round=round_number, recent=(*self.recent, point)[-_RECENT:], best=best)
         usual = max(self.lowest, default=loss)
-        margin = max(_LEAST_NATS, _LEAST_SHARE * usual)
+        margin = max(_MIN_NATS, _MIN_SHARE * usual)
         # Between the two limits nothing changes, so that a noisy loss does not raise and end the alarm by turns.
         if loss <= usual + _SOUND * margin:
             curve = replace(curve, lowest=tuple(sorted((*self.lowest, loss))[:2]), good=point, jump=None)
@@ -130,7 +134,7 @@ class Curve:
         level = median_high(losses)
         if self.gain is None or level < (1 - _GAIN) * self.gain[1]:
             reached = next(number for number, loss in self.recent if loss <= (1 + _GAIN) * level)
-            ended = min(2 * (self.round - self.stall.good_round), _MOST_WAIT_ROUNDS) if self.stall else 0
+            ended = min(2 * (self.round - self.stall.good_round), _MAX_WAIT_ROUNDS) if self.stall else 0
             curve = replace(self, wait_rounds=max(self.wait_rounds, ended), low_round=self.round)
             return replace(curve, gain=(reached, level), since_gain=0, stall=None)
         (since, lowest), scores = self.gain, self.since_gain + 1

@@ -26,16 +26,16 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import WARM_UP_SHARE
 from swarm.compat.charters import max_inner_lr
 
-MOST_RECENT = 8.0
+MAX_RECENT = 8.0
 """A mean may be this many times as long as its chunk's recent ones (`make lab NAME=lengths`)."""
-MOST_REACHES = 4.0
+MAX_REACHES = 4.0
 ZERO_RMS = 1e-15
 """Shorter means count as zeros. Their squares are near the end of float32."""
 _CARRIED = 0.25
 """The most that quantising a mean loses, in reaches."""
 _AMENDED = 128.0
 """Widens the limits after an amendment, which may end a decay to a hundredth of the rate."""
-_MOST_CLAIMS = 64
+_MAX_CLAIMS = 64
 """A claim of tokens widens the limits like this many median claims at most."""
 _BUSY_RANK, _IDLE = 0.9, 1 / 8
 """The ratio of busy chunks is this quantile of all ratios. Chunks below that share of it are idle."""
@@ -86,24 +86,31 @@ class Limits:
             ratio = 1.0
         else:
             return most
-        return min(most, MOST_RECENT * ratio * reach * self._risen)
+        return min(most, MAX_RECENT * ratio * reach * self._risen)
 
     def least_rms(self, chunk: int, bitmap: bytes) -> float:
         """The shortest one. Only zeros in a busy chunk are too short: an honest owner names no contributors then."""
         if chunk == 0 and self._is_lopsided:
             return 0.0  # all of these layers may have come to rest, and a round needs a chunk with contributors
         is_busy = _RATIOS[self._ratios[self._chunks[chunk]]] > _IDLE * self._busy
-        seats = self._roster.seats
-        return ZERO_RMS if is_busy and any(seats[seat].tokens for seat in self._roster.contributors(bitmap)) else 0.0
+        participants = self._roster.participants
+        return (
+            ZERO_RMS
+            if is_busy and any(participants[participant].tokens for participant in self._roster.contributors(bitmap))
+            else 0.0
+        )
 
-    def most_update_rms(self, seat: int) -> float:
+    def most_update_rms(self, participant: int) -> float:
         """The length above which no inner steps can have made a seat's update; infinite if the trainer is not known.
 
         An owner's update also carries the loss from quantising a whole mean, times W / w (`swarm.reduce.delivery`).
         """
         usual, _ = self._effort(self._roster.givers)
-        carried = usual * self._weight / max(1, self._roster.weights[seat])
-        return 2 * self._ceiling(max(usual, self._reach(self._roster.seats[seat].tokens))) + _CARRIED * carried
+        carried = usual * self._weight / max(1, self._roster.weights[participant])
+        return (
+            2 * self._ceiling(max(usual, self._reach(self._roster.participants[participant].tokens)))
+            + _CARRIED * carried
+        )
 
     def after(self, contributors: Sequence[bytes], lengths_rms: Sequence[float]) -> Lengths:
         """The summary for this round's record, from the bitmap and the length of each result."""
@@ -121,7 +128,10 @@ class Limits:
         """The reach of a mean, and the number of equal peers that it is worth."""
         if bitmap not in self._efforts:
             roster = self._roster
-            given = [(roster.weights[seat], roster.seats[seat].tokens) for seat in roster.contributors(bitmap)]
+            given = [
+                (roster.weights[participant], roster.participants[participant].tokens)
+                for participant in roster.contributors(bitmap)
+            ]
             weight = max(1, sum(each for each, _ in given))
             tokens = sum(each * min(claim, self._most_tokens) for each, claim in given) / weight
             peers = weight * weight / max(1, sum(each * each for each, _ in given))
@@ -136,7 +146,7 @@ class Limits:
 
     def _ceiling(self, reach: float) -> float:
         """Allows for the charter's steps at least: a script of one's own may report no tokens."""
-        return MOST_REACHES * max(reach, self._max_lr * self._run.charter.training.inner_steps)
+        return MAX_REACHES * max(reach, self._max_lr * self._run.charter.training.inner_steps)
 
     @cached_property
     def _max_lr(self) -> float:
@@ -163,11 +173,15 @@ class Limits:
 
     @cached_property
     def _claims(self) -> list[int]:
-        return [seat.tokens for seat in self._roster.seats if seat.contributes and seat.tokens]
+        return [
+            participant.tokens
+            for participant in self._roster.participants
+            if participant.contributes and participant.tokens
+        ]
 
     @cached_property
     def _most_tokens(self) -> int:
-        return _MOST_CLAIMS * median_low(self._claims or [0])
+        return _MAX_CLAIMS * median_low(self._claims or [0])
 
     @cached_property
     def _tokens(self) -> int:

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.records import (
     NO_RECORD,
     Decided,
@@ -23,7 +23,7 @@ from swarm.chain.records import (
     verify_record,
 )
 from swarm.chain.restarts import ballot_term, in_force, named_by, read_restart, read_restarts, restarted
-from swarm.chain.roster import Roster, read_roster, seat_of
+from swarm.chain.roster import Roster, participant_of, read_roster
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
@@ -45,7 +45,7 @@ class ChainPosition:
     round: int
     digest: bytes
     """Digest of the record of `round`; empty for round 0."""
-    electorate: Electorate
+    voter_set: VoterSet
     """The voters of the next round."""
     state_digest: bytes
     rules: Rules
@@ -56,28 +56,28 @@ class ChainPosition:
     @classmethod
     def genesis(cls, run: Run) -> "ChainPosition":
         return cls(
-            0, NO_RECORD, Electorate.genesis(run), bytes.fromhex(run.charter.model.state_digest), run.genesis.rules
+            0, NO_RECORD, VoterSet.genesis(run), bytes.fromhex(run.charter.model.state_digest), run.genesis.rules
         )
 
     @classmethod
     def after(cls, run: Run, decided: Decided) -> "ChainPosition":
         rules = decided.rules or run.genesis.rules
-        electorate = Electorate.after(run.under(rules), decided.roster, decided.voters, decided.value.service)
+        voter_set = VoterSet.after(run.under(rules), decided.roster, decided.voters, decided.value.service)
         return cls(
-            decided.value.round, decided.digest, electorate, decided.value.state_digest, rules, decided.value.step
+            decided.value.round, decided.digest, voter_set, decided.value.state_digest, rules, decided.value.step
         )
 
     def restarted(self, run: Run, documents: Sequence[bytes]) -> "ChainPosition":
         """This point under founders' restarts that name it. Raises ProtocolError, which says which rule is broken."""
-        electorate = restarted(run, self.electorate, documents, round_number=self.round, record=self.digest)
-        return replace(self, electorate=electorate)
+        voter_set = restarted(run, self.voter_set, documents, round_number=self.round, record=self.digest)
+        return replace(self, voter_set=voter_set)
 
     def read(self, run: Run, value: bytes) -> tuple[Value, Roster]:
         """Decodes a value that may follow this point. Raises ProtocolError if it may not."""
         return read_value(
             value,
             run.under(self.rules),
-            self.electorate,
+            self.voter_set,
             round_number=self.round + 1,
             previous=self.digest,
             base_digest=self.state_digest,
@@ -88,7 +88,7 @@ class ChainPosition:
         return verify_record(
             record,
             run.under(self.rules),
-            self.electorate,
+            self.voter_set,
             round_number=self.round + 1,
             previous=self.digest,
             base_digest=self.state_digest,
@@ -103,7 +103,7 @@ def is_named(run: Run, documents: Sequence[bytes], mark: ChainPosition) -> bool:
     """
     newest = read_restarts(documents, run)
     is_here = (newest.round, newest.record) == (mark.round, mark.digest.hex())
-    return is_here and ballot_term(run, newest) > mark.electorate.term
+    return is_here and ballot_term(run, newest) > mark.voter_set.term
 
 
 def news_of(run: Run, documents: Sequence[bytes], term: int, known: Sequence[bytes]) -> Restart | None:
@@ -170,10 +170,8 @@ def kept_mark(run: Run, load_record: LoadRecord, round_number: int) -> ChainPosi
         return None
     if (value.run_id, value.round) != (run.id, round_number) or voters is None:
         return None
-    electorate = Electorate.after(run, roster, voters, value.service)
-    return ChainPosition(
-        round_number, value_digest(record.value), electorate, value.state_digest, run.rules, value.step
-    )
+    voter_set = VoterSet.after(run, roster, voters, value.service)
+    return ChainPosition(round_number, value_digest(record.value), voter_set, value.state_digest, run.rules, value.step)
 
 
 def kept_digest(load_record: LoadRecord, round_number: int) -> bytes | None:
@@ -198,13 +196,13 @@ def kept_state(run: Run, load_record: LoadRecord, round_number: int) -> bytes | 
         return None
 
 
-def _kept_voters(run: Run, load_record: LoadRecord, round_number: int, record: Record) -> Electorate | None:
+def _kept_voters(run: Run, load_record: LoadRecord, round_number: int, record: Record) -> VoterSet | None:
     """The part of a kept record's electorate that decides the next one: its term, and the peers that founders named."""
     term = _term_of(record)
     if term == 0:
-        return Electorate.genesis(run)
+        return VoterSet.genesis(run)
     if not record.restarts and run.charter.quorum.kind != "majority":
-        return Electorate(frozenset(), frozenset(), term=term)  # only witnesses outlast a term's first record
+        return VoterSet(frozenset(), frozenset(), term=term)  # only witnesses outlast a term's first record
     # Terms only rise along a chain, so bisection finds the first record of this one.
     before, first = 0, round_number
     while not record.restarts:
@@ -286,7 +284,7 @@ def check_batch(run: Run, mark: ChainPosition, records: Sequence[bytes]) -> tupl
     return ChainPosition.after(run, last), (last.voters and last.voters.restarts) or restarts
 
 
-def _certified(run: Run, mark: ChainPosition, data: bytes) -> tuple[ChainPosition, Electorate]:
+def _certified(run: Run, mark: ChainPosition, data: bytes) -> tuple[ChainPosition, VoterSet]:
     """The point after a record, and the record's voters."""
     record = read_record(data)
     value, digest = wire.decode(record.value, Value), value_digest(record.value)
@@ -294,11 +292,11 @@ def _certified(run: Run, mark: ChainPosition, data: bytes) -> tuple[ChainPositio
         raise ProtocolError(f"a value of another run or round (wanted round {mark.round + 1}, got {value.round})")
     if (value.previous, value.base_digest) != (mark.digest, mark.state_digest):
         raise ProtocolError(f"a value of round {value.round} that follows another history")
-    voters = in_force(run, mark.electorate, record.restarts, round_number=mark.round, record=mark.digest)
+    voters = in_force(run, mark.voter_set, record.restarts, round_number=mark.round, record=mark.digest)
     rules, roster = rules_after(mark.rules, value), _stated_roster(value)
     check_votes(record.votes, run, voters, rules, roster, digest)
-    electorate = Electorate.after(run.under(rules), roster, voters, value.service)
-    return ChainPosition(value.round, digest, electorate, value.state_digest, rules, value.step), voters
+    voter_set = VoterSet.after(run.under(rules), roster, voters, value.service)
+    return ChainPosition(value.round, digest, voter_set, value.state_digest, rules, value.step), voters
 
 
 def _stated_roster(value: Value) -> Roster:
@@ -306,8 +304,8 @@ def _stated_roster(value: Value) -> Roster:
     roster = wire.decode(value.roster.payload, wire.Roster)
     if roster.round != value.round or len(roster.joins) > wire.MAX_PEERS:
         raise ProtocolError(f"a value of round {value.round} with a roster of another round, or too many joins")
-    stated = (seat_of(sealed.author, wire.decode(sealed.payload, wire.Join)) for sealed in roster.joins)
-    seats = sorted(stated, key=lambda seat: seat.peer)
-    if not any(seat.dialable for seat in seats):
+    stated = (participant_of(sealed.author, wire.decode(sealed.payload, wire.Join)) for sealed in roster.joins)
+    participants = sorted(stated, key=lambda participant: participant.peer)
+    if not any(participant.dialable for participant in participants):
         raise ProtocolError("a roster in which nobody can be dialled")
-    return Roster(value.round, roster.ballot, tuple(seats), (0,) * len(seats))
+    return Roster(value.round, roster.ballot, tuple(participants), (0,) * len(participants))

@@ -57,7 +57,7 @@ def tally_of(run: Run, roster: Roster, votes: Iterable[wire.Sealed], *, base: by
     rule = run.charter.quality
     if isinstance(rule, NoFloor):
         raise ProtocolError("quality votes in a run without a quality floor")
-    members = {seat.peer: seat.member for seat in roster.seats}
+    members = {participant.peer: participant.member for participant in roster.participants}
     accepts: dict[PeerId, bool] = {}
     for sealed in votes:
         vote = wire.unseal(sealed, wire.QualityVote)

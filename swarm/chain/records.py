@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
-from swarm.chain.electorate import Electorate, check_voters_signed
+from swarm.chain.electorate import VoterSet, check_voters_signed
 from swarm.chain.lengths import Lengths
 from swarm.chain.quality import tally_of
 from swarm.chain.restarts import in_force
@@ -150,7 +150,7 @@ class Decided:
     digest: bytes
     value: Value
     roster: Roster
-    voters: Electorate | None = None
+    voters: VoterSet | None = None
     """The electorate that decided it; None for a record read from disk, which was verified before."""
     rules: Rules | None = None
     """The rules in force from this record on; None likewise."""
@@ -159,12 +159,14 @@ class Decided:
     def averaged(self) -> frozenset[int]:
         """Seats whose updates are in at least one chunk, even if the round was rejected."""
         bitmaps = set(self.value.contributors)
-        return frozenset(seat for bitmap in bitmaps for seat in self.roster.contributors(bitmap))
+        return frozenset(participant for bitmap in bitmaps for participant in self.roster.contributors(bitmap))
 
     def has_left_out(self, peer: PeerId) -> bool:
         """Whether it counts a seated peer's region, and no chunk of that peer's. A small region only waits."""
-        seats, seat = self.roster.seats, self.roster.index[peer]
-        return seat not in self.averaged and any(seats[other].region == seats[seat].region for other in self.averaged)
+        participants, participant = self.roster.participants, self.roster.index[peer]
+        return participant not in self.averaged and any(
+            participants[other].region == participants[participant].region for other in self.averaged
+        )
 
     @property
     def effective_peers(self) -> tuple[float, ...]:
@@ -179,7 +181,7 @@ class Decided:
     @property
     def trained(self) -> frozenset[int]:
         """The counted seats whose updates had tokens. A trainer that waits for memory hands in an update without."""
-        return frozenset(seat for seat in self.counted if self.roster.seats[seat].tokens)
+        return frozenset(participant for participant in self.counted if self.roster.participants[participant].tokens)
 
 
 def rules_after(rules: Rules, value: Value) -> Rules:
@@ -206,7 +208,7 @@ def value_digest(value: bytes) -> bytes:
 
 
 def read_value(
-    data: bytes, run: Run, electorate: Electorate, *, round_number: int, previous: bytes, base_digest: bytes
+    data: bytes, run: Run, voter_set: VoterSet, *, round_number: int, previous: bytes, base_digest: bytes
 ) -> tuple[Value, Roster]:
     """Decodes a value that may follow the given head. Raises ProtocolError if it may not.
 
@@ -214,11 +216,11 @@ def read_value(
     of voters is present (witnesses count without a seat). A pure function of its arguments, so good values are cached.
     """
     read = _remembered_value if len(data) <= _REMEMBERED_BYTES else _read_value
-    return read(data, run, electorate, round_number, previous, base_digest)
+    return read(data, run, voter_set, round_number, previous, base_digest)
 
 
 def _read_value(
-    data: bytes, run: Run, electorate: Electorate, round_number: int, previous: bytes, base_digest: bytes
+    data: bytes, run: Run, voter_set: VoterSet, round_number: int, previous: bytes, base_digest: bytes
 ) -> tuple[Value, Roster]:
     value = wire.decode(data, Value)
     if (value.run_id, value.round) != (run.id, round_number):
@@ -229,7 +231,7 @@ def _read_value(
     roster = read_roster(value.roster, run, base_digest)
     if roster.round != round_number or value.weights not in ((), roster.weights):
         raise ProtocolError("a value whose weights are not its roster's by the charter's policy")
-    closed_by = electorate.of_term(roster.ballot.term)
+    closed_by = voter_set.of_term(roster.ballot.term)
     if closed_by is None or not closed_by.has_ballot(run.id, round_number, roster.ballot):
         raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {round_number} has")
     if not closed_by.may_close(roster.peers):
@@ -239,7 +241,7 @@ def _read_value(
         raise ProtocolError("a value with short forms that do not fit its bitmaps or its roster")
     _check_ranges(run, value)
     roster.format.check_value(data, roster.weights)
-    if value.service != roster.format.service(service_after(electorate.origin.service, roster, value.contributors)):
+    if value.service != roster.format.service(service_after(voter_set.origin.service, roster, value.contributors)):
         raise ProtocolError("a value with another service than follows from the last record")
     if not any(roster.weights):  # so there is no mean
         has_results = any((value.chunk_digests, value.contributors, value.candidate, value.quality, value.is_rejected))
@@ -274,7 +276,7 @@ def _check_quality(run: Run, roster: Roster, value: Value) -> None:
         if value.quality or value.candidate or value.is_rejected:
             raise ProtocolError("quality votes in a run without a quality floor")
         return
-    if len(value.quality) > len(roster.seats):
+    if len(value.quality) > len(roster.participants):
         raise ProtocolError("more quality votes than there are peers in the roster")
     found = tally_of(run, roster, value.quality, base=value.base_digest, candidate=value.candidate)
     if value.is_rejected != found.is_rejected:
@@ -332,7 +334,7 @@ def read_record(data: bytes) -> Record:
 
 
 def verify_record(
-    data: bytes, run: Run, electorate: Electorate, *, round_number: int, previous: bytes, base_digest: bytes
+    data: bytes, run: Run, voter_set: VoterSet, *, round_number: int, previous: bytes, base_digest: bytes
 ) -> Decided:
     """Verifies that a record follows the given head and that a quorum of `electorate` signed it.
 
@@ -342,40 +344,40 @@ def verify_record(
         ProtocolError: the record is not valid.
     """
     verify = _remembered if len(data) <= _REMEMBERED_BYTES else _verify
-    return verify(data, run, electorate, round_number, previous, base_digest)
+    return verify(data, run, voter_set, round_number, previous, base_digest)
 
 
 def _verify(
-    data: bytes, run: Run, electorate: Electorate, round_number: int, previous: bytes, base_digest: bytes
+    data: bytes, run: Run, voter_set: VoterSet, round_number: int, previous: bytes, base_digest: bytes
 ) -> Decided:
     record = read_record(data)
     digest = value_digest(record.value)
-    electorate = in_force(run, electorate, record.restarts, round_number=round_number - 1, record=previous)
+    voter_set = in_force(run, voter_set, record.restarts, round_number=round_number - 1, record=previous)
     value, roster = read_value(
-        record.value, run, electorate, round_number=round_number, previous=previous, base_digest=base_digest
+        record.value, run, voter_set, round_number=round_number, previous=previous, base_digest=base_digest
     )
     rules = rules_after(run.rules, value)
-    check_votes(record.votes, run, electorate, rules, roster, digest)
-    return Decided(data, digest, value, roster, electorate, rules)
+    check_votes(record.votes, run, voter_set, rules, roster, digest)
+    return Decided(data, digest, value, roster, voter_set, rules)
 
 
 def check_votes(
-    votes: Sequence[wire.Sealed], run: Run, electorate: Electorate, rules: Rules, roster: Roster, digest: bytes
+    votes: Sequence[wire.Sealed], run: Run, voter_set: VoterSet, rules: Rules, roster: Roster, digest: bytes
 ) -> None:
     """Raises ProtocolError unless a quorum voted for the value with this digest, roster and rules."""
-    if len(votes) > len(electorate.voters):
+    if len(votes) > len(voter_set.voters):
         raise ProtocolError("a record with more votes than there are electors")
-    silent = electorate.withdrawn(rules).difference(roster.peers)  # peers with a seat have another passport by now
+    silent = voter_set.withdrawn(rules).difference(roster.peers)  # peers with a seat have another passport by now
     by_ballot = count_votes(votes, run, roster.round, digest)
-    in_term = [voters - silent for ballot, voters in by_ballot.items() if ballot.term == electorate.term]
-    if not any(electorate.decides(voters, roster.peers) for voters in in_term):
-        most = float(max((electorate.voices.count(voters) for voters in in_term), default=0))
+    in_term = [voters - silent for ballot, voters in by_ballot.items() if ballot.term == voter_set.term]
+    if not any(voter_set.decides(voters, roster.peers) for voters in in_term):
+        most = float(max((voter_set.vote_weights.count(voters) for voters in in_term), default=0))
         raise ProtocolError(
-            f"a record of round {roster.round} with votes of {most:.3g} of {electorate.voices.all} voices: no quorum"
+            f"a record of round {roster.round} with votes of {most:.3g} of {voter_set.vote_weights.all} voices: no quorum"
             + (", those of peers whose passports are withdrawn left out" if silent else "")
         )
     # No signature covers the list of votes, and a kept record's term is read from it (`swarm.chain.position`).
-    if any(ballot.term != electorate.term or not voters <= electorate.voters for ballot, voters in by_ballot.items()):
+    if any(ballot.term != voter_set.term or not voters <= voter_set.voters for ballot, voters in by_ballot.items()):
         raise ProtocolError(f"a record of round {roster.round} with a vote of another term, or of a stranger")
 
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
 
-from swarm.chain.electorate import Electorate, named_members
+from swarm.chain.electorate import VoterSet, named_members
 from swarm.chain.run import Run
 from swarm.charter import restart as documents_of_founders
 from swarm.charter.restart import Restart
@@ -43,9 +43,9 @@ def next_term(run: Run, in_ballots: int) -> int:
     return 1 + in_ballots // restart_ranks(run.charter)
 
 
-def named_by(run: Run, restart: Restart) -> Electorate:
+def named_by(run: Run, restart: Restart) -> VoterSet:
     """The voters that a restart names."""
-    return Electorate(
+    return VoterSet(
         frozenset(restart.peers),
         frozenset(restart.witnesses),
         term=ballot_term(run, restart),
@@ -74,8 +74,8 @@ def read_restarts(documents: Sequence[bytes], run: Run) -> Restart:
 
 
 def restarted(
-    run: Run, electorate: Electorate, documents: Sequence[bytes], *, round_number: int, record: bytes
-) -> Electorate:
+    run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
+) -> VoterSet:
     """The electorate of the round after `round_number`, whose record has the digest `record`.
 
     Raises:
@@ -84,7 +84,7 @@ def restarted(
     read_restarts(documents, run)
     for document in documents:
         restart = read_restart(document, run)
-        if restart in [read_restart(taken, run) for taken in electorate.restarts]:
+        if restart in [read_restart(taken, run) for taken in voter_set.restarts]:
             continue
         if (restart.round, restart.record) != (round_number, record.hex()):
             raise ProtocolError(
@@ -92,31 +92,31 @@ def restarted(
                 f"({restart.record[:16] or 'state 0'}): here round {round_number} has {record.hex()[:16] or 'state 0'}"
             )
         named = named_by(run, restart)
-        if named.term <= electorate.term:
-            is_second = named.term == electorate.term
+        if named.term <= voter_set.term:
+            is_second = named.term == voter_set.term
             raise ProtocolError(
                 f"a second restart of term {restart.term}: that term's electorate is in force already"
                 if is_second
-                else f"a restart of term {restart.term}, and term {electorate.term} is in force"
+                else f"a restart of term {restart.term}, and term {voter_set.term} is in force"
             )
-        electorate = replace(named, restarts=(*electorate.restarts, document), replaced=electorate)
-    return electorate
+        voter_set = replace(named, restarts=(*voter_set.restarts, document), replaced=voter_set)
+    return voter_set
 
 
 def in_force(
-    run: Run, electorate: Electorate, documents: Sequence[bytes], *, round_number: int, record: bytes
-) -> Electorate:
+    run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
+) -> VoterSet:
     """The electorate that voted on a record with these restarts (`documents`); `electorate` is the one known so far.
 
     Raises:
         ProtocolError: the record's term is not the one in force, or a restart is not valid.
     """
-    origin = electorate.origin
+    origin = voter_set.origin
     voters = restarted(run, origin, documents, round_number=round_number, record=record) if documents else origin
-    if voters.term < electorate.term:
+    if voters.term < voter_set.term:
         raise ProtocolError(
-            f"a record of term {voters.term}, which the founders' restart of term {electorate.term} has ended"
+            f"a record of term {voters.term}, which the founders' restart of term {voter_set.term} has ended"
         )
-    if voters.term == electorate.term and voters.voters != electorate.voters:
+    if voters.term == voter_set.term and voters.voters != voter_set.voters:
         raise ProtocolError(f"a second restart of term {voters.term}: that term's electorate is in force already")
     return voters

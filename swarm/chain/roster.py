@@ -14,15 +14,15 @@ from swarm.chain.seat import (
     MAX_HELD_OUT,
     MAX_HELD_OUT_AGE,
     SEAT_BYTES,
-    Seat,
+    Participant,
     Standing,
-    Voices,
+    VoteWeights,
     earned,
     newest_verdicts,
     read_refused,
     standings,
     unpack,
-    voices,
+    vote_weights,
 )
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
@@ -57,7 +57,7 @@ class Roster:
 
     round: int
     ballot: wire.Ballot
-    seats: tuple[Seat, ...]
+    participants: tuple[Participant, ...]
     weights: tuple[int, ...]
     """Integer weight of each seat; counts only for seats that contribute."""
     digest: bytes = b""
@@ -74,34 +74,34 @@ class Roster:
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
-        return {seat.peer: number for number, seat in enumerate(self.seats)}
+        return {participant.peer: number for number, participant in enumerate(self.participants)}
 
     @cached_property
     def peers(self) -> tuple[PeerId, ...]:
-        return tuple(seat.peer for seat in self.seats)
+        return tuple(participant.peer for participant in self.participants)
 
     @cached_property
     def signed(self) -> "Roster":
         """The seats that have signed joins. Its indices are not this roster's."""
-        numbers = [number for number, seat in enumerate(self.seats) if not seat.is_short]
-        seats, weights = (self.seats[n] for n in numbers), (self.weights[n] for n in numbers)
-        return replace(self, seats=tuple(seats), weights=tuple(weights))
+        numbers = [number for number, participant in enumerate(self.participants) if not participant.is_short]
+        participants, weights = (self.participants[n] for n in numbers), (self.weights[n] for n in numbers)
+        return replace(self, participants=tuple(participants), weights=tuple(weights))
 
     @cached_property
     def standing(self) -> dict[PeerId, Standing]:
-        return standings(self.peers, (seat.verdicts for seat in self.seats))
+        return standings(self.peers, (participant.verdicts for participant in self.participants))
 
     @cached_property
     def has_updates(self) -> bool:
-        return any(seat.contributes for seat in self.seats)
+        return any(participant.contributes for participant in self.participants)
 
     @cached_property
     def regions(self) -> dict[PeerId, str]:
-        return {seat.peer: seat.region for seat in self.seats}
+        return {participant.peer: participant.region for participant in self.participants}
 
     @cached_property
     def undialable(self) -> frozenset[PeerId]:
-        return frozenset(seat.peer for seat in self.seats if not seat.dialable)
+        return frozenset(participant.peer for participant in self.participants if not participant.dialable)
 
     @cached_property
     def reduce_s(self) -> float:
@@ -109,12 +109,12 @@ class Roster:
 
         It is the same for all. A peer that gave up earlier would give up honest peers that still wait for others.
         """
-        return median_high(seat.reduce_s for seat in self.seats)
+        return median_high(participant.reduce_s for participant in self.participants)
 
     @cached_property
-    def voices(self) -> Voices:
+    def vote_weights(self) -> VoteWeights:
         """The shares of these peers in a vote among themselves, without witnesses."""
-        return voices(self.peers, (), {seat.peer: seat.member for seat in self.seats})
+        return vote_weights(self.peers, (), {participant.peer: participant.member for participant in self.participants})
 
     @cached_property
     def _named(self) -> dict[bytes, tuple[int, ...]]:
@@ -126,9 +126,9 @@ class Roster:
         """Distinct members by bitmap."""
         return {}
 
-    def is_giver(self, peer: PeerId) -> bool:
+    def is_contributor(self, peer: PeerId) -> bool:
         """Whether a peer has a seat with an update."""
-        return peer in self.index and self.seats[self.index[peer]].contributes
+        return peer in self.index and self.participants[self.index[peer]].contributes
 
     def contributors(self, bitmap: bytes) -> tuple[int, ...]:
         """Seat numbers in a bitmap. Raises ProtocolError for a wrong length or a seat that contributes nothing."""
@@ -147,7 +147,7 @@ class Roster:
     def effective_peers(self, bitmaps: Sequence[bytes]) -> tuple[float, ...]:
         """The effective number of peers in each of these means. The outer rate may follow it."""
         known = {
-            bitmap: effective_peers([self.weights[seat] for seat in self.contributors(bitmap)])
+            bitmap: effective_peers([self.weights[participant] for participant in self.contributors(bitmap)])
             for bitmap in set(bitmaps)
         }
         return tuple(known[bitmap] for bitmap in bitmaps)
@@ -155,14 +155,14 @@ class Roster:
     @cached_property
     def givers(self) -> bytes:
         """The bitmap of all seats that contribute."""
-        return self.bitmap(number for number, seat in enumerate(self.seats) if seat.contributes)
+        return self.bitmap(number for number, participant in enumerate(self.participants) if participant.contributes)
 
     def bitmap(self, numbers: Iterable[int]) -> bytes:
         return sum(1 << number for number in numbers).to_bytes(self.bitmap_bytes, "little")
 
     @property
     def bitmap_bytes(self) -> int:
-        return (len(self.seats) + 7) // 8
+        return (len(self.participants) + 7) // 8
 
     def may_cross(self, numbers: Iterable[int], least_members: int) -> bool:
         """Whether a mean over these seats may go to every region.
@@ -176,14 +176,14 @@ class Roster:
         """Distinct members among these seats, by region."""
         by_region: dict[str, set[str]] = {}
         for number in numbers:
-            by_region.setdefault(self.seats[number].region, set()).add(self.seats[number].member)
+            by_region.setdefault(self.participants[number].region, set()).add(self.participants[number].member)
         return {region: len(members) for region, members in by_region.items()}
 
     def members_in(self, bitmap: bytes) -> int:
         """Distinct members in an aggregate."""
         count = self._members.get(bitmap)
         if count is None:
-            count = len({self.seats[number].member for number in self.contributors(bitmap)})
+            count = len({self.participants[number].member for number in self.contributors(bitmap)})
             if len(self._members) < _REMEMBERED_BITMAPS:
                 self._members[bitmap] = count
         return count
@@ -200,7 +200,7 @@ def told_rules(rules: RulesId) -> str:
     return f"epoch {rules.epoch}{amendment}, revocation list {rules.revocations.hex()[:8] or 'empty'}"
 
 
-def read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
+def read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Participant]:
     """Decodes a join, and checks its signature and passport.
 
     The passport's expiry is judged elsewhere: by the clock when the join's stream is admitted and when the roster is
@@ -215,13 +215,13 @@ def read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
     return _remembered_join(sealed.author, sealed, run)
 
 
-def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
+def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Participant]:
     join = wire.unseal(sealed, wire.Join)
     if join.run_id != run.id:
         raise ProtocolError("a join for another run")
-    seat = seat_of(sealed.author, join)
-    assert seat.passport is not None, "only short seats have none"
-    match run.rules.admit(seat.passport, seat.peer, seat.valid_from_s):
+    participant = participant_of(sealed.author, join)
+    assert participant.passport is not None, "only short seats have none"
+    match run.rules.admit(participant.passport, participant.peer, participant.valid_from_s):
         case Refused(reason):
             raise ProtocolError(f"a join with a passport that is refused: {reason}")
         case Admitted(passport):
@@ -247,20 +247,20 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         raise ProtocolError("a join with a held-out loss of an impossible age")
     if join.is_auxiliary and join.contributes:
         raise ProtocolError("a join of an auxiliary peer with an update")
-    if join.verdicts is not None and (seat.member == OPEN_MEMBER or not join.is_auxiliary):
+    if join.verdicts is not None and (participant.member == OPEN_MEMBER or not join.is_auxiliary):
         raise ProtocolError("a join with verdicts, from a peer that is no member's auxiliary peer")
     newest_verdicts([join.verdicts])
-    return join, seat
+    return join, participant
 
 
-def seat_of(peer: PeerId, join: wire.Join) -> Seat:
+def participant_of(peer: PeerId, join: wire.Join) -> Participant:
     """The seat that a join asks for, with nothing verified. Raises ProtocolError if its passport cannot be read."""
     try:
         signed = passports.decode(join.passport)
     except PassportError as error:
         raise ProtocolError(str(error)) from None
     passport = signed.payload
-    return Seat(
+    return Participant(
         peer=peer,
         member=passport.member,
         region=passport.region,
@@ -316,24 +316,30 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     count = len(roster.joins) + len(roster.short_seats) // SEAT_BYTES
     if not 1 <= count <= wire.MAX_PEERS:
         raise ProtocolError(f"a roster of {count} peers")
-    seats = {seat.peer: seat for seat in unpack(roster.short_seats, run)}
+    participants = {participant.peer: participant for participant in unpack(roster.short_seats, run)}
     joins = [read_join(sealed_join, run) for sealed_join in roster.joins]
     record_format = format_of(run.charter, roster, [join for join, _ in joins])
-    for join, seat in joins:
+    for join, participant in joins:
         if (join.round, join.ballot, join.base_digest) != (roster.round, roster.ballot, base_digest):
             raise ProtocolError("a roster with a join for another round, ballot or base")
         if join.rules != roster.rules:
             raise ProtocolError(f"a roster under {told_rules(roster.rules)} with a join under {told_rules(join.rules)}")
-        seats[seat.peer] = seat
-    if len(seats) != count:
+        participants[participant.peer] = participant
+    if len(participants) != count:
         raise ProtocolError("a roster with a peer in it twice")
-    ordered = tuple(seats[peer] for peer in sorted(seats))
-    if not any(seat.dialable for seat in ordered):
+    ordered = tuple(participants[peer] for peer in sorted(participants))
+    if not any(participant.dialable for participant in ordered):
         raise ProtocolError("a roster in which nobody can be dialled")
-    if max(seat.valid_from_s for seat in ordered) >= min(seat.expires_s for seat in ordered):
+    if max(participant.valid_from_s for participant in ordered) >= min(
+        participant.expires_s for participant in ordered
+    ):
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
-    counted = [seat for seat in ordered if record_format.has_weight(contributes=seat.contributes)]
-    claims = earned(ordered) if run.charter.weights.audited else {seat.peer: seat.tokens for seat in ordered}
+    counted = [participant for participant in ordered if record_format.has_weight(contributes=participant.contributes)]
+    claims = (
+        earned(ordered)
+        if run.charter.weights.audited
+        else {participant.peer: participant.tokens for participant in ordered}
+    )
     weights, capped = _weights(run, ordered, counted, claims)
     read_refused(roster.refused, run.id)
     digest = hashlib.sha256(sealed.payload).digest()
@@ -343,27 +349,30 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     )
 
 
-def sites_of(run: Run, seats: Sequence[Seat], same_address: Sequence[Sequence[int]]) -> dict[PeerId, int]:
+def sites_of(run: Run, participants: Sequence[Participant], same_address: Sequence[Sequence[int]]) -> dict[PeerId, int]:
     """Raises ProtocolError unless the groups name seats, each at most once."""
-    seats = seats if run.charter.quorum.spread else ()
-    first = {number: group[0] for group in same_address for number in group if 0 <= number < len(seats)}
+    participants = participants if run.charter.quorum.spread else ()
+    first = {number: group[0] for group in same_address for number in group if 0 <= number < len(participants)}
     if len(first) != sum(max(2, len(group)) for group in same_address):
         raise ProtocolError("a roster whose groups by address are not groups of its seats")
-    return {seat.peer: first.get(number, number) for number, seat in enumerate(seats)}
+    return {participant.peer: first.get(number, number) for number, participant in enumerate(participants)}
 
 
 def _weights(
-    run: Run, seats: tuple[Seat, ...], counted: Sequence[Seat], claims: Mapping[PeerId, int]
+    run: Run, participants: tuple[Participant, ...], counted: Sequence[Participant], claims: Mapping[PeerId, int]
 ) -> tuple[tuple[int, ...], tuple[str, ...]]:
     """The weight of each seat, and the members that the cap lowers. Raises ProtocolError if it cannot be kept."""
     if not counted:
-        return (0,) * len(seats), ()
-    tokens, members = [claims[seat.peer] for seat in counted], [seat.member for seat in counted]
+        return (0,) * len(participants), ()
+    tokens, members = (
+        [claims[participant.peer] for participant in counted],
+        [participant.member for participant in counted],
+    )
     try:
-        by_peer = dict(zip((seat.peer for seat in counted), run.weights(tokens, members), strict=True))
+        by_peer = dict(zip((participant.peer for participant in counted), run.weights(tokens, members), strict=True))
     except ValueError as error:
         raise ProtocolError(f"this roster cannot keep the charter's cap: {error}") from None
-    return tuple(by_peer.get(seat.peer, 0) for seat in seats), run.capped(tokens, members)
+    return tuple(by_peer.get(participant.peer, 0) for participant in participants), run.capped(tokens, members)
 
 
 _remembered_roster = lru_cache(_REMEMBERED_ROSTERS)(_read_roster)

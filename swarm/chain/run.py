@@ -23,11 +23,11 @@ from swarm.vector.weights import capped_members, capped_weights
 
 KEPT_ROUNDS = 8
 """Rounds whose results every peer keeps, for each fragment of the model."""
-_MOST_CLAIMS = 16
+_MAX_CLAIMS = 16
 """A claim of tokens counts for at most this many medians: about the best accelerator beside a common one."""
 _FULL_STEPS = 32
 """Steps between two updates of a fragment. An update of so many is long enough for the outer rate."""
-_MOST_SLOWER = 10.0
+_MAX_SLOWER = 10.0
 """Limits the scaling of slow peers' updates. A higher inner rate would gain as much, but a large model may diverge."""
 _CHUNKS_BESIDE = 16
 """Frames of other lanes that may travel ahead of a chunk that was asked for."""
@@ -35,7 +35,7 @@ _BEATS_A_ROUND, _LONGEST_BEAT_S = 60, 5.0
 _PASS_RATE = 100
 """A machine goes through its state at least so many times as fast as the charter's slowest link carries bytes. At 10
 Mbit/s that is 125 MB a second, for hashing, arithmetic and disk together."""
-_MOST_PASS_BYTES_PER_S = 500e6
+_MAX_PASS_BYTES_PER_S = 500e6
 """Fast links make no processor or disk faster than this."""
 
 
@@ -266,7 +266,7 @@ class Run:
     def pass_s(self) -> float:
         """Seconds that the slowest machine takes to hash, compute or store the whole state; 0 like `vector_s`."""
         by_link_s = self._slowest_s(self.state_bytes) / _PASS_RATE
-        return max(by_link_s, self.state_bytes / _MOST_PASS_BYTES_PER_S) if by_link_s else 0.0
+        return max(by_link_s, self.state_bytes / _MAX_PASS_BYTES_PER_S) if by_link_s else 0.0
 
     def _slowest_s(self, size_bytes: int) -> float:
         slowest_bps = self.charter.deadlines.slowest_bps
@@ -286,16 +286,16 @@ class Run:
         if not (isinstance(outer, Nesterov) and outer.full_lr_peers and self.charter.weights.policy == "tokens"):
             return 1.0
         full_tokens = _FULL_STEPS * training.batch_size * training.sequence_length / training.fragments
-        return math.sqrt(min(_MOST_SLOWER, max(1.0, min(most_tokens, full_tokens) / max(1, tokens))))
+        return math.sqrt(min(_MAX_SLOWER, max(1.0, min(most_tokens, full_tokens) / max(1, tokens))))
 
     def capped(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[str, ...]:
         """Members whose claims the cap lowers, sorted. `weights` must accept the same arguments."""
         return capped_members(self._claims(tokens), members, self.charter.weights.cap)
 
     def _claims(self, tokens: Sequence[int]) -> list[int]:
-        """The tokens that each peer claims. In a guarded run no claim counts for more than `_MOST_CLAIMS` medians."""
+        """The tokens that each peer claims. In a guarded run no claim counts for more than `_MAX_CLAIMS` medians."""
         if self.charter.weights.policy == "uniform":
             return [1] * len(tokens)
         claims = [max(1, count) for count in tokens]
-        most = _MOST_CLAIMS * median_low(claims) if self.is_guarded and claims else max(claims, default=1)
+        most = _MAX_CLAIMS * median_low(claims) if self.is_guarded and claims else max(claims, default=1)
         return [min(claim, most) for claim in claims]

@@ -24,7 +24,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov
 from swarm.vector.outer import NesterovRule, OuterStep
 
-_GAIN_BY_PEERS, _MOST_GAIN = 2.0, 10.0
+_GAIN_BY_PEERS, _MAX_GAIN = 2.0, 10.0
 _MEMORY_BY_GAIN = 2.5
 """Momentum remembers 1 / (1 - momentum) outer steps. Each unit of gain adds so many, where Nesterov's adds one."""
 _STEPS_A_GAIN, _STEPS_A_MEMORY = 10.0, 20.0
@@ -35,8 +35,8 @@ before a crowd's gain multiplies it."""
 _DECAYED_GAIN = 1.8
 """The outer step multiplies weight decay too. The charter's weight decay is meant for this factor. Long runs do better
 with even less, so it falls with the momentum's memory, and not only with its gain."""
-MOST_INNER_FACTOR = 1.8
-"""The limits on means know only the charter's rate, and allow for `lengths.MOST_REACHES` times as much."""
+MAX_INNER_FACTOR = 1.8
+"""The limits on means know only the charter's rate, and allow for `lengths.MAX_REACHES` times as much."""
 _LAG_SHARE = 1 / 3
 """Of the steps between two syncs. An inner momentum that lags by more swings against the outer one, and diverges."""
 
@@ -62,7 +62,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         1 + _GAIN_BY_PEERS * math.sqrt(max(0.0, min(peers, len(tokens)) - 1)),
         max(1.0, outer_steps / _STEPS_A_GAIN),
         most_memory,
-        _MOST_GAIN,
+        _MAX_GAIN,
     )
     last = before.level if before else wanted
     # A round of few peers spoils only its own fragment's momentum, so the level falls by that share at most.
@@ -73,7 +73,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
     memory = max(gain, min(1 + _MEMORY_BY_GAIN * (gain - 1), outer_steps / _STEPS_A_MEMORY, most_memory))
     weight = (gain - 1) / memory
     # A larger batch takes a higher rate. Only a little higher here, because peers also drift apart with it.
-    inner_lr_factor = min(MOST_INNER_FACTOR, math.sqrt(math.sqrt(gain)))
+    inner_lr_factor = min(MAX_INNER_FACTOR, math.sqrt(math.sqrt(gain)))
     return OuterStep(
         lr=lr,
         momentum=1 - 1 / memory,

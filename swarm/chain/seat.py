@@ -37,26 +37,26 @@ MAX_HELD_OUT_AGE = 32
 """Rounds for which a peer repeats a held-out loss."""
 BARRED_ROUNDS = 256
 """Rounds for which a refused owner owns no chunks: 21 hours at 300 s a round."""
-MOST_REFUSED = 8
+MAX_REFUSED = 8
 """Statements in one join or roster."""
-LEAST_AGREEMENT, MOST_AGREEMENT = 0.55, 1.6
+MIN_AGREEMENT, MAX_AGREEMENT = 0.55, 1.6
 """A halved mean has 2, a doubled one 0.5, noise 0 and a negated one -1 (`make lab NAME=lengths`)."""
 _SCALED_FROM = 0.3
 """A mean above this share of `most_rms` may have been scaled down to its limit, which raises its agreement."""
-_MOST_STATEMENT_BYTES = 512
+_MAX_STATEMENT_BYTES = 512
 _SEAT = struct.Struct("<32sBQffffdB")
 """Public key, flags, tokens, bits a second up and down, deadline, tokens a second, held-out loss and its age."""
 SEAT_BYTES = _SEAT.size
 _CONTRIBUTES, _DIALABLE, _AUXILIARY, _PART_TIME, _LEAVES, _HAS_HELD_OUT = (1 << bit for bit in range(6))
 _peer_of = lru_cache(2 * wire.MAX_PEERS)(peer_id_of)
 """Base58 takes longer than all the rest of a seat."""
-LEAST_AUDITED = 4
+MIN_AUDITED = 4
 """Trainers from which on a round has audits and limits newcomers. Fewer cannot outvote one broken auditor."""
 _VERDICT = struct.Struct("<8sIb")
 
 
 @dataclass(frozen=True)
-class Seat:
+class Participant:
     """One peer's place in a roster."""
 
     peer: PeerId
@@ -133,21 +133,29 @@ def standings(peers: Iterable[PeerId], stated: Iterable[bytes | None]) -> dict[P
     return {peer: newest.get(verdict_key(peer), Verdict()).standing for peer in peers}
 
 
-def earned(seats: Sequence[Seat]) -> dict[PeerId, int]:
+def earned(participants: Sequence[Participant]) -> dict[PeerId, int]:
     """The tokens that count under `weights.audited`: none of a failed peer, and of a newcomer at most the median."""
-    standing = standings((seat.peer for seat in seats), (seat.verdicts for seat in seats))
-    claims = {one.peer: one.tokens * (one.contributes and standing[one.peer] is not Standing.FAILED) for one in seats}
-    if len(given := [tokens for tokens in claims.values() if tokens]) < LEAST_AUDITED:
+    standing = standings(
+        (participant.peer for participant in participants), (participant.verdicts for participant in participants)
+    )
+    claims = {
+        one.peer: one.tokens * (one.contributes and standing[one.peer] is not Standing.FAILED) for one in participants
+    }
+    if len(given := [tokens for tokens in claims.values() if tokens]) < MIN_AUDITED:
         return claims
     most = median_high(given)
-    new = (seat.peer for seat in seats if seat.member == OPEN_MEMBER and standing[seat.peer] is Standing.UNCHECKED)
+    new = (
+        participant.peer
+        for participant in participants
+        if participant.member == OPEN_MEMBER and standing[participant.peer] is Standing.UNCHECKED
+    )
     return claims | {peer: min(claims[peer], most) for peer in new}
 
 
 def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
     """Decodes an owner's statement. Raises ProtocolError if its author has not signed it for this run."""
-    if len(sealed.payload) > _MOST_STATEMENT_BYTES:
-        raise ProtocolError(f"an owner's statement of more than {_MOST_STATEMENT_BYTES} bytes")
+    if len(sealed.payload) > _MAX_STATEMENT_BYTES:
+        raise ProtocolError(f"an owner's statement of more than {_MAX_STATEMENT_BYTES} bytes")
     made = wire.unseal(sealed, wire.MeanMade)
     if made.run_id != run_id:
         raise ProtocolError("an owner's statement of another run")
@@ -158,15 +166,15 @@ def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
 
 def read_refused(refused: tuple[wire.Sealed, ...], run_id: str) -> list[wire.MeanMade]:
     """Decodes the statements in a join or roster. Raises ProtocolError."""
-    if len(refused) > MOST_REFUSED:
-        raise ProtocolError(f"more than {MOST_REFUSED} statements of refused owners")
+    if len(refused) > MAX_REFUSED:
+        raise ProtocolError(f"more than {MAX_REFUSED} statements of refused owners")
     return [read_made(sealed, run_id) for sealed in refused]
 
 
 def is_proof(made: wire.MeanMade) -> bool:
     """Whether a statement's length is outside its own limits, or its agreement is no honest one. NaN is wrong."""
-    most = math.inf if made.rms > _SCALED_FROM * made.most_rms else MOST_AGREEMENT
-    return not (made.least_rms <= made.rms <= made.most_rms and LEAST_AGREEMENT <= made.agreement <= most)
+    most = math.inf if made.rms > _SCALED_FROM * made.most_rms else MAX_AGREEMENT
+    return not (made.least_rms <= made.rms <= made.most_rms and MIN_AGREEMENT <= made.agreement <= most)
 
 
 def rounds_left(made: wire.MeanMade, round_number: int) -> int:
@@ -187,29 +195,36 @@ def has_short_seats(run: Run) -> bool:
     return is_plain and charter.admits_volunteers and charter.quorum.kind == "committee"
 
 
-def may_be_short(seat: Seat) -> bool:
+def may_be_short(participant: Participant) -> bool:
     """False for members' peers, and for statements of privacy: their authors read them back from the records."""
-    return seat.member == OPEN_MEMBER and not seat.adds_noise
+    return participant.member == OPEN_MEMBER and not participant.adds_noise
 
 
-def pack(seats: Iterable[Seat]) -> bytes:
-    return b"".join(map(_packed, seats))
+def pack(participants: Iterable[Participant]) -> bytes:
+    return b"".join(map(_packed, participants))
 
 
-def _packed(seat: Seat) -> bytes:
+def _packed(participant: Participant) -> bytes:
     flags = (
-        _CONTRIBUTES * seat.contributes
-        | _DIALABLE * seat.dialable
-        | _AUXILIARY * seat.is_auxiliary
-        | _PART_TIME * seat.is_part_time
-        | _LEAVES * seat.leaves
-        | _HAS_HELD_OUT * (seat.held_out is not None)
+        _CONTRIBUTES * participant.contributes
+        | _DIALABLE * participant.dialable
+        | _AUXILIARY * participant.is_auxiliary
+        | _PART_TIME * participant.is_part_time
+        | _LEAVES * participant.leaves
+        | _HAS_HELD_OUT * (participant.held_out is not None)
     )
-    rates = seat.up_bps, seat.down_bps, seat.reduce_s, seat.tokens_per_s
-    return _SEAT.pack(public_key_of(seat.peer), flags, seat.tokens, *rates, seat.held_out or 0.0, seat.held_out_age)
+    rates = participant.up_bps, participant.down_bps, participant.reduce_s, participant.tokens_per_s
+    return _SEAT.pack(
+        public_key_of(participant.peer),
+        flags,
+        participant.tokens,
+        *rates,
+        participant.held_out or 0.0,
+        participant.held_out_age,
+    )
 
 
-def unpack(data: bytes, run: Run) -> list[Seat]:
+def unpack(data: bytes, run: Run) -> list[Participant]:
     """The short seats of a roster. They keep the limits of a join.
 
     Raises:
@@ -220,7 +235,7 @@ def unpack(data: bytes, run: Run) -> list[Seat]:
     if not has_short_seats(run):
         raise ProtocolError("a roster with short seats in a run that takes signed joins only")
     region = run.charter.regions[0].name
-    seats: list[Seat] = []
+    participants: list[Participant] = []
     for key, flags, tokens, up_bps, down_bps, reduce_s, pace, held_out, age in _rows(data):
         peer = _peer_of(key)
         is_in_range = (
@@ -235,8 +250,8 @@ def unpack(data: bytes, run: Run) -> list[Seat]:
             raise ProtocolError(f"a short seat of {peer} that no join can have")
         if run.genesis_members.get(peer, OPEN_MEMBER) != OPEN_MEMBER or is_banned(peer, run.rules):
             raise ProtocolError(f"a short seat of {peer}, which may not take part as a volunteer")
-        seats.append(
-            Seat(
+        participants.append(
+            Participant(
                 peer=peer,
                 member=OPEN_MEMBER,
                 region=region,
@@ -255,12 +270,12 @@ def unpack(data: bytes, run: Run) -> list[Seat]:
                 is_short=True,
             )
         )
-    return seats
+    return participants
 
 
 def peers_in(data: bytes) -> list[PeerId]:
     """The peers of short seats, with nothing checked."""
-    return [_peer_of(seat[0]) for seat in _rows(data)]
+    return [_peer_of(participant[0]) for participant in _rows(data)]
 
 
 def claims_in(data: bytes) -> dict[PeerId, int]:
@@ -274,7 +289,7 @@ def _rows(data: bytes) -> Iterator[tuple[Any, ...]]:
     return _SEAT.iter_unpack(data)
 
 
-def says_the_same(short: Seat, signed: Seat) -> bool:
+def says_the_same(short: Participant, signed: Participant) -> bool:
     """Whether a short seat is the one that an honest leader makes of a join."""
     return may_be_short(signed) and _packed(short) == _packed(signed)
 
@@ -290,7 +305,7 @@ def is_banned(volunteer: PeerId, rules: Rules) -> bool:
 
 
 @dataclass(frozen=True, eq=False)
-class Voices:
+class VoteWeights:
     """The shares of one electorate. Votes count by member, since a member gives passports to as many peers as it likes.
 
         a member                          one voice, split evenly among its peers
@@ -327,15 +342,17 @@ class Voices:
         return sum(self.shares.get(peer, 0) for peer in set(peers))
 
 
-def voices(peers: Collection[PeerId], witnesses: Collection[PeerId], members: Mapping[PeerId, str]) -> Voices:
+def vote_weights(
+    peers: Collection[PeerId], witnesses: Collection[PeerId], members: Mapping[PeerId, str]
+) -> VoteWeights:
     """The shares of an electorate; `members` names each peer's member, where it is known."""
     of_members = {peer: members[peer] for peer in peers if peer in members and peer not in witnesses}
     alone = {*peers, *witnesses} - of_members.keys()
     sizes = Counter(of_members.values())
     if len(sizes) == 1 and alone <= set(witnesses):
         voters = {*peers, *witnesses}
-        return Voices(dict.fromkeys(voters, 1), len(voters))
+        return VoteWeights(dict.fromkeys(voters, 1), len(voters))
     parts = math.lcm(*sizes.values())
-    return Voices(
+    return VoteWeights(
         {peer: parts // sizes[member] for peer, member in of_members.items()} | dict.fromkeys(alone, parts), parts
     )

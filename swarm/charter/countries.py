@@ -41,7 +41,7 @@ _NAMESAKES = ({"CD", "CG"}, {"KP", "KR"})
 _QUALIFIER = re.compile(r"[,،(]")
 """Ends the short form of a name such as "Palestine, State of"."""
 _ACCENTS = re.compile("[\u0300-\u036f]")
-_MOST_SUGGESTED = 4
+_MAX_SUGGESTED = 4
 _SHORTEST_PART = 4
 
 Index = Mapping[str, Counter[str]]
@@ -128,7 +128,7 @@ def _alike(key: str) -> list[str]:
     names = holding or get_close_matches(key, long_names, cutoff=0.75)
     names = names or get_close_matches(key, _translated(), n=1, cutoff=0.85)
     codes = (code for name in names for code in _english().get(name) or _translated()[name])
-    return list(dict.fromkeys(codes))[:_MOST_SUGGESTED]
+    return list(dict.fromkeys(codes))[:_MAX_SUGGESTED]
 
 
 def _official() -> list[tuple[str, str]]:

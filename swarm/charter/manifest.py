@@ -56,7 +56,7 @@ class Recipe(_Part, frozen=True, kw_only=True):
 
 WARM_UP_SHARE, DECAY_SHARE = 0.1, 0.2
 """Shares of a run's planned tokens: the most for the warm-up, and that of the decay."""
-LEAST_SHARE = 0.01
+MIN_SHARE = 0.01
 """Of the learning rate after its decay: peers that go on still learn."""
 
 
@@ -75,7 +75,7 @@ class RateDecay(_Part, frozen=True, kw_only=True):
         """The share of the rate that is left. `now` is in rounds: 7.5 is half way through the seventh."""
         by_rounds = 1 - (now - self.from_round) / self.rounds if self.from_round else 1.0
         by_tokens = (1 - tokens / self.tokens) / DECAY_SHARE if self.tokens else 1.0
-        return max(LEAST_SHARE, min(1.0, by_rounds, by_tokens))
+        return max(MIN_SHARE, min(1.0, by_rounds, by_tokens))
 
 
 class Training(_Part, frozen=True, kw_only=True):

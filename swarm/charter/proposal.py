@@ -23,7 +23,7 @@ from swarm.identity.peer_id import PeerId
 Document = SignedAmendment | SignedRevocation | SignedRestart
 D = TypeVar("D", bound=Document)
 MAX_PROPOSAL_BYTES = epochs.MAX_DOCUMENT_BYTES
-MOST_DOCUMENTS = 256
+MAX_DOCUMENTS = 256
 _RESTART_BEGINS = b'{"restart":'
 
 
@@ -49,8 +49,8 @@ def encode(document: Document) -> bytes:
 def decode(data: bytes) -> list[Document]:
     """The documents of a proposal; nothing is verified yet. Raises CharterError."""
     lines = [line.strip() + b"\n" for line in data.split(b"\n") if line.strip()]
-    if not 1 <= len(lines) <= MOST_DOCUMENTS:
-        raise CharterError(f"the file has {len(lines)} lines, expected 1 to {MOST_DOCUMENTS} signed documents")
+    if not 1 <= len(lines) <= MAX_DOCUMENTS:
+        raise CharterError(f"the file has {len(lines)} lines, expected 1 to {MAX_DOCUMENTS} signed documents")
     return [restarts.decode(line) if line.startswith(_RESTART_BEGINS) else epochs.decode(line) for line in lines]
 
 

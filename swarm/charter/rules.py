@@ -287,13 +287,13 @@ def _check_people(charter: manifest.Charter) -> None:
     genesis = charter.genesis
     check_count("genesis.peers", len(genesis.peers), 1, MAX_GENESIS_PEERS)
     check_count("genesis.witnesses", len(genesis.witnesses), 0, MAX_GENESIS_PEERS)
-    electorate = (*genesis.peers, *genesis.witnesses)
-    for peer in electorate:
+    voter_set = (*genesis.peers, *genesis.witnesses)
+    for peer in voter_set:
         check_peer_id("genesis", peer)
-    check_once("genesis peer or witness", electorate)
+    check_once("genesis peer or witness", voter_set)
     check_electors_members("genesis", genesis.peers, genesis.members, charter)
     for member in charter.members:
-        if member.key in electorate:
+        if member.key in voter_set:
             raise CharterError(
                 f"the key of member {member.name} is also a genesis peer: a member's key signs passports "
                 "and runs no peer, so make a second key"

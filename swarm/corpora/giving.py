@@ -29,7 +29,7 @@ _Stamp = tuple[int, int, int]
 """A file's inode, and the times of its last changes."""
 
 
-class Giver:
+class CorpusServer:
     """Serves all folders that were given to `offer`."""
 
     def __init__(self, gate: Gate, upload: Upload, say: Callable[[str], None]) -> None:

@@ -24,7 +24,7 @@ _ROUNDS_AHEAD = 4
 """A trainer is up to two rounds ahead of the records, and its node needs time to download."""
 _AWAY_ROUNDS = 16
 """A peer without tokens in so many rounds has left."""
-_MOST_HELD = 16
+_MAX_HELD = 16
 _RECORDS_AT_ONCE = 2000
 """A newcomer replays a long chain in parts, so that its trainer gets text meanwhile."""
 
@@ -97,7 +97,7 @@ class ShardQueue:
             most = max(tokens, self._total * claimed // (_PORTIONS_AN_EPOCH * of_all))
             # Short rounds would leave no time for a download, so a part of a shard is the least lead.
             ahead = max(_ROUNDS_AHEAD * tokens, min(most, self._total // len(self._order)) // 8)
-            while len(reader.held) < _MOST_HELD and sum(each.size for each in reader.held) - reader.read < ahead:
+            while len(reader.held) < _MAX_HELD and sum(each.size for each in reader.held) - reader.read < ahead:
                 reader.held.append(self._take(most, len(claims)))
                 for shard in reader.held[-1].shards:
                     self.holders[shard].append(peer)

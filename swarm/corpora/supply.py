@@ -23,7 +23,7 @@ from swarm.clock import monotonic_s
 from swarm.corpora import mailbox
 from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
-from swarm.corpora.giving import Giver
+from swarm.corpora.giving import CorpusServer
 from swarm.corpora.mailbox import Offered, Portion, ShardId, Trained, Turn
 from swarm.corpora.shares import MIXED, ShardQueue, shuffled
 from swarm.errors import DataError, StateError
@@ -32,8 +32,8 @@ from swarm.net.calls import Caller
 from swarm.storage.disk import disk_errors
 from swarm.storage.tokens import Claims
 
-_MOST_DONORS = 8
-_MOST_REPORTS = 1000
+_MAX_DONORS = 8
+_MAX_REPORTS = 1000
 _LOOK_EVERY_S = 2.0
 _TRY_AGAIN_S = 10.0
 _FULL_PAUSE_S = 60.0
@@ -64,7 +64,7 @@ class ShardSupply:
 
     run_id: str
     caller: Caller
-    giver: Giver
+    giver: CorpusServer
     """Serves the shards that are here to other peers."""
     node: NodeView
     folder: Path
@@ -289,10 +289,10 @@ class ShardSupply:
         # Asked are the peers that have read from the shard and are still there, and some others.
         known = list(self.node.donors())
         likely = [peer for peer in self._queue.holders.get(turn.shard, ()) if peer in known]
-        first, others = known[: _MOST_DONORS // 2], known[_MOST_DONORS // 2 :]
+        first, others = known[: _MAX_DONORS // 2], known[_MAX_DONORS // 2 :]
         self._random.shuffle(others)
         donors = [peer for peer in dict.fromkeys((*likely, *first, *others)) if peer != self.caller.peer_id]
-        if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), donors[:_MOST_DONORS]):
+        if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), donors[:_MAX_DONORS]):
             return False
         self._since_s, self._said = monotonic_s(), ""
         self._read.discard(turn.shard)
@@ -338,6 +338,6 @@ class ShardSupply:
 
     def _report(self, peer: PeerId, reason: str) -> None:
         """Reports a donor's failure once: a busy donor is asked again and again."""
-        if (peer, reason) not in self._reported and len(self._reported) < _MOST_REPORTS:
+        if (peer, reason) not in self._reported and len(self._reported) < _MAX_REPORTS:
             self._reported.add((peer, reason))
             self.sink(events.Note(text=f"...{peer[-8:]} as a source of text: {reason}"))

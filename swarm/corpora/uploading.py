@@ -20,7 +20,7 @@ from swarm.charter.manifest import Corpus
 from swarm.corpora.contents import MAX_CONTENTS_BYTES, PIECE_BYTES, decode, digest_of
 from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
-from swarm.corpora.giving import Giver
+from swarm.corpora.giving import CorpusServer
 from swarm.errors import CharterError, DataError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -81,7 +81,9 @@ async def _answer(stream: AuditedStream) -> wire.Missing | wire.FilesWanted:
 class HostedCorpora:
     """The corpora that members have handed to this peer, or that it has copied from other servers."""
 
-    def __init__(self, folder: Path, giver: Giver, rules: Callable[[], Rules], say: Callable[[str], None]) -> None:
+    def __init__(
+        self, folder: Path, giver: CorpusServer, rules: Callable[[], Rules], say: Callable[[str], None]
+    ) -> None:
         """`rules` gives those in force."""
         self._folder = folder
         self._giver = giver

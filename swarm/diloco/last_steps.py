@@ -12,7 +12,7 @@ from swarm.node.training.messages import Account, Base, UpdateMade
 from swarm.vector.grid import Fragments
 
 _log = logging.getLogger("tapestry")
-_LEAST_SECURE_SHARE = 0.25
+_MIN_SECURE_SHARE = 0.25
 """Of the previous update's tokens. A shorter update would hardly hide the other two of a secure sum from each other."""
 _MAX_RETRIES = 3
 _FIRST_PROGRESS_S = 2.0
@@ -33,7 +33,7 @@ class LastSteps:
         if previous is not None:
             # All other fragments also hold steps from before that update.
             newest = fragments.of_round(previous.round)
-            is_too_short = is_secure and tokens < _LEAST_SECURE_SHARE * previous.tokens
+            is_too_short = is_secure and tokens < _MIN_SECURE_SHARE * previous.tokens
             if not tokens or is_too_short:
                 self._owed.discard(newest)
                 self._withheld = newest if tokens else None

@@ -15,15 +15,15 @@ from swarm.net import wire
 
 SHORT_ID = 16
 """Hex digits of a proposal's id on screens. A script signs by them, so they must be hard to match."""
-_MOST_NAMED = 8
+_MAX_NAMED = 8
 _STATUSES = {"invited": "not here yet", "declined": "declined", "here": "not signed yet"}
 
 
 def some(names: Iterable[str]) -> str:
     """A list that fits on a line, however many members a run has."""
     listed = list(names)
-    more = len(listed) - _MOST_NAMED
-    return ", ".join(listed[:_MOST_NAMED]) + (f" and {more:,} more" if more > 0 else "")
+    more = len(listed) - _MAX_NAMED
+    return ", ".join(listed[:_MAX_NAMED]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def who_is_missing(statuses: Sequence[tuple[str, wire.SigningStatus]]) -> str:

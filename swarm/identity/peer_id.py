@@ -23,7 +23,7 @@ R = TypeVar("R")
 
 _PATIENCE = 8
 """An author is forgotten after so many calls for each remembered author, none of them about it."""
-_LEAST_PATIENCE = 1024
+_MIN_PATIENCE = 1024
 """The least number of such calls, however few the authors."""
 
 
@@ -137,7 +137,7 @@ class AuthorCache(Generic[R]):
             mine = self._authors[author] = _Author[R]()
         mine.asked_at = self._asked
         self._authors.move_to_end(author)
-        silent_before = self._asked - max(_LEAST_PATIENCE, _PATIENCE * len(self._authors))
+        silent_before = self._asked - max(_MIN_PATIENCE, _PATIENCE * len(self._authors))
         while len(self._authors) > self._most or next(iter(self._authors.values())).asked_at < silent_before:
             self._authors.popitem(last=False)
         if args in mine.found:

@@ -31,7 +31,7 @@ _POLL_S = 0.02
 _WATCH_EVERY_S = 0.5
 _LOG_LINES_SHOWN = 8
 _LOG_BYTES_READ = 65_536
-_MOST_LOG_BYTES = 1_000_000
+_MAX_LOG_BYTES = 1_000_000
 _CONTROL = "control.sock"
 _LOG = "p2pd.log"
 _SETTINGS = "p2pd.json"
@@ -148,7 +148,7 @@ class Daemon:
     async def watch(self) -> NoReturn:
         """Waits until the daemon ends, and raises NetworkError. Other parts of this peer would notice it late."""
         while (code := self._process.poll()) is None:
-            trim(self._log.fileno(), _MOST_LOG_BYTES)
+            trim(self._log.fileno(), _MAX_LOG_BYTES)
             await asyncio.sleep(_WATCH_EVERY_S)
         raise NetworkError(
             f"the libp2p daemon (p2pd) ended with code {code}; its log ends with: {self.log() or 'nothing'}"

@@ -8,7 +8,7 @@ import psutil
 
 _BRIDGES = ("docker", "br-", "virbr", "podman", "cni", "lxc", "lxd", "vmnet", "vboxnet")
 """Names of container engines' and hypervisors' bridges begin so."""
-_MOST_HOSTS = {socket.AF_INET: 5, socket.AF_INET6: 2}
+_MAX_HOSTS = {socket.AF_INET: 5, socket.AF_INET6: 2}
 """Invites and announcements hold few addresses."""
 _PASSING = 0x01 | 0x20
 """Linux's IFA_F_TEMPORARY and IFA_F_DEPRECATED."""
@@ -19,7 +19,7 @@ def own_hosts(family: socket.AddressFamily) -> list[str]:
     poor = bridged_hosts() if family == socket.AF_INET else _passing_hosts()
     found = [ip for ip in map(ip_address, _hosts(family)) if not (ip.version == 6 and ip.is_link_local)]
     found.sort(key=lambda ip: (ip.is_loopback, ip.is_link_local or str(ip) in poor, not ip.is_global))
-    return [str(ip) for ip in found[: _MOST_HOSTS[family]]] or (["127.0.0.1"] if family == socket.AF_INET else [])
+    return [str(ip) for ip in found[: _MAX_HOSTS[family]]] or (["127.0.0.1"] if family == socket.AF_INET else [])
 
 
 def all_own_hosts() -> frozenset[str]:

@@ -24,7 +24,7 @@ _LONG_ENOUGH_S, _LONG_ENOUGH_TRIPS = 0.4, 12
 _OPEN_LIMIT_S = 6.0
 _LOAD_LIMIT_S = 8.0
 _SERVE_LIMIT_S = 25.0
-_MOST_BYTES = 2 * sum(LOADS_BYTES)
+_MAX_BYTES = 2 * sum(LOADS_BYTES)
 """The most bytes from a newcomer on one stream."""
 
 
@@ -94,7 +94,7 @@ class LinkTrials:
                     load = await stream.receive(wire.Load, max(LOADS_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES)
                     received += len(load.data)
                     sent += load.wanted
-                    if load.wanted < 0 or sent > received or received > _MOST_BYTES:
+                    if load.wanted < 0 or sent > received or received > _MAX_BYTES:
                         raise ProtocolError("a link is tried with a few megabytes, and as many come back as were sent")
                     await stream.send(wire.Load(memoryview(bytes(load.wanted)), 0))
         finally:

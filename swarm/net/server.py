@@ -29,7 +29,7 @@ from swarm.net.transport import Stream, StreamLostError
 
 ASK_EVERY_S = 2.0
 FORGET_AFTER_S = 600.0
-MOST_WAITING = 1024
+MAX_WAITING = 1024
 """Beyond this the longest silent peer is forgotten."""
 HELLO_LIMIT_S = 10.0
 MAX_STREAMS_PER_PEER = 128
@@ -90,7 +90,7 @@ class WaitingRoom:
     def _forget(self) -> None:
         oldest_s = monotonic_s() - FORGET_AFTER_S
         for peer in list(self._seen_s):
-            if self._seen_s[peer] > oldest_s and len(self._seen_s) < MOST_WAITING:
+            if self._seen_s[peer] > oldest_s and len(self._seen_s) < MAX_WAITING:
                 break
             del self._seen_s[peer]
             self._passports.pop(peer, None)

@@ -41,7 +41,7 @@ from swarm.vector.grid import Readable
 COMPARE_EVERY_S = 2.0
 _COMPARED_AT_ONCE = 2
 """Peers asked for their head in each comparison; the choice changes every time."""
-_MOST_FAILURES = 3
+_MAX_FAILURES = 3
 _IGNORED_S = 600.0
 """A peer that proves a better chain, and keeps failing to give its state, is ignored for this long."""
 
@@ -92,14 +92,14 @@ class ChainSwitch:
         ctx, seen = self.ctx, None
         for look in itertools.count():
             # A lost bootstrap node returns with an empty DHT: only its former peers can tell it.
-            peers = {*ctx.peer.announced(), *(ctx.peer.seeds if ctx.electorate.term else ())} - {ctx.me}
+            peers = {*ctx.peer.announced(), *(ctx.peer.seeds if ctx.voter_set.term else ())} - {ctx.me}
             if self.may_part:  # peers that were cut off are not in the electorate
-                peers -= ctx.electorate.peers
+                peers -= ctx.voter_set.peers
             roster = ctx.aggregator.reduction and ctx.aggregator.reduction.roster
             if roster and roster is not seen and not ctx.run.charter.training.round_seconds:
                 peers, seen = peers - roster.index.keys(), roster  # seconds ago they joined on this very head
             if ctx.open.island.is_said:  # the first that answers again says how far the swarm has got
-                peers |= ctx.electorate.peers & ctx.open.island.silent
+                peers |= ctx.voter_set.peers & ctx.open.island.silent
             await asyncio.gather(*map(self._compare, few_of(sorted(peers), _COMPARED_AT_ONCE, f"{ctx.me}/{look}")))
             await asyncio.sleep(max(COMPARE_EVERY_S, ctx.run.charter.training.round_seconds))
 
@@ -111,7 +111,7 @@ class ChainSwitch:
         ctx, status = self.ctx, await self._status(peer)
         if status is None:
             return
-        if status.term < ctx.electorate.term and status.phase != "bootstrap":
+        if status.term < ctx.voter_set.term and status.phase != "bootstrap":
             await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
         ctx.told_status(peer, status)
         if not self.may_part or ctx.news.better is not None:
@@ -145,7 +145,7 @@ class ChainSwitch:
         """Goes back to the record that a restart names; the next round puts the restart in force."""
         ctx = self.ctx
         newest = read_restarts(ctx.news.restarts, ctx.run)
-        if ballot_term(ctx.run, newest) <= ctx.electorate.term:
+        if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
             ctx.news.restarts = ()  # a record has brought it meanwhile
             return False
         if self._said != newest:
@@ -184,7 +184,7 @@ class ChainSwitch:
                 continue
             # A status proves nothing, so the records must: they hold the named one, or give up no later term.
             is_named = any(each.digest.hex() == restart.record for each in fork.theirs)
-            if not is_named and ChainPosition.after(ctx.run, fork.theirs[-1]).electorate.term < ctx.electorate.term:
+            if not is_named and ChainPosition.after(ctx.run, fork.theirs[-1]).voter_set.term < ctx.voter_set.term:
                 continue
             before = ctx.head.record_digest
             followers = partial(donors_in_term, ctx.peer, term, list(heads))
@@ -199,7 +199,7 @@ class ChainSwitch:
         fork = await self._fork(peer, ctx.head.round)
         if fork is None or not fork.is_theirs_better:
             return False
-        is_new_term = fork.theirs[-1].voters is not None and fork.theirs[-1].voters.term > ctx.electorate.term
+        is_new_term = fork.theirs[-1].voters is not None and fork.theirs[-1].voters.term > ctx.voter_set.term
         if len(fork.ours) > ctx.run.kept_rounds and not is_new_term:
             reason = (
                 f"this chain parted from a heavier one {len(fork.ours)} rounds ago. This peer goes over to that one. "
@@ -220,7 +220,7 @@ class ChainSwitch:
     async def _note_failure(self, peer: PeerId) -> None:
         """Asks for another try, but not without end: else one peer could pause all trainers with records alone."""
         self._failures += 1
-        if self._failures < _MOST_FAILURES:
+        if self._failures < _MAX_FAILURES:
             self.ctx.news.told_better(peer)
             await asyncio.sleep(COMPARE_EVERY_S)
             return
@@ -247,7 +247,7 @@ class ChainSwitch:
     ) -> Head | None:
         catching = CatchUp(self.ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
         with await self.restorer.take(at) or nullcontext() as restored:
-            base = replace(restored, electorate=start.electorate) if restored and restored.mark == at else None
+            base = replace(restored, voter_set=start.voter_set) if restored and restored.mark == at else None
             try:
                 return (await catching.run(base, start=start)).head
             except NetworkError as error:
@@ -257,9 +257,9 @@ class ChainSwitch:
 
     async def _take(self, at: ChainPosition, start: ChainPosition, head: Head, staged: MemoryStore) -> None:
         ctx, store = self.ctx, self.ctx.replica.store
-        term = max(head.electorate.term, start.electorate.term)
+        term = max(head.voter_set.term, start.voter_set.term)
         if head.round == at.round:
-            head = replace(head, electorate=at.electorate)  # the next round puts the restart in force
+            head = replace(head, voter_set=at.voter_set)  # the next round puts the restart in force
         await self.checkpoints.finish()
         if head.round == at.round and at.round not in store.snapshots():
             # Perhaps only this process has the state, and a restart on disk is followed for good.
@@ -267,12 +267,12 @@ class ChainSwitch:
                 await store.save_snapshot(head.round, head.vectors)
         if self.may_part:
             await ctx.replica.acceptor.start_over()
-        elif term > ctx.electorate.term:
-            if start.electorate.restarts:
-                await store.save_restarts(encode_restarts(start.electorate.restarts))
+        elif term > ctx.voter_set.term:
+            if start.voter_set.restarts:
+                await store.save_restarts(encode_restarts(start.voter_set.restarts))
             # Votes that founders take back must not decide again.
             await ctx.replica.acceptor.begin_term(at.round, term)
-        if term > ctx.electorate.term and at.round < ctx.head.round:
+        if term > ctx.voter_set.term and at.round < ctx.head.round:
             self.has_gone_back = True
             store.drop_residual()
             ctx.aggregator.forget_updates()

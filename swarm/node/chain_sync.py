@@ -29,9 +29,9 @@ from swarm.storage.store import Store
 from swarm.sync.catchup import CatchUp, CaughtUp
 from swarm.sync.partial import Partials
 
-MOST_DONORS = 8
+MAX_DONORS = 8
 """Peers asked at once for their head; the next try asks others."""
-_MOST_OF_A_KIND = 3
+_MAX_OF_A_KIND = 3
 """Voters, and auxiliary peers, among the donors."""
 _ANY_DONORS = 2
 """Donors that are drawn from all peers, so that every peer is asked sooner or later."""
@@ -57,10 +57,10 @@ def choose_donors(
     Voters have the newest round, and auxiliary peers have uplink to spare. Dialable peers need no relay.
     """
     auxiliary = [peer for peer in peers if peer in known and known[peer].phase == "auxiliary"]
-    chosen = few_of(auxiliary, _MOST_OF_A_KIND, salt)
-    chosen += few_of([peer for peer in peers if peer in voters and peer not in chosen], _MOST_OF_A_KIND, salt)
+    chosen = few_of(auxiliary, _MAX_OF_A_KIND, salt)
+    chosen += few_of([peer for peer in peers if peer in voters and peer not in chosen], _MAX_OF_A_KIND, salt)
     dialable = [peer for peer in peers if peer in known and known[peer].dialable]
-    for group, most in ((dialable, MOST_DONORS - _ANY_DONORS), (peers, MOST_DONORS)):
+    for group, most in ((dialable, MAX_DONORS - _ANY_DONORS), (peers, MAX_DONORS)):
         chosen += few_of([peer for peer in group if peer not in chosen], most - len(chosen), salt)
     return chosen
 
@@ -74,7 +74,7 @@ async def let_others_follow(ctx: Context, gave_s: float) -> None:
     least_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
     if not least_s or ctx.run.charter.training.round_seconds:
         return
-    if others := ctx.electorate.peers - {ctx.me}:
+    if others := ctx.voter_set.peers - {ctx.me}:
         # The first round with others needed no vote of theirs, so they may still be receiving its results.
         before = ctx.replica.archive.committed(ctx.head.round - 1)
         while before is not None and before.roster.peers == (ctx.me,) and monotonic_s() < ctx.open.began_s + least_s:
@@ -112,7 +112,7 @@ class ChainSync:
             NetworkError: no peer could give a verified state.
             StateError: the state folder cannot be used.
         """
-        self.seeds = few_of(seeds, MOST_DONORS, self.me)
+        self.seeds = few_of(seeds, MAX_DONORS, self.me)
         began_s = monotonic_s()
         met = list(seeds)
         on_disk = await resume(self.run, self.store, lambda text: self.sink(events.Note(text=text)))
@@ -173,7 +173,7 @@ class ChainSync:
                 if is_proven():  # a mere claim of another peer stops no trainer
                     stop_training()
 
-        is_leaving, catching = _must_leave_chain(ctx), self._catching(sorted(ctx.electorate.peers))
+        is_leaving, catching = _must_leave_chain(ctx), self._catching(sorted(ctx.voter_set.peers))
         pausing = asyncio.create_task(
             stop_training_when(lambda: is_leaving or catching.records.mark.round > ctx.head.round)
         )
@@ -189,7 +189,7 @@ class ChainSync:
     async def _go_over(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
         """Tries to leave this chain for as long as it is known to have lost. Returns whether the head has moved."""
         # The seeds include the bootstrap node: only it keeps state 0 for ever, and founders may restart there.
-        while not await chains.go_over([*await self._donors(sorted(ctx.electorate.peers), ctx.head.mark), *self.seeds]):
+        while not await chains.go_over([*await self._donors(sorted(ctx.voter_set.peers), ctx.head.mark), *self.seeds]):
             if not _must_leave_chain(ctx):
                 return False
             stop_training()
@@ -210,7 +210,7 @@ class ChainSync:
             if ctx.head.round == catching.records.mark.round:
                 break
             for peer, status in catching.answers.statuses.items():
-                if status.term > ctx.electorate.term:
+                if status.term > ctx.voter_set.term:
                     ctx.told_status(peer, status)
             if not _must_leave_chain(ctx):
                 stop_training()
@@ -237,7 +237,7 @@ class ChainSync:
     async def _donors(self, met: Sequence[PeerId], last: ChainPosition) -> list[PeerId]:
         await self.presence.look()
         self._tries += 1
-        known, voters = self.presence.known, last.electorate.peers
+        known, voters = self.presence.known, last.voter_set.peers
         # The voters of round 1 say nothing about a run that may be months old.
         named = sorted(voters) if last.round else ()
         others = [peer for peer in dict.fromkeys((*known, *named, *met)) if peer != self.me]

@@ -14,7 +14,7 @@ from swarm.chain.run import Run
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.clock import WallClock
 from swarm.compat.charters import least_release
-from swarm.corpora.giving import Giver
+from swarm.corpora.giving import CorpusServer
 from swarm.corpora.uploading import HostedCorpora
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -130,7 +130,7 @@ class Engine:
         gate.follow(lambda: self.run_now.border)
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
         self._donor = Donor(run, store, self._upload)
-        self.giver = Giver(gate, self._upload, self._say)
+        self.giver = CorpusServer(gate, self._upload, self._say)
         """Gives shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
         self.hosted: HostedCorpora | None = None
         """Takes corpora from members, in a member's auxiliary peer."""
@@ -258,7 +258,7 @@ class Engine:
         last = ctx.replica.archive.committed(ctx.head.round)
         self._bytes_out.report(ctx.head.round, self._presence, last)
         if self._evidence is not None:
-            peers = (ctx.electorate.voters | self._presence.known.keys()) - ctx.electorate.undialable
+            peers = (ctx.voter_set.voters | self._presence.known.keys()) - ctx.voter_set.undialable
             self._evidence.round_ended(ctx.head.round, peers if last is None else peers - last.roster.undialable)
 
     def restart(self, documents: tuple[bytes, ...]) -> None:

@@ -25,10 +25,10 @@ async def suspend(store: Store) -> None:
 async def settle(local: LocalPeer, replica: Replica) -> None:
     """Lifts a suspension if other voters decide with this one. Call it before the first round."""
     # Restarts begin far higher terms (`ballot_term`), so the next term is never a real one.
-    suspended = replica.electorate.term + 1
+    suspended = replica.voter_set.term + 1
     if local.me not in seated_servers(replica.run.genesis.charter) or replica.acceptor.state.term not in (1, suspended):
         return
-    if replica.electorate.has_quorum({local.me}):
+    if replica.voter_set.has_quorum({local.me}):
         await replica.acceptor.begin_term(0, suspended)
         local.sink(events.Note(text=_ADVICE, is_warning=True))
     else:

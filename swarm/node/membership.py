@@ -47,7 +47,7 @@ class Membership:
     def judge(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
         """Admits a peer by the rules in force. A passport that expires within a group is good until that group ends."""
         verdict = self.rulebook.run.rules.admit(signed, remote, self.wall_clock())
-        if verdict == Refused(Reason.EXPIRED) and self.ctx is not None and self.ctx.has_seat(remote):
+        if verdict == Refused(Reason.EXPIRED) and self.ctx is not None and self.ctx.has_participant(remote):
             return self.rulebook.run.rules.admit(signed, remote, signed.payload.not_before)
         return verdict
 

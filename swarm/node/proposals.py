@@ -18,7 +18,7 @@ from swarm.net import wire
 from swarm.node.engine import Engine
 from swarm.round.local_peer import SHORT_CALL_S
 
-_LEAST_PAUSE_S = 5.0
+_MIN_PAUSE_S = 5.0
 _NOTHING = events.MembersAwaited(absent=(), invited=(), proposals=(), pauses=False)
 
 
@@ -28,7 +28,7 @@ def open_board(engine: Engine, path: Path | None) -> Board:
     assert ctx is not None, "it has started"
 
     def now() -> tuple[Rules, int]:
-        return newest_of(ctx.head.rules, ctx.replica.rulebook.shelf.held), next_term(ctx.run, ctx.electorate.term)
+        return newest_of(ctx.head.rules, ctx.replica.rulebook.shelf.held), next_term(ctx.run, ctx.voter_set.term)
 
     board = engine.server.proposals = Board(now, ctx.peer.wall_clock, path)
     return board
@@ -39,7 +39,7 @@ async def keep_sharing(engine: Engine, board: Board) -> NoReturn:
     ctx, said, turns = engine.ctx, _NOTHING, count()
     assert ctx is not None, "it has started"
     while True:
-        await asyncio.sleep(max(_LEAST_PAUSE_S, ctx.due.pause_s))
+        await asyncio.sleep(max(_MIN_PAUSE_S, ctx.due.pause_s))
         if len(ctx.run.charter.members) < 2:
             continue
         turn = next(turns)

@@ -42,7 +42,7 @@ from swarm.storage.tokens import read_claims
 _ASK_AGAIN_S = 5.0
 _LOOK_EVERY_S = 2.0
 _TURN_EVERY_S = 0.2
-_MOST_DONORS = 8
+_MAX_DONORS = 8
 _NOBODY = "start a peer that has them, or give `--adopt FOLDER` to this peer or to the bootstrap node"
 
 
@@ -281,7 +281,7 @@ class Downloads:
         mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=True)
 
     def _few_donors(self) -> Sequence[PeerId]:
-        return few_of(self.donors(), _MOST_DONORS, f"{self.engine.caller.peer_id}/{monotonic_s()}")
+        return few_of(self.donors(), _MAX_DONORS, f"{self.engine.caller.peer_id}/{monotonic_s()}")
 
 
 async def _own_turn(state: Path) -> None:

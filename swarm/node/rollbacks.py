@@ -44,7 +44,7 @@ async def serve_rollback(
     restart = read_restart(request.document, replica.run)
     if local.me not in restart.peers:
         raise ProtocolError("a restart that names other voters")
-    nodes = sorted({*local.seeds, *replica.electorate.witnesses})
+    nodes = sorted({*local.seeds, *replica.voter_set.witnesses})
     is_new = restart.term >= _next_term(replica)
     is_own = is_new and await restorer.prepare(restart.round, bytes.fromhex(restart.record))
     # State 0 may lie only at a bootstrap node that does not vote. That node keeps it for good.
@@ -58,7 +58,7 @@ async def serve_rollback(
     elif is_had:
         replica.told_restarts((request.document,))
         # The answer lets the command tell all peers. Until this one has gone back on disk, a stop could lose the state.
-        while is_own and replica.electorate.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
+        while is_own and replica.voter_set.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
             await asyncio.sleep(_LOOK_EVERY_S)
         await stream.send(wire.RestartsAre((request.document,)))
     else:
@@ -69,7 +69,7 @@ def _next_term(replica: Replica) -> int:
     awaited = (
         ballot_term(replica.run, read_restarts(replica.news.restarts, replica.run)) if replica.news.restarts else 0
     )
-    return next_term(replica.run, max(replica.electorate.term, awaited))
+    return next_term(replica.run, max(replica.voter_set.term, awaited))
 
 
 async def donors_in_term(
@@ -81,7 +81,7 @@ async def donors_in_term(
     """
     near = [peer for peer, entry in local.announced().items() if entry.dialable and 0 <= entry.round - last.round <= 2]
     salt = f"{local.me}/{asyncio.get_running_loop().time()}"
-    named = few_of(sorted(last.electorate.leading), _NAMED, salt)
+    named = few_of(sorted(last.voter_set.leading), _NAMED, salt)
     answers = await survey(local.caller, [*named, *few_of(sorted(near), _OTHERS, salt), *donors])
     found = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
     return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors

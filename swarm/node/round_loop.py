@@ -36,7 +36,7 @@ from swarm.storage.residual import LeftOver, Residual
 from swarm.storage.stored_chain import Archive
 from swarm.sync.donor import Donor
 
-MOST_RECIPIENTS_TOLD = 64
+MAX_RECIPIENTS_TOLD = 64
 """Recipients listed in one event; in a larger swarm the ledger has the rest."""
 
 
@@ -102,13 +102,13 @@ class TrainerRounds:
     def scored(self, round_number: int, loss: float) -> None:
         """Takes the trainer's loss of a base on the run's held-out text, for the next joins."""
         if round_number <= self._ctx.head.round:
-            self.held_out = HeldOutScore(self._ctx.electorate.term, round_number, loss)
+            self.held_out = HeldOutScore(self._ctx.voter_set.term, round_number, loss)
 
     def heed_announcements(self) -> None:
         """Ends the inner steps, whatever their plan, when other peers say that the round has its tokens."""
         ctx = self._ctx
         target = ctx.run.charter.training.target_tokens
-        if is_round_over(target, ctx.round, ctx.electorate.peers, self._presence.known, ctx.peer.wall_clock()):
+        if is_round_over(target, ctx.round, ctx.voter_set.peers, self._presence.known, ctx.peer.wall_clock()):
             self.hurry()
 
     @property
@@ -221,8 +221,8 @@ class RoundLoop:
     async def _round(self, trainer: TrainerLink, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
         """Returns when the head has moved, with the offer that the open round was given."""
         ctx = self.ctx
-        if ctx.electorate.voters != self._voters:
-            self._voters = ctx.electorate.voters
+        if ctx.voter_set.voters != self._voters:
+            self._voters = ctx.voter_set.voters
             ctx.sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
             self.presence.roles_changed()
         self._alarm.look(ctx.head)
@@ -277,7 +277,7 @@ class BytesOut:
                 round=round_number,
                 by_kind={kind.value: count for kind, count in self.ledger.totals.items()},
                 peers=presence.total if presence.is_sampled else len(presence.known),
-                sent_to=tuple(sent_to[:MOST_RECIPIENTS_TOLD]),
+                sent_to=tuple(sent_to[:MAX_RECIPIENTS_TOLD]),
                 inside_bytes=sum(each.bytes for each in sent_to if each.region == self.region),
                 across_bytes=sum(each.bytes for each in sent_to if each.region not in ("", self.region)),
             )

@@ -81,16 +81,16 @@ def told_of(run: Run, decided: Decided, chain: int = 0) -> seen.Decided:
         chain=chain,
         attempt=roster.ballot.attempt,
         leader=roster.ballot.leader,
-        seats=tuple(
-            seen.Seat(
-                peer=seat.peer,
-                region=seat.region,
-                member=seat.member,
-                tokens=seat.tokens,
+        participants=tuple(
+            seen.Participant(
+                peer=participant.peer,
+                region=participant.region,
+                member=participant.member,
+                tokens=participant.tokens,
                 weight=weight,
                 counted=number in decided.trained,
             )
-            for number, (seat, weight) in enumerate(zip(roster.seats, roster.weights, strict=True))
+            for number, (participant, weight) in enumerate(zip(roster.participants, roster.weights, strict=True))
         ),
         votes=tuple(sorted({sealed.author for sealed in record.votes})),
         voters=0 if decided.voters is None else len(decided.voters.voters),

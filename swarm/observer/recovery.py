@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
-from swarm.chain.electorate import Electorate, few_of
+from swarm.chain.electorate import VoterSet, few_of
 from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, next_term, read_restart
 from swarm.charter.restart import Restart, new_restart
@@ -26,7 +26,7 @@ from swarm.vector.digest import root_by_turns
 
 _LOOKS, _PAUSE_S = 3, 2.0
 """A voter counts as lost if it is silent in so many looks."""
-_MOST_ASKED = 64
+_MAX_ASKED = 64
 _DELIVERY_S = 60.0
 
 
@@ -114,12 +114,12 @@ class Recovery:
             await asyncio.gather(*map(tell, sorted({*restart.peers, *self._chain.donors} - following)))
         return sorted(following)
 
-    async def _without_quorum(self, anyway: bool) -> Electorate:
+    async def _without_quorum(self, anyway: bool) -> VoterSet:
         """The voters of the open round. Raises StateError if those that answer can commit it."""
-        chain, voters = self._chain, Electorate.genesis(self._run.genesis)
+        chain, voters = self._chain, VoterSet.genesis(self._run.genesis)
         present = sorted(peer for peer, entry in self._announced.items() if entry.phase != "leaving")
         furthest = sorted(present, key=lambda peer: self._announced[peer].round)[-1:]
-        asked = {*self._seeds, *furthest, *few_of(present, _MOST_ASKED, self._entrance.caller.peer_id)}
+        asked = {*self._seeds, *furthest, *few_of(present, _MAX_ASKED, self._entrance.caller.peer_id)}
         for look in range(_LOOKS):
             self._say(f"asking the run's peers and voters, try {look + 1} of {_LOOKS}")
             await asyncio.sleep(_PAUSE_S if look else 0.0)
@@ -144,14 +144,14 @@ class Recovery:
     def _may_stay(self, peer: PeerId, status: wire.Status) -> bool:
         """Whether a peer stands on the verified chain, and has not said goodbye."""
         is_leaving = peer in self._announced and self._announced[peer].phase == "leaving"
-        is_banned = peer in self._chain.end.electorate.withdrawn(self._run.rules)
+        is_banned = peer in self._chain.end.voter_set.withdrawn(self._run.rules)
         return status.phase != BOOTSTRAP and not (is_leaving or is_banned) and self._chain.has(status)
 
     def _rank(self, peer: PeerId, mark: ChainPosition) -> tuple[bool, bool, int, PeerId]:
         """Admitted peers come first, then holders, then those with the longer service."""
         is_behind = self._chain.donors[peer].head != mark.round
         is_volunteer = self._entrance.member(peer) in ("", OPEN_MEMBER)
-        return is_volunteer, is_behind, -dict(mark.electorate.service).get(peer, 0), peer
+        return is_volunteer, is_behind, -dict(mark.voter_set.service).get(peer, 0), peer
 
     async def _offers(self, peer: PeerId, mark: ChainPosition) -> bool:
         """Whether a peer shows the leaves of a state, or is busy giving its state to others."""

@@ -38,10 +38,10 @@ from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.client import shows_state_zero
 from swarm.sync.records import donor_source, fetch_records
 
-_MOST_OFFERS = 100_000
+_MAX_OFFERS = 100_000
 _PASSES = 4
 """A peer reads and hashes a checkpoint and the results after it, and may meet a damaged one first."""
-_MOST_ASKED, _MOST_HOLDERS = 32, 8
+_MAX_ASKED, _MAX_HOLDERS = 32, 8
 _PAUSE_S = 1.0
 _COMMIT_S = 120.0
 
@@ -101,7 +101,7 @@ class Rollback:
 
     @property
     def witnesses(self) -> frozenset[PeerId]:
-        return self._chain.end.electorate.witnesses
+        return self._chain.end.voter_set.witnesses
 
     @property
     def rate(self) -> float:
@@ -116,7 +116,7 @@ class Rollback:
         """Verifies the chain, and collects the bans and amendments. Raises NetworkError if no peer answers."""
         chain, dialable = self._chain, [peer for peer, entry in self._announced.items() if entry.dialable]
         furthest = sorted(self._announced, key=lambda peer: self._announced[peer].round)[-1:]
-        self._asked = [*self._entrance.seeds, *furthest, *sorted(dialable, key=self._rank)[:_MOST_ASKED]]
+        self._asked = [*self._entrance.seeds, *furthest, *sorted(dialable, key=self._rank)[:_MAX_ASKED]]
         self._say("asking the run's peers")
         await self._follow()
         if not self.witnesses.issubset(self._asked):
@@ -124,7 +124,7 @@ class Rollback:
             await self._follow()
         if self._first_term is None:
             self._first_term = self._chain.voters.term
-        few = [*few_of(sorted(chain.donors), _MOST_HOLDERS, self._entrance.caller.peer_id), *self._entrance.seeds]
+        few = [*few_of(sorted(chain.donors), _MAX_HOLDERS, self._entrance.caller.peer_id), *self._entrance.seeds]
         held = (data for answer in await asyncio.gather(*map(self._entrance.documents_of, few)) for data in answer)
         valid = MemoryStore()
         found = await governed(self._run.genesis, tuple(dict.fromkeys(held)), valid)
@@ -135,7 +135,7 @@ class Rollback:
 
         With `newest_until`, a holder is asked only for its newest state up to that round, which spares it much reading.
         """
-        holders = sorted(filter(self._may_vote, self._chain.donors), key=self._rank)[:_MOST_HOLDERS]
+        holders = sorted(filter(self._may_vote, self._chain.donors), key=self._rank)[:_MAX_HOLDERS]
         if not holders:
             await self._refuse_if_overtaken()
             raise NetworkError(
@@ -146,7 +146,7 @@ class Rollback:
         if last < 0:
             return []
         self._say("peers check their checkpoints against the records")
-        most = _MOST_OFFERS if newest_until is None else 1
+        most = _MAX_OFFERS if newest_until is None else 1
         answers = await asyncio.gather(*(self._offers_of(holder, last, most) for holder in holders))
         by_round = {past.round: past for found in reversed(answers) for past in found}  # the first holder wins
         if 0 not in by_round:  # any voter can fetch state 0 from a bootstrap node that does not vote
@@ -250,12 +250,12 @@ class Rollback:
         while monotonic_s() < until_s:
             await asyncio.sleep(_PAUSE_S)
             status, records = await entrance.ask(voter, wire.GetStatus(), wire.Status), list[Decided]()
-            if status is not None and status.term == start.electorate.term:
+            if status is not None and status.term == start.voter_set.term:
                 records = await fetch_records(run.genesis, donor_source(entrance.caller, voter), start, start.round + 1)
-            others = few_of(sorted(self._chain.donors), _MOST_HOLDERS, f"{monotonic_s()}")
+            others = few_of(sorted(self._chain.donors), _MAX_HOLDERS, f"{monotonic_s()}")
             asking = (entrance.ask(peer, wire.GetRestarts(), wire.RestartsAre) for peer in {voter, *others})
             for answer in await asyncio.gather(*asking):
-                if (other := self._read(answer)) is not None and ballot_term(run, other) > start.electorate.term:
+                if (other := self._read(answer)) is not None and ballot_term(run, other) > start.voter_set.term:
                     raise StateError(_lost(other))
             if records:
                 return records[-1].value.round
@@ -305,7 +305,7 @@ class Rollback:
 
     def _rank(self, peer: PeerId) -> tuple[bool, bool, int, PeerId]:
         """Admitted peers come first, then auxiliary ones, then those with the longer service."""
-        served = dict(self._chain.end.electorate.service).get(peer, 0)
+        served = dict(self._chain.end.voter_set.service).get(peer, 0)
         return self._entrance.member(peer) == OPEN_MEMBER, self._announced[peer].phase != "auxiliary", -served, peer
 
     def _read(self, answer: wire.Frame | None) -> Restart | None:

@@ -35,7 +35,7 @@ from swarm.storage.tokens import TokensOnRecord
 
 RECENT_RECORDS = 300
 """Peers of so many records can be named, even if they are off now: a day of a large run."""
-_MOST_ASKED, _MOST_VOTERS = 8, 64
+_MAX_ASKED, _MAX_VOTERS = 8, 64
 _STEPS_WAIT_S = 600.0
 """For a round whose length the charter does not say."""
 _PLANS = 3
@@ -97,7 +97,7 @@ class Steering:
         if not self._chain.donors:
             raise NetworkError("no node of the run answers this key's visit: try again, or give another invite")
         await self._follow()  # the last record names the voters
-        for peer in self._in_order()[:_MOST_ASKED]:
+        for peer in self._in_order()[:_MAX_ASKED]:
             self._shelf.take(self.end.rules, await self._entrance.documents_of(peer))
 
     async def peers(self) -> dict[PeerId, str]:
@@ -105,7 +105,9 @@ class Steering:
         self._say("reading the recent records")
         first = self._chain.position(max(0, self.end.round - RECENT_RECORDS))
         recent = kept_chain(self._genesis, self._chain.record, first)
-        found = {seat.peer: seat.member for _, decided in recent for seat in decided.roster.seats}
+        found = {
+            participant.peer: participant.member for _, decided in recent for participant in decided.roster.participants
+        }
         return found | {peer: self._entrance.member(peer) for peer in self._announced}
 
     async def names(self) -> tuple[dict[PeerId, str], bool]:
@@ -142,7 +144,7 @@ class Steering:
             rules = rules if _has(rules, data) else epochs.plus(rules, data)
         shut_out, push = self._shut_out(rules), wire.PushDocuments(tuple(documents))
         staying = [peer for peer in self._in_order() if peer not in shut_out]
-        for peer in staying[:_MOST_ASKED]:
+        for peer in staying[:_MAX_ASKED]:
             await self._entrance.ask(peer, push, wire.Missing)  # the peer closes the stream once it has read
             theirs = DocumentStore(MemoryStore())
             there = newest_of(self.end.rules, theirs.take(self.end.rules, await self._entrance.documents_of(peer)))
@@ -154,7 +156,7 @@ class Steering:
             raise CharterError("no node that stays in the run has taken the document: nothing is known to have changed")
         self._delivered = tuple(documents)
         self._shelf.take(self.end.rules, documents)
-        others = sorted({*staying, *few_of(sorted(shut_out), _MOST_VOTERS, "")})
+        others = sorted({*staying, *few_of(sorted(shut_out), _MAX_VOTERS, "")})
         await self._entrance.dial(others)
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in others))
 
@@ -216,7 +218,7 @@ class Steering:
         shown = {peer: passports.decode(entry.passport) for peer, entry in self._announced.items()}
         verdicts = {peer: rules.admit(signed, peer, signed.payload.not_before) for peer, signed in shown.items()}
         refused = {peer for peer, verdict in verdicts.items() if not isinstance(verdict, Admitted)}
-        return self.end.electorate.withdrawn(rules).difference(shown) | refused
+        return self.end.voter_set.withdrawn(rules).difference(shown) | refused
 
     def _in_order(self) -> list[PeerId]:
         """The nodes that answer, in the same order for every command: voters that lead come first."""
@@ -225,7 +227,7 @@ class Steering:
 
     async def _follow(self) -> None:
         dialable = sorted(peer for peer, entry in self._announced.items() if entry.dialable)
-        asked = {*few_of(sorted(self._chain.voters.voters), _MOST_VOTERS, ""), *few_of(dialable, _MOST_ASKED, "")}
+        asked = {*few_of(sorted(self._chain.voters.voters), _MAX_VOTERS, ""), *few_of(dialable, _MAX_ASKED, "")}
         peers = sorted((asked | {*self._entrance.seeds}) - (self._shut_out(self.rules) if self._delivered else set()))
         await self._entrance.follow(self._chain, peers)
 

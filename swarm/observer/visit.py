@@ -22,7 +22,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
-from swarm.node.chain_sync import MOST_DONORS
+from swarm.node.chain_sync import MAX_DONORS
 from swarm.node.discovery.network import Network, from_outside
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
@@ -273,5 +273,5 @@ async def _some_donors(entrance: Entrance, salt: int) -> list[PeerId]:
     me, known = entrance.caller.peer_id, entrance.known
     present = [peer for peer, entry in known.items() if entry.phase != "leaving" and peer != me]
     furthest = sorted(present, key=lambda peer: known[peer].round)[-1:]
-    await entrance.dial(donors := [*furthest, *few_of(present, MOST_DONORS, f"{me}/{salt}")])
+    await entrance.dial(donors := [*furthest, *few_of(present, MAX_DONORS, f"{me}/{salt}")])
     return donors

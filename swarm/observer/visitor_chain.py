@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition, kept_end
 from swarm.chain.restarts import ballot_term, named_by, read_restarts
 from swarm.chain.run import Run
@@ -47,14 +47,14 @@ class VisitorChain(ChainClient):
     @property
     def pending_restart(self) -> Restart | None:
         """That restart, if no record carries it yet."""
-        is_new = self.restart is not None and ballot_term(self.stored.run, self.restart) > self.end.electorate.term
+        is_new = self.restart is not None and ballot_term(self.stored.run, self.restart) > self.end.voter_set.term
         return self.restart if is_new else None
 
     @property
-    def voters(self) -> Electorate:
+    def voters(self) -> VoterSet:
         """The voters of the open round."""
         restart = self.pending_restart
-        return self.end.electorate if restart is None else named_by(self.stored.run, restart)
+        return self.end.voter_set if restart is None else named_by(self.stored.run, restart)
 
     @property
     def has_only_bootstrap_nodes(self) -> bool:
@@ -65,7 +65,7 @@ class VisitorChain(ChainClient):
     def cached_round(self) -> int:
         """The last round that this or an earlier visit has verified, unless a restart has taken it back."""
         restart = self.pending_restart
-        if restart is not None and ballot_term(self.stored.run, restart) > self.stored.mark.electorate.term:
+        if restart is not None and ballot_term(self.stored.run, restart) > self.stored.mark.voter_set.term:
             return min(self.stored.mark.round, restart.round)
         return self.stored.mark.round
 

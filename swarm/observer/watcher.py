@@ -29,7 +29,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting.observatory import EVERY_S, MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
+from swarm.node.reporting.observatory import EVERY_S, MAX_RECORDS, MAX_SUMMARY_BYTES, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import remarker, run_seen
 from swarm.printable import printable
@@ -41,17 +41,17 @@ from swarm.telemetry import seen, warnings
 LOOK_EVERY_S = 2.0
 DOCUMENTS_EVERY = 15
 """Looks between two questions for amendments and revocations; each question goes to another peer."""
-MOST_ASKED = 32
+MAX_ASKED = 32
 """Peers asked at each look; the choice changes each time."""
-MOST_RELAYED = 4
+MAX_RELAYED = 4
 """Peers behind NATs that are asked at each look: each answer costs a relay twice its bytes."""
 _ASK_LIMIT_S = 4.0
 _ASK_AGAIN_S = 1.2 * EVERY_S
 _FOLLOW_LIMIT_S = 30.0
 """For one peer's records and the search for a fork, so that a slow peer does not hold up the next look for long."""
 _LONGEST_TEXT = 80
-_MOST_BARRED = 8
-_MOST_LISTED = 128
+_MAX_BARRED = 8
+_MAX_LISTED = 128
 _WITHOUT_PASSPORT = "give --passport and --identity for peers' own figures, or a member's --identity for the progress"
 NO_PASSPORT = "admission"
 """Subject of the remark that an observer without a passport is told little."""
@@ -112,9 +112,9 @@ class Watcher:
             if answer:  # a peer that does not answer, or holds nothing valid, is no obstacle
                 self._shelf.take(self.run.rules, answer.documents)
         await self._read_dht()
-        few = few_of(self._doors, MOST_ASKED, f"{self.caller.peer_id}/{number}")
+        few = few_of(self._doors, MAX_ASKED, f"{self.caller.peer_id}/{number}")
         hidden = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]
-        relayed = few_of(hidden, MOST_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
+        relayed = few_of(hidden, MAX_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
         best = [peer for peer in few if self._heads.get(peer, 0) > self._chain.mark.round] or few
         source = best[number % len(best)] if best else None
         asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
@@ -222,7 +222,7 @@ class Watcher:
                     self._releases[peer] = answer.release or growing.FIRST
                     if answer.summary is not None:
                         self.take(self._read_summary(peer, answer.summary))
-                    for _ in range(MOST_RECORDS + 1):
+                    for _ in range(MAX_RECORDS + 1):
                         given = await stream.receive(wire.ObservedRecord | wire.Missing, wire.MAX_CONTROL_BYTES)
                         if isinstance(given, wire.Missing):
                             break
@@ -244,9 +244,9 @@ class Watcher:
     def _tell_of_chain(self) -> None:
         if not self._heads:
             return  # without answers, the charter's first voters would be taken for today's
-        first, *others = self._chain.mark.electorate.voters
+        first, *others = self._chain.mark.voter_set.voters
         self._remark("voters", "" if others else warnings.one_voter(first))
-        owners = sorted(barred(self._chain.mark.electorate.origin.service))[:_MOST_BARRED]
+        owners = sorted(barred(self._chain.mark.voter_set.origin.service))[:_MAX_BARRED]
         self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
         jump, stall = self._chain.curve.jump, self._chain.curve.stall
         stalled = "" if stall is None else warnings.loss_stalled(*astuple(stall))
@@ -274,7 +274,7 @@ def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
     numbers += [each.bytes for each in (*summary.sent, *summary.links)]
     if not all(number is None or 0 <= number <= wire.MAX_ROUND**2 for number in numbers):  # a NaN is in no range
         raise ProtocolError("a summary with a figure that is out of range")
-    if max(len(summary.rounds), len(summary.links), len(summary.sent)) > _MOST_LISTED:
+    if max(len(summary.rounds), len(summary.links), len(summary.sent)) > _MAX_LISTED:
         raise ProtocolError("a summary that is too long")
     parts = {part.round: convert(part, seen.RoundPart, from_attributes=True) for part in summary.rounds}
     return seen.Told(

@@ -29,7 +29,7 @@ from swarm.vector.turns import Jobs, on_loop
 
 WINDOW_CHUNKS = 24
 """How many chunks senders may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""
-_MOST_COARSENESS = 4
+_MAX_COARSENESS = 4
 """Larger chunks have a shorter window, down to this part of it."""
 _PER_LEVEL = 0.5
 """An owner closes its sums later than the owners one level below, by this part of the deadline."""
@@ -129,7 +129,7 @@ class Attempt:
     run: Run
     roster: Roster
     plan: ReducePlan
-    seat: int
+    participant: int
     """This peer's place in the roster."""
     gate: Gate
     delivery: Delivery
@@ -159,7 +159,7 @@ class Attempt:
 
     @property
     def window_chunks(self) -> int:
-        return -(-WINDOW_CHUNKS // min(self.run.coarseness, _MOST_COARSENESS))
+        return -(-WINDOW_CHUNKS // min(self.run.coarseness, _MAX_COARSENESS))
 
     @property
     def respite_s(self) -> float:
@@ -172,12 +172,12 @@ class Attempt:
 
     def lane_rate_bps(self, other: int, chunks: int) -> float | None:
         """Bits per second that a lane between this peer and another needs; None if the lane needs no limit."""
-        is_planned = not self.failed and other in self.plan.neighbours(self.seat)
-        return self.plan.lane_rate_bps(self.seat, chunks) if is_planned else None
+        is_planned = not self.failed and other in self.plan.neighbours(self.participant)
+        return self.plan.lane_rate_bps(self.participant, chunks) if is_planned else None
 
     def above(self, chunk: int) -> int | None:
         """The seat to which this peer sends its part or sum of a chunk; None if this peer makes the result."""
-        return self.plan.upstream(self.seat, chunk, self.failed)
+        return self.plan.upstream(self.participant, chunk, self.failed)
 
     def permit(self, members: int, peer: PeerId) -> Permit | Denied:
         """Asks the gate whether an aggregate of so many members' updates may go to a peer. Reports a denial."""
@@ -198,7 +198,7 @@ class Attempt:
         def check_and_keep() -> None:
             digest, rms = (b"", math.nan) if self.inspector is None else self.inspector.check(result, peer)
             if self.inspector is not None:
-                self.inspector.compare(result, self.seat, self.delivery, rms)
+                self.inspector.compare(result, self.participant, self.delivery, rms)
             self.results.adopt(result, digest, rms)
 
         try:
@@ -209,15 +209,15 @@ class Attempt:
             self.sink(events.FrameRefused(peer=peer, reason=str(error)))
             raise
 
-    def report_lost(self, seat: int, role: str, reason: str) -> None:
+    def report_lost(self, participant: int, role: str, reason: str) -> None:
         """Reports that this peer goes on without a sender or owner."""
-        peer = self.roster.peers[seat]
+        peer = self.roster.peers[participant]
         self.sink(events.PeerLost(round=self.roster.round, peer=peer, role=role, reason=reason))
 
     @property
     def part_limit_bytes(self) -> int:
         """Size of the longest frame that carries a chunk."""
-        return self.run.most_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES + PRODUCT_BYTES * len(self.roster.seats)
+        return self.run.most_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES + PRODUCT_BYTES * len(self.roster.participants)
 
 
 class Arrivals:
@@ -241,32 +241,36 @@ class Arrivals:
         """Seconds until the last result; None while a result is missing."""
 
     @contextmanager
-    def taking(self, seat: int, chunk: int, given: wire.Part | wire.Sum | wire.GetReduced) -> Generator[None]:
+    def taking(self, participant: int, chunk: int, given: wire.Part | wire.Sum | wire.GetReduced) -> Generator[None]:
         """Wraps the time for which a frame that has arrived waits for its turn."""
-        came_s, plan, me = monotonic_s(), self._attempt.plan, self._attempt.seat
-        self._stragglers.parts[seat] += isinstance(given, wire.Part)
+        came_s, plan, me = monotonic_s(), self._attempt.plan, self._attempt.participant
+        self._stragglers.parts[participant] += isinstance(given, wire.Part)
         # A frame for an heir first went to an owner that failed, so its time says nothing.
-        if not isinstance(given, wire.GetReduced) and plan.upstream(seat, chunk, frozenset()) == me:
-            lasted_s = came_s - self._began_s - self._held_s[seat]
-            if isinstance(given, wire.Sum) and not self._is_whole(given.contributors, plan.branch(me, seat)):
+        if not isinstance(given, wire.GetReduced) and plan.upstream(participant, chunk, frozenset()) == me:
+            lasted_s = came_s - self._began_s - self._held_s[participant]
+            if isinstance(given, wire.Sum) and not self._is_whole(given.contributors, plan.branch(me, participant)):
                 lasted_s -= self._attempt.closes_after_s(plan.depth - 2)
             self._slowest_s = max(self._slowest_s or 0.0, lasted_s)
         try:
             yield
         finally:
-            self._held_s[seat] += monotonic_s() - came_s
+            self._held_s[participant] += monotonic_s() - came_s
 
     def stragglers(self, awaited: Set[int]) -> list[int]:
         """The senders that a round goes on without, and warns of."""
         attempt, run, roster = self._attempt, self._attempt.run, self._attempt.roster
         if self._waits_for_all or attempt.failed:
             return []  # the parts for an heir are late through no fault of their senders
-        found = self._stragglers.among(awaited & attempt.plan.neighbours(attempt.seat))
-        rest = (number for number, seat in enumerate(roster.seats) if seat.contributes and number not in found)
+        found = self._stragglers.among(awaited & attempt.plan.neighbours(attempt.participant))
+        rest = (
+            number
+            for number, participant in enumerate(roster.participants)
+            if participant.contributes and number not in found
+        )
         if not found or not roster.may_cross(frozenset(rest), run.least_members):
             return []
-        for seat in found:
-            text = f"round {roster.round} goes on without …{roster.peers[seat][-8:]}: its link is too slow for this run"
+        for participant in found:
+            text = f"round {roster.round} goes on without …{roster.peers[participant][-8:]}: its link is too slow for this run"
             attempt.sink(events.Note(text=text, is_warning=True))
         return found
 
@@ -275,7 +279,7 @@ class Arrivals:
 
         Senders cannot tell a slow owner from one that waits for others, so the owner itself has to step aside.
         """
-        attempt, plan, roster, me = self._attempt, self._attempt.plan, self._attempt.roster, self._attempt.seat
+        attempt, plan, roster, me = self._attempt, self._attempt.plan, self._attempt.roster, self._attempt.participant
         if self._waits_for_all or attempt.results.are_complete or monotonic_s() - self._began_s < attempt.limit_s:
             return False
         is_needed = plan.vectors_through(me) > 1 or roster.peers[me] == roster.ballot.leader
@@ -286,16 +290,16 @@ class Arrivals:
             for chunk in range(attempt.run.grid.chunks)
             if chunk in attempt.results
             and (above := attempt.above(chunk)) is not None
-            and roster.seats[above].down_bps > 2 * roster.seats[me].up_bps
+            and roster.participants[above].down_bps > 2 * roster.participants[me].up_bps
         }
-        givers = sum(seat.contributes for seat in roster.seats)
+        givers = sum(participant.contributes for participant in roster.participants)
         return any(me not in counted and 2 * len(counted) > givers for counted in map(roster.contributors, bitmaps))
 
-    def _part_s(self, seat: int) -> float:
+    def _part_s(self, participant: int) -> float:
         """All parts for this owner may take half a round, or their time at half of the charter's slowest link."""
-        run, plan, me = self._attempt.run, self._attempt.plan, self._attempt.seat
-        parts = sum(plan.upstream(seat, chunk, frozenset()) == me for chunk in range(run.grid.chunks))
-        all_s = max(run.charter.training.round_seconds / 2, 2 * run.vector_s * plan.vectors_through(seat))
+        run, plan, me = self._attempt.run, self._attempt.plan, self._attempt.participant
+        parts = sum(plan.upstream(participant, chunk, frozenset()) == me for chunk in range(run.grid.chunks))
+        all_s = max(run.charter.training.round_seconds / 2, 2 * run.vector_s * plan.vectors_through(participant))
         return all_s / max(1, parts)
 
     @property
@@ -304,16 +308,18 @@ class Arrivals:
         attempt = self._attempt
         if self.took_s is None:
             return None
-        everybody = frozenset(range(len(attempt.roster.seats)))
+        everybody = frozenset(range(len(attempt.roster.participants)))
         bitmaps = {attempt.results[chunk].contributors for chunk in range(attempt.run.grid.chunks)}
         if not attempt.failed and all(self._is_whole(bitmap, everybody) for bitmap in bitmaps):
             return self.took_s
         return self._slowest_s
 
-    def _is_whole(self, bitmap: bytes, seats: frozenset[int]) -> bool:
+    def _is_whole(self, bitmap: bytes, participants: frozenset[int]) -> bool:
         """Whether a bitmap has all of these seats that contribute."""
         roster = self._attempt.roster
-        return {seat for seat in seats if roster.seats[seat].contributes} <= set(roster.contributors(bitmap))
+        return {participant for participant in participants if roster.participants[participant].contributes} <= set(
+            roster.contributors(bitmap)
+        )
 
 
 class Speakers:
@@ -325,14 +331,14 @@ class Speakers:
     """
 
     def __init__(self, attempt: Attempt, open_sums: OpenSums) -> None:
-        self.on_doubt: Callable[[int], None] = lambda seat: None
+        self.on_doubt: Callable[[int], None] = lambda participant: None
         """Called with each owner whose heir has sent a sum: the owner may have failed."""
         self._attempt = attempt
         self._open_sums = open_sums
         self._aside: dict[int, dict[int, Word]] = {}
         """Frames that came before their sender's turn, by chunk and sender."""
 
-    def hear(self, seat: int, chunk: int, word: Word, scope: Set[int]) -> None:
+    def hear(self, participant: int, chunk: int, word: Word, scope: Set[int]) -> None:
         """Counts a frame if it is the seat's turn, and keeps it aside otherwise.
 
         Args:
@@ -342,47 +348,49 @@ class Speakers:
             ProtocolError: the seat can never have a turn, or the bytes are no mean.
         """
         if isinstance(word, wire.Sum):
-            seats = frozenset(self._attempt.roster.contributors(word.contributors))
-            if not seats or not seats <= self._sums_for(seat, chunk):
+            participants = frozenset(self._attempt.roster.contributors(word.contributors))
+            if not participants or not participants <= self._sums_for(participant, chunk):
                 raise ProtocolError("a sum of peers that its sender does not speak for")
-        if self._has_turn(seat, chunk, scope):
-            self._count(seat, chunk, word)
+        if self._has_turn(participant, chunk, scope):
+            self._count(participant, chunk, word)
             return
         if isinstance(word, wire.Sum):
             word = self._open_sums.aside(word)
-        self._aside.setdefault(chunk, {}).setdefault(seat, word)
+        self._aside.setdefault(chunk, {}).setdefault(participant, word)
         if isinstance(word, wire.Sum):
-            for owner in self._before(seat, chunk):
+            for owner in self._before(participant, chunk):
                 on_loop(self.on_doubt, owner)
 
     def look_again(self, chunk: int, scope: Set[int], *, is_last: bool = False) -> None:
         """Counts the kept frames whose senders now have their turn. `is_last` counts all that fit into the sum."""
         aside = self._aside.get(chunk, {})
         # In the order of heirs. Seats that own nothing come last.
-        for seat in sorted(aside, key=lambda seat: len(list(self._before(seat, chunk)))):
-            if self._has_turn(seat, chunk, scope) or (is_last and self._branch(seat) <= scope):
-                self._count(seat, chunk, aside.pop(seat))
+        for participant in sorted(aside, key=lambda participant: len(list(self._before(participant, chunk)))):
+            if self._has_turn(participant, chunk, scope) or (is_last and self._branch(participant) <= scope):
+                self._count(participant, chunk, aside.pop(participant))
 
     def settled(self, chunk: int) -> None:
         """Forgets a chunk whose result is here."""
         self._aside.pop(chunk, None)
 
-    def _has_turn(self, seat: int, chunk: int, scope: Set[int]) -> bool:
+    def _has_turn(self, participant: int, chunk: int, scope: Set[int]) -> bool:
         """Whether every owner that would speak for the branch before this seat is lost."""
-        return self._branch(seat) <= scope and all(map(self._open_sums.is_lost, self._before(seat, chunk)))
+        return self._branch(participant) <= scope and all(
+            map(self._open_sums.is_lost, self._before(participant, chunk))
+        )
 
-    def _count(self, seat: int, chunk: int, word: Word) -> None:
+    def _count(self, participant: int, chunk: int, word: Word) -> None:
         if isinstance(word, wire.Sum):
             self._open_sums.add_sum(frozenset(self._attempt.roster.contributors(word.contributors)), word)
-        self._open_sums.settle(chunk, self._sums_for(seat, chunk) or (seat,))
+        self._open_sums.settle(chunk, self._sums_for(participant, chunk) or (participant,))
 
-    def _branch(self, seat: int) -> frozenset[int]:
-        return self._attempt.plan.branch(self._attempt.seat, seat)
+    def _branch(self, participant: int) -> frozenset[int]:
+        return self._attempt.plan.branch(self._attempt.participant, participant)
 
-    def _before(self, seat: int, chunk: int) -> Iterator[int]:
+    def _before(self, participant: int, chunk: int) -> Iterator[int]:
         """The owners that would speak for the branch before this seat."""
-        owners = self._attempt.plan.speakers(self._attempt.seat, seat, chunk)
-        return itertools.takewhile(lambda owner: owner != seat, owners)
+        owners = self._attempt.plan.speakers(self._attempt.participant, participant, chunk)
+        return itertools.takewhile(lambda owner: owner != participant, owners)
 
-    def _sums_for(self, seat: int, chunk: int) -> frozenset[int]:
-        return self._attempt.plan.sums_for(self._attempt.seat, seat, chunk)
+    def _sums_for(self, participant: int, chunk: int) -> frozenset[int]:
+        return self._attempt.plan.sums_for(self._attempt.participant, participant, chunk)

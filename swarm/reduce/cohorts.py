@@ -45,12 +45,12 @@ def owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, e
         fastest = next(iter(first))
         others = sum(first.values()) - first[fastest]
         first[fastest] = min(first[fastest], max(needed // 2, needed - others))
-        first = {seat: min(load, first[fastest]) for seat, load in first.items()}
+        first = {participant: min(load, first[fastest]) for participant, load in first.items()}
     chosen: Loads = {}
-    for seat, load in (first | second).items():
+    for participant, load in (first | second).items():
         if needed <= 0:
             break
-        chosen[seat] = load
+        chosen[participant] = load
         needed -= load
     return chosen
 
@@ -58,15 +58,18 @@ def owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, e
 def teams(loads: Loads, peers: int, most_peers: int) -> list[Loads]:
     """Divides owners into one team for each cohort. Owners share a cohort only up to about `most_peers`."""
     total = sum(loads.values())
-    alone = [seat for seat, load in loads.items() if 2 * load * peers >= most_peers * total]
-    shared = [seat for seat in loads if seat not in alone]
-    count = min(len(shared), -(-sum(loads[seat] for seat in shared) * peers // (most_peers * total)))
-    found = [*([seat] for seat in sorted(alone)), *(shared[first::count] for first in range(count))]
-    return [{seat: loads[seat] for seat in team} for team in found]
+    alone = [participant for participant, load in loads.items() if 2 * load * peers >= most_peers * total]
+    shared = [participant for participant in loads if participant not in alone]
+    count = min(len(shared), -(-sum(loads[participant] for participant in shared) * peers // (most_peers * total)))
+    found = [*([participant] for participant in sorted(alone)), *(shared[first::count] for first in range(count))]
+    return [{participant: loads[participant] for participant in team} for team in found]
 
 
 def _fastest_first(rates_bps: Mapping[int, int], each_bps: int) -> Loads:
-    return {seat: _load(rates_bps[seat], each_bps) for seat in sorted(rates_bps, key=lambda seat: -rates_bps[seat])}
+    return {
+        participant: _load(rates_bps[participant], each_bps)
+        for participant in sorted(rates_bps, key=lambda participant: -rates_bps[participant])
+    }
 
 
 def _load(rate_bps: int, each_bps: int) -> int:

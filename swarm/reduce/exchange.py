@@ -34,7 +34,7 @@ async def exchange(attempt: Attempt, owner: Owner, stream: AuditedStream, chunks
 async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
     contribution = attempt.delivery.contribution
     above = attempt.roster.index[stream.remote]
-    if contribution is None or above not in attempt.plan.neighbours(attempt.seat):
+    if contribution is None or above not in attempt.plan.neighbours(attempt.participant):
         for start in range(0, len(chunks), _BATCH_CHUNKS):
             await stream.send(_ask(attempt, chunks[start : start + _BATCH_CHUNKS]))
         return

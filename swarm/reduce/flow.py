@@ -191,12 +191,22 @@ class Stragglers:
     def among(self, awaited: Set[int]) -> list[int]:
         """The stragglers among the seats that the owner waits for. Call this every few seconds."""
         before_s, self._looked_s = self._looked_s, monotonic_s()
-        most = max((self.parts[seat] for seat in awaited), default=0)
+        most = max((self.parts[participant] for participant in awaited), default=0)
         if sum(count > most for count in self.parts.values()) < len(awaited):
             return []
-        self._held_s |= {seat: self._held_s.get(seat, 0.0) + self._looked_s - before_s for seat in awaited}
-        over_s = {seat: self._held_s[seat] - _GRACE_S for seat in sorted(awaited) if self._held_s[seat] > _GRACE_S}
-        return [seat for seat in over_s if over_s[seat] > (self.parts[seat] + 1) * self._part_s(seat)]
+        self._held_s |= {
+            participant: self._held_s.get(participant, 0.0) + self._looked_s - before_s for participant in awaited
+        }
+        over_s = {
+            participant: self._held_s[participant] - _GRACE_S
+            for participant in sorted(awaited)
+            if self._held_s[participant] > _GRACE_S
+        }
+        return [
+            participant
+            for participant in over_s
+            if over_s[participant] > (self.parts[participant] + 1) * self._part_s(participant)
+        ]
 
 
 class Silence:

@@ -23,10 +23,10 @@ from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, squares
 from swarm.vector.turns import scratch
 
-MOST_LENGTHS = 2.0
+MAX_LENGTHS = 2.0
 """An update may be this many median lengths long. One with k times the usual weight has more steps, and may be
 sqrt(k) times longer still. Otherwise many slow peers would cut down the updates of a few fast ones."""
-MOST_SHARE = 0.25
+MAX_SHARE = 0.25
 """An update may also be longer, if it moves the round's mean by at most this share of the median length. An owner's
 update carries the loss of a whole mean (`swarm.reduce.delivery`), which grows with the number of peers."""
 _IDLE = 1 / 8
@@ -191,7 +191,7 @@ class GuardedSum:
         counted: dict[_Key, _Given] = {}
         for key, one in given.items():
             faster = max(1.0, one.weight / usual_weight) if isinstance(key, str) else 1.0
-            most = max(MOST_LENGTHS * math.sqrt(faster), MOST_SHARE * self._weight / one.weight)
+            most = max(MAX_LENGTHS * math.sqrt(faster), MAX_SHARE * self._weight / one.weight)
             factor = most * median / one.length if one.length > most * median else 1.0
             length, usual = one.length, median
             # Noise for privacy fills all idle rows, and would drown the few trained ones.
@@ -250,14 +250,14 @@ class GuardedSum:
             return set(patterns)
         median, usual = self._median_length(counted), ranked[len(ranked) // 2]
         # A new owner knows no peaks yet, but sees that idle peers give the same weight decay.
-        short = [one.pattern for one in counted if one.pattern and one.length <= MOST_LENGTHS * median]
+        short = [one.pattern for one in counted if one.pattern and one.length <= MAX_LENGTHS * median]
         may_be_decay = any(map(Pattern.is_twin_of, short, short[1:]))
         return {
             peer
             for peer, own in patterns.items()
             if own.may_differ_from(usual)
             or self._given[peer].length < _IDLE * median
-            or (may_be_decay and self._given[peer].length > MOST_LENGTHS * median)
+            or (may_be_decay and self._given[peer].length > MAX_LENGTHS * median)
         }
 
     def _cosines(self, counted: dict[_Key, _Given]) -> dict[PeerId, tuple[float, float]]:

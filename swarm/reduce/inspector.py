@@ -46,7 +46,7 @@ _ZEROED = 64.0
 """Quantising makes a vector at most this many times as short."""
 _CANCELLED = 1e-4
 """A mean below this share of its updates' length is mostly rounding, and agrees with nothing."""
-_MOST_LOSS, _MOST_LOSS_ALONG = 0.5, 0.15
+_MAX_LOSS, _MAX_LOSS_ALONG = 0.5, 0.15
 """An auxiliary peer's earlier loss is in no update. It may be this share of a checked mean, and this much along it."""
 _OWN_AGREEMENTS, _NEAR_LIMIT = (0.65, 1.5), 0.7
 """An owner keeps its encoded mean in this range, or above that share of its limit. `is_proof` allows a little more."""
@@ -172,7 +172,7 @@ class Inspector:
             return mean
         mean_n /= np.float32(rms * rms * mean_n.size)
         found, peers = updates.products(mean_n), self.roster.peers
-        rows = [found[peers[seat]] for seat in self.roster.contributors(mean.contributors)]
+        rows = [found[peers[participant]] for participant in self.roster.contributors(mean.contributors)]
         return msgspec.structs.replace(mean, products=np.array(rows, _FLOAT).tobytes())
 
     def signed(self, mean: Mean) -> Mean:
@@ -208,14 +208,16 @@ class Inspector:
             raise WrongMeanError(f"the mean of {maker} {fault}")
         return own.digest, own.rms
 
-    def compare(self, result: wire.ChunkResult, seat: int, delivery: Delivery, rms: float) -> None:
+    def compare(self, result: wire.ChunkResult, participant: int, delivery: Delivery, rms: float) -> None:
         """Compares this peer's product after `check` has given `rms`. The result counts anyway: this peer may err."""
         if not result.products or result.made is None or result.made.author == self.identity.peer_id:
             return
-        seats = self.roster.contributors(result.contributors)
-        if seat not in seats or len(result.products) != PRODUCT_BYTES * len(seats):
+        participants = self.roster.contributors(result.contributors)
+        if participant not in participants or len(result.products) != PRODUCT_BYTES * len(participants):
             return
-        factor, stated = np.frombuffer(result.products, _FLOAT, 2, PRODUCT_BYTES * seats.index(seat)).tolist()
+        factor, stated = np.frombuffer(
+            result.products, _FLOAT, 2, PRODUCT_BYTES * participants.index(participant)
+        ).tolist()
         if factor == 0 or (factor < 0 and self.plan.depth > 1):
             return  # only the group's owner knows its sum
         if not ZERO_RMS / 2 < rms < math.inf or (x_n := delivery.as_received(result.chunk)) is None:
@@ -227,7 +229,7 @@ class Inspector:
 
     def _agreement(self, mean: Mean) -> float:
         """The same bits on every CPU; NaN without a factor and a product for each contributor."""
-        weights = [self.roster.weights[seat] for seat in self.roster.contributors(mean.contributors)]
+        weights = [self.roster.weights[participant] for participant in self.roster.contributors(mean.contributors)]
         if not any(weights) or len(mean.products) != PRODUCT_BYTES * len(weights):
             return math.nan
         if not np.isfinite(rows_C2 := np.frombuffer(mean.products, _FLOAT).reshape(-1, 2)).all():
@@ -259,12 +261,12 @@ class Inspector:
 
     def _may_own(self, peer: PeerId, chunk: int) -> bool:
         """Whether a peer is the first owner of a chunk's result, or one of its heirs."""
-        seat, plan = self.roster.index.get(peer), self.plan
-        if seat is None:
+        participant, plan = self.roster.index.get(peer), self.plan
+        if participant is None:
             return False
-        if plan.owner(plan.root, chunk, frozenset()) == seat:
+        if plan.owner(plan.root, chunk, frozenset()) == participant:
             return True
-        return plan.owner(plan.root, chunk, plan.root.seats - {seat}) == seat
+        return plan.owner(plan.root, chunk, plan.root.participants - {participant}) == participant
 
 
 def _keep_agreement(true_n: Vector, mean_n: Vector, codec: Codec, most_rms: float) -> None:
@@ -281,7 +283,7 @@ def _keep_agreement(true_n: Vector, mean_n: Vector, codec: Codec, most_rms: floa
 def _is_minor(lost_n: Vector, with_loss_n: Vector) -> bool:
     whole = squares(with_loss_n)
     along = abs(float(np.dot(lost_n, with_loss_n)))
-    return squares(lost_n) <= _MOST_LOSS**2 * whole and along <= _MOST_LOSS_ALONG * whole
+    return squares(lost_n) <= _MAX_LOSS**2 * whole and along <= _MAX_LOSS_ALONG * whole
 
 
 def _subject(made: wire.MeanMade) -> tuple[int, bytes, int, bool, bytes, bytes]:

@@ -54,7 +54,7 @@ _KEPT = 0.95
 """Factor by which older evidence is reduced at each new chunk."""
 _NAMED_AT_ONCE = 32
 """Times the limit. Honest owners reach nine times it in `bench home --rough`."""
-_MOST_PEERS = 10_000
+_MAX_PEERS = 10_000
 _CONTRADICT, _ARE_NOISE = "contradict all others", "are noise beside all others"
 """Faults of a peer's updates, as ends of sentences."""
 
@@ -293,7 +293,7 @@ class Judge:
 
     def found_too_long(self, peer: PeerId) -> None:
         """Reports, once, a peer whose update no inner steps at the charter's rate can have made."""
-        if peer not in self._too_long and len(self._too_long) < _MOST_PEERS:
+        if peer not in self._too_long and len(self._too_long) < _MAX_PEERS:
             self._too_long.add(peer)
             self._say(f"{self._updates_of(peer)} are too long for the charter's inner_lr: this peer leaves them out")
 
@@ -301,6 +301,6 @@ class Judge:
         return "this peer's own updates" if peer == self._me else f"the updates of {peer}"
 
     def _record(self, peer: PeerId) -> _Record:
-        if peer not in self._records and len(self._records) >= _MOST_PEERS:
+        if peer not in self._records and len(self._records) >= _MAX_PEERS:
             self._records.pop(next(iter(self._records)))
         return self._records.setdefault(peer, _Record())

@@ -61,12 +61,14 @@ class OpenSums:
     def __init__(self, run: Run, roster: Roster) -> None:
         self._run = run
         self._roster = roster
-        self._givers = frozenset(number for number, seat in enumerate(roster.seats) if seat.contributes)
+        self._contributors = frozenset(
+            number for number, participant in enumerate(roster.participants) if participant.contributes
+        )
         self._lost: set[int] = set()
         self._open_sums: dict[int, OpenSum] = {}
         self._spare: list[Vector] = []
 
-    def add(self, chunk: int, seats: Set[int], data: Buffer) -> bool:
+    def add(self, chunk: int, participants: Set[int], data: Buffer) -> bool:
         """Counts the encoded mean over `seats`; False if one of these seats is settled already or gives nothing.
 
         Raises:
@@ -74,15 +76,15 @@ class OpenSums:
         """
         length = self._run.grid.length(chunk)
         open_sum = self._open_sum(chunk)
-        if seats & open_sum.settled or not seats <= self._givers:
+        if participants & open_sum.settled or not participants <= self._contributors:
             self._run.codec.check(data, length)
             return False
         self._run.check_part(data, length)
         is_first = open_sum.sum_N is None
         sum_N = self._space(length) if open_sum.sum_N is None else open_sum.sum_N
-        weight = sum(self._roster.weights[seat] for seat in seats)
+        weight = sum(self._roster.weights[participant] for participant in participants)
         self._run.codec.accumulate(data, length, weight, sum_N, is_first, is_checked=True)
-        self._count(open_sum, seats, sum_N)
+        self._count(open_sum, participants, sum_N)
         return True
 
     def check_sum(self, passed: wire.Sum) -> None:
@@ -96,42 +98,42 @@ class OpenSums:
         data = memoryview(bytes(passed.data))  # the next frame overwrites this one
         return wire.Sum(passed.chunk, passed.contributors, data, passed.length)
 
-    def add_part(self, chunk: int, seat: int, data: Buffer) -> None:
+    def add_part(self, chunk: int, participant: int, data: Buffer) -> None:
         """Counts one seat's part. Raises ProtocolError like `add`."""
-        self.add(chunk, {seat}, data)
+        self.add(chunk, {participant}, data)
 
-    def add_sum(self, seats: Set[int], passed: wire.Sum) -> None:
+    def add_sum(self, participants: Set[int], passed: wire.Sum) -> None:
         """Counts a group's mean over `seats`. Raises ProtocolError like `add`."""
         self._check_length(passed)
-        self.add(passed.chunk, seats, passed.data)
+        self.add(passed.chunk, participants, passed.data)
 
-    def add_own(self, chunk: int, seat: int, x_n: Vector) -> None:
+    def add_own(self, chunk: int, participant: int, x_n: Vector) -> None:
         """Counts this peer's own part. It is not sent, so it need not be quantised."""
         open_sum = self._open_sum(chunk)
-        if seat in open_sum.settled:
+        if participant in open_sum.settled:
             return
-        weight = np.float32(self._roster.weights[seat])
+        weight = np.float32(self._roster.weights[participant])
         if open_sum.sum_N is None:
             sum_N = np.multiply(x_n, weight, out=self._space(x_n.size))
         else:
             sum_N = open_sum.sum_N
             add_weighted(sum_N, x_n, weight)
-        self._count(open_sum, {seat}, sum_N)
+        self._count(open_sum, {participant}, sum_N)
 
-    def settle(self, chunk: int, seats: Iterable[int]) -> None:
+    def settle(self, chunk: int, participants: Iterable[int]) -> None:
         """Notes that these seats send nothing more for this chunk."""
-        self._open_sum(chunk).settled.update(seats)
+        self._open_sum(chunk).settled.update(participants)
 
-    def lose(self, seat: int) -> None:
+    def lose(self, participant: int) -> None:
         """Notes that a seat is lost, so that no sum waits for it."""
-        self._lost.add(seat)
+        self._lost.add(participant)
 
-    def is_lost(self, seat: int) -> bool:
-        return seat in self._lost
+    def is_lost(self, participant: int) -> bool:
+        return participant in self._lost
 
-    def waits_for(self, chunk: int, seats: Set[int]) -> Set[int]:
+    def waits_for(self, chunk: int, participants: Set[int]) -> Set[int]:
         """Those of `seats` whose update may still come."""
-        return (self._givers & seats) - self._open_sum(chunk).settled - self._lost
+        return (self._contributors & participants) - self._open_sum(chunk).settled - self._lost
 
     def discard(self, chunk: int) -> None:
         """Drops the sum of a chunk whose result is here."""
@@ -139,13 +141,13 @@ class OpenSums:
         if open_sum is not None and open_sum.sum_N is not None:
             self.recycle(open_sum.sum_N)
 
-    def take(self, chunk: int, seat: int, *, goes_up: bool) -> ClosedSum:
+    def take(self, chunk: int, participant: int, *, goes_up: bool) -> ClosedSum:
         """Closes a sum. `seat` is this peer's own; without `goes_up` the mean is the result."""
         open_sum = self._open_sums.pop(chunk, None) or OpenSum()
         if open_sum.sum_N is None:
             return self._nothing(chunk)
-        weight = sum(self._roster.weights[seat] for seat in open_sum.counted)
-        own_share = weight / self._roster.weights[seat] if seat in open_sum.counted else 0.0
+        weight = sum(self._roster.weights[participant] for participant in open_sum.counted)
+        own_share = weight / self._roster.weights[participant] if participant in open_sum.counted else 0.0
         mean_n = np.divide(open_sum.sum_N, np.float32(weight), out=open_sum.sum_N)
         return ClosedSum(frozenset(open_sum.counted), mean_n, own_share)
 
@@ -156,10 +158,10 @@ class OpenSums:
         if passed.length:
             raise ProtocolError("a sum with a length, where the charter averages whole updates")
 
-    def _count(self, open_sum: OpenSum, seats: Set[int], sum_N: Vector) -> None:
+    def _count(self, open_sum: OpenSum, participants: Set[int], sum_N: Vector) -> None:
         open_sum.sum_N = sum_N
-        open_sum.counted |= seats
-        open_sum.settled |= seats
+        open_sum.counted |= participants
+        open_sum.settled |= participants
 
     def _open_sum(self, chunk: int) -> OpenSum:
         return self._open_sums.setdefault(chunk, OpenSum())
@@ -192,7 +194,7 @@ class GuardedOpenSums(OpenSums):
         self._limits, self._keep = limits, keep
         self._judge = judge
         judge.begin(roster.round // run.fragments.sweep_rounds, run.charter.training)
-        self._weight = sum(roster.weights[seat] for seat in self._givers)
+        self._weight = sum(roster.weights[participant] for participant in self._contributors)
         self._open: dict[int, GuardedSum] = {}
         self._own_factors: dict[int, float] = {}
         """Factor by which this peer's own update counts, by chunk, until there is a result."""
@@ -206,33 +208,43 @@ class GuardedOpenSums(OpenSums):
         if not codec.is_within(passed.data, elements, quantised(codec, rms)):
             raise ProtocolError("a sum that is longer than its updates are")
 
-    def add_part(self, chunk: int, seat: int, data: Buffer) -> None:
+    def add_part(self, chunk: int, participant: int, data: Buffer) -> None:
         length = self._run.grid.length(chunk)
-        if not self._may_count(chunk, {seat}):
+        if not self._may_count(chunk, {participant}):
             self._run.codec.check(data, length)
             return
         self._run.check_part(data, length)
         if self._keep is not None:
-            self._keep(chunk, seat, data)
-        guarded, sender, weight = self._sum(chunk), self._roster.seats[seat], self._roster.weights[seat]
-        guarded.add_part(sender.peer, data, weight, may_be_noise=sender.adds_noise, most_rms=self._most_rms(seat))
-        self._count(self._open_sum(chunk), {seat}, guarded.sum_n)
+            self._keep(chunk, participant, data)
+        guarded, sender, weight = (
+            self._sum(chunk),
+            self._roster.participants[participant],
+            self._roster.weights[participant],
+        )
+        guarded.add_part(
+            sender.peer, data, weight, may_be_noise=sender.adds_noise, most_rms=self._most_rms(participant)
+        )
+        self._count(self._open_sum(chunk), {participant}, guarded.sum_n)
 
-    def add_sum(self, seats: Set[int], passed: wire.Sum) -> None:
+    def add_sum(self, participants: Set[int], passed: wire.Sum) -> None:
         self.check_sum(passed)
-        if self._may_count(passed.chunk, seats):
-            weight = sum(self._roster.weights[seat] for seat in seats)
-            peers = [self._roster.peers[seat] for seat in seats]
+        if self._may_count(passed.chunk, participants):
+            weight = sum(self._roster.weights[participant] for participant in participants)
+            peers = [self._roster.peers[participant] for participant in participants]
             self._sum(passed.chunk).add_mean(passed.data, weight, passed.length, peers)
-            self._count(self._open_sum(passed.chunk), seats, self._sum(passed.chunk).sum_n)
+            self._count(self._open_sum(passed.chunk), participants, self._sum(passed.chunk).sum_n)
 
-    def add_own(self, chunk: int, seat: int, x_n: Vector) -> None:
-        if seat not in self._open_sum(chunk).settled:
-            guarded, own, weight = self._sum(chunk), self._roster.seats[seat], self._roster.weights[seat]
-            guarded.add_own(own.peer, x_n, weight, may_be_noise=own.adds_noise, most_rms=self._most_rms(seat))
-            self._count(self._open_sum(chunk), {seat}, guarded.sum_n)
+    def add_own(self, chunk: int, participant: int, x_n: Vector) -> None:
+        if participant not in self._open_sum(chunk).settled:
+            guarded, own, weight = (
+                self._sum(chunk),
+                self._roster.participants[participant],
+                self._roster.weights[participant],
+            )
+            guarded.add_own(own.peer, x_n, weight, may_be_noise=own.adds_noise, most_rms=self._most_rms(participant))
+            self._count(self._open_sum(chunk), {participant}, guarded.sum_n)
 
-    def take(self, chunk: int, seat: int, *, goes_up: bool) -> ClosedSum:
+    def take(self, chunk: int, participant: int, *, goes_up: bool) -> ClosedSum:
         open_sum, guarded = self._open_sums.pop(chunk, None), self._open.pop(chunk, None)
         if open_sum is None or guarded is None:
             return self._nothing(chunk)
@@ -243,8 +255,8 @@ class GuardedOpenSums(OpenSums):
             self._own_factors[chunk] = merged.own_factor
         counted = frozenset(open_sum.counted) - {self._roster.index[peer] for peer in merged.left_out}
         weight = sum(self._roster.weights[one] for one in counted)
-        own = self._roster.weights[seat] * self._own_factors.get(chunk, 0.0)
-        own_share = weight / own if seat in counted and own else 0.0
+        own = self._roster.weights[participant] * self._own_factors.get(chunk, 0.0)
+        own_share = weight / own if participant in counted and own else 0.0
         return ClosedSum(counted, merged.values_n, own_share, merged.length if goes_up else 0.0, merged.length, guarded)
 
     def discard(self, chunk: int) -> None:
@@ -255,18 +267,22 @@ class GuardedOpenSums(OpenSums):
     @cached_property
     def _votes(self) -> dict[PeerId, int]:
         """The weights that equal claims would give. The cap keeps a member with many peers from being the median."""
-        seats = [seat for seat, weight in zip(self._roster.seats, self._roster.weights, strict=True) if weight]
+        participants = [
+            participant
+            for participant, weight in zip(self._roster.participants, self._roster.weights, strict=True)
+            if weight
+        ]
         try:
-            votes = self._run.weights([1] * len(seats), [seat.member for seat in seats])
+            votes = self._run.weights([1] * len(participants), [participant.member for participant in participants])
         except ValueError:  # too many peers for integers under the cap
             return {}
-        return dict(zip((seat.peer for seat in seats), votes, strict=True))
+        return dict(zip((participant.peer for participant in participants), votes, strict=True))
 
-    def _most_rms(self, seat: int) -> float:
-        return math.inf if self._limits is None else self._limits.most_update_rms(seat)
+    def _most_rms(self, participant: int) -> float:
+        return math.inf if self._limits is None else self._limits.most_update_rms(participant)
 
-    def _may_count(self, chunk: int, seats: Set[int]) -> bool:
-        return not seats & self._open_sum(chunk).settled and seats <= self._givers
+    def _may_count(self, chunk: int, participants: Set[int]) -> bool:
+        return not participants & self._open_sum(chunk).settled and participants <= self._contributors
 
     def _sum(self, chunk: int) -> GuardedSum:
         if chunk not in self._open:

@@ -67,10 +67,10 @@ class Owner:
             self._queue.append(chunk)
             passed = self.sums.get(chunk)
             if passed is not None:  # the owner above failed and this peer is its heir: its own sum counts first
-                seats = frozenset(self._attempt.roster.contributors(passed.contributors))
-                if seats and not _is_confessed(passed):  # an empty sum is all zeros, and has no weight
-                    self._open_sums.add_sum(seats, passed)
-                self._open_sums.settle(chunk, self._attempt.plan.neighbours(self._attempt.seat))
+                participants = frozenset(self._attempt.roster.contributors(passed.contributors))
+                if participants and not _is_confessed(passed):  # an empty sum is all zeros, and has no weight
+                    self._open_sums.add_sum(participants, passed)
+                self._open_sums.settle(chunk, self._attempt.plan.neighbours(self._attempt.participant))
 
     def has(self, chunk: int) -> bool:
         """Whether this peer's sum of a chunk is open, or on its way up."""
@@ -124,7 +124,7 @@ class Owner:
                     return
             await self._attempt.changed.wait()
 
-    async def count(self, seat: int, chunk: int, given: Given) -> None:
+    async def count(self, participant: int, chunk: int, given: Given) -> None:
         """Counts a frame from a seat below for a chunk, unless the frame comes too late.
 
         Raises:
@@ -135,39 +135,39 @@ class Owner:
         async with self._locks[chunk]:
             try:
                 if chunk not in self._attempt.results:
-                    scope = self._scope(chunk)[1].seats if chunk in self._open else frozenset[int]()
-                    await self._attempt.jobs.run(self._count, seat, chunk, given, scope)
+                    scope = self._scope(chunk)[1].participants if chunk in self._open else frozenset[int]()
+                    await self._attempt.jobs.run(self._count, participant, chunk, given, scope)
             finally:
                 self._discard_if_settled(chunk)
                 if self._is_whole(chunk):
                     self._look_at([chunk])
 
-    def _count(self, seat: int, chunk: int, given: Given, scope: Set[int]) -> None:
+    def _count(self, participant: int, chunk: int, given: Given, scope: Set[int]) -> None:
         """`scope` has the seats whose updates may be in the sum; none if it is closed."""
         if isinstance(given, wire.Sum):
-            given = self._checked(seat, given)
+            given = self._checked(participant, given)
         if not isinstance(given, wire.Part):
-            self.speakers.hear(seat, chunk, given, scope)
-        elif seat not in self._attempt.plan.neighbours(self._attempt.seat):
+            self.speakers.hear(participant, chunk, given, scope)
+        elif participant not in self._attempt.plan.neighbours(self._attempt.participant):
             raise ProtocolError("a single update from another group")
         elif scope:
-            self._open_sums.add_part(chunk, seat, given.data)
+            self._open_sums.add_part(chunk, participant, given.data)
 
-    def _checked(self, seat: int, passed: wire.Sum) -> wire.Sum | wire.GetReduced:
+    def _checked(self, participant: int, passed: wire.Sum) -> wire.Sum | wire.GetReduced:
         """A wrong sum counts as none, and its lane stays open: else its sender would take this owner for failed."""
         attempt = self._attempt
         try:
             if attempt.inspector is not None:
-                attempt.inspector.check(passed, attempt.roster.peers[seat])
+                attempt.inspector.check(passed, attempt.roster.peers[participant])
         except WrongMeanError:
             return wire.GetReduced(attempt.roster.round, attempt.roster.ballot, (passed.chunk,))
         return passed
 
-    def owes(self, seat: int, asked: set[int]) -> bool:
+    def owes(self, participant: int, asked: set[int]) -> bool:
         """Whether a seat has yet to send something for a chunk whose sum is open."""
         attempt = self._attempt
         due = self._open - asked
-        return any(attempt.plan.upstream(seat, chunk, attempt.failed) == attempt.seat for chunk in due)
+        return any(attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.participant for chunk in due)
 
     def awaited(self) -> dict[int, float]:
         """Seats that owe this peer a part or sum for one of its first unfinished chunks.
@@ -175,20 +175,20 @@ class Owner:
         Each has the seconds for which it may only answer questions: no limit for sums, which wait for other peers.
         """
         attempt = self._attempt
-        near = attempt.plan.neighbours(attempt.seat)
-        frames = _STALL_FRAMES * attempt.plan.contenders(attempt.seat)
+        near = attempt.plan.neighbours(attempt.participant)
+        frames = _STALL_FRAMES * attempt.plan.contenders(attempt.participant)
         stall_s = _STALL_S + frames * attempt.run.vector_s / attempt.run.grid.chunks
         due = [chunk for chunk in self._queue.front(attempt.window_chunks) if chunk in self._open]
         return {
-            seat: stall_s if seat in near else math.inf
+            participant: stall_s if participant in near else math.inf
             for chunk in due
-            for seat in self._missing(chunk)
-            if attempt.plan.upstream(seat, chunk, attempt.failed) == attempt.seat
+            for participant in self._missing(chunk)
+            if attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.participant
         }
 
-    def lose(self, seat: int) -> None:
+    def lose(self, participant: int) -> None:
         """Stops waiting for a lost seat in all sums."""
-        self._open_sums.lose(seat)
+        self._open_sums.lose(participant)
         self.look_again()
 
     def look_again(self) -> None:
@@ -250,21 +250,21 @@ class Owner:
         """Whether an open sum waits for nothing more. The caller has its lock."""
         if chunk not in self._open or self._attempt.delivery.is_over or self._attempt.is_closed:
             return False  # a committed round needs no more sums
-        self.speakers.look_again(chunk, self._scope(chunk)[1].seats)
+        self.speakers.look_again(chunk, self._scope(chunk)[1].participants)
         return not self._missing(chunk)
 
     def _missing(self, chunk: int) -> Set[int]:
         """Seats that an open sum waits for."""
         _, scope = self._scope(chunk)
-        return self._open_sums.waits_for(chunk, scope.seats) - {self._attempt.seat}
+        return self._open_sums.waits_for(chunk, scope.participants) - {self._attempt.participant}
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
         after_s = self._attempt.closes_after_s(level)
-        near = self._attempt.plan.around(self._attempt.seat, level)
-        self.speakers.look_again(chunk, near & self._scope(chunk)[1].seats, is_last=True)
-        for seat in sorted(self._missing(chunk) & near):
-            self._attempt.report_lost(seat, "sender", f"its part did not come within {after_s:.1f} s")
-            self._open_sums.lose(seat)
+        near = self._attempt.plan.around(self._attempt.participant, level)
+        self.speakers.look_again(chunk, near & self._scope(chunk)[1].participants, is_last=True)
+        for participant in sorted(self._missing(chunk) & near):
+            self._attempt.report_lost(participant, "sender", f"its part did not come within {after_s:.1f} s")
+            self._open_sums.lose(participant)
         self._look_at([chunk])
 
     async def _close(self, chunk: int) -> None:
@@ -285,7 +285,7 @@ class Owner:
             return
         contribution = attempt.delivery.contribution
         if contribution is not None and chunk not in self.sums:
-            self._open_sums.add_own(chunk, attempt.seat, contribution.x_N[attempt.run.grid.bounds(chunk)])
+            self._open_sums.add_own(chunk, attempt.participant, contribution.x_N[attempt.run.grid.bounds(chunk)])
         self._finish(chunk)
 
     def _finish(self, chunk: int) -> None:
@@ -297,14 +297,16 @@ class Owner:
 
     def _scope(self, chunk: int) -> tuple[int, Group]:
         """The largest group in which this peer owns the chunk, and its level. It only grows, as other owners fail."""
-        found = self._closing.get(chunk) or self._attempt.plan.scope(self._attempt.seat, chunk, self._attempt.failed)
+        found = self._closing.get(chunk) or self._attempt.plan.scope(
+            self._attempt.participant, chunk, self._attempt.failed
+        )
         assert found is not None
         return found
 
     def _conclude(self, chunk: int) -> None:
         """Makes the result, as the root's owner."""
         attempt = self._attempt
-        taken = self._open_sums.take(chunk, attempt.seat, goes_up=False)
+        taken = self._open_sums.take(chunk, attempt.participant, goes_up=False)
         if not attempt.roster.may_cross(taken.counted, attempt.run.least_members):
             taken = ClosedSum(frozenset(), np.zeros_like(taken.values_n))
         rounding = attempt.delivery.rounding
@@ -314,7 +316,7 @@ class Owner:
         result = self._signed(result, taken)
         stated = b"" if result.made is None else wire.decode(result.made.payload, wire.MeanMade).digest
         digest = attempt.results.put(result, stated)  # the bytes were hashed for the statement
-        if attempt.seat in taken.counted:
+        if attempt.participant in taken.counted:
             attempt.delivery.made(chunk, digest)
         elif rounding is not None and taken.counted:
             rounding.digests[chunk] = digest
@@ -322,7 +324,7 @@ class Owner:
     def _pass_up(self, chunk: int) -> None:
         """Quantises the group's mean and gives it to the lane above, as an owner below the root."""
         attempt = self._attempt
-        taken, rounding = self._open_sums.take(chunk, attempt.seat, goes_up=True), attempt.delivery.rounding
+        taken, rounding = self._open_sums.take(chunk, attempt.participant, goes_up=True), attempt.delivery.rounding
         taken, data = self._make(chunk, taken, attempt.run.codec, rounding)
         length = taken.length
         if rounding is not None and attempt.run.is_guarded:
@@ -330,7 +332,7 @@ class Owner:
             length = max(length, float(np.linalg.norm(taken.values_n)))
         if attempt.run.is_guarded:
             length = stated_length(attempt.run.codec, taken.values_n, data, length)
-        if attempt.seat in taken.counted:
+        if attempt.participant in taken.counted:
             attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
         self._open_sums.recycle(taken.values_n)
         self._send_up(chunk, taken.counted, data, length, taken)
@@ -361,7 +363,7 @@ class Owner:
 
     def _encode(self, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
         delivery = self._attempt.delivery
-        if self._attempt.seat in taken.counted:
+        if self._attempt.participant in taken.counted:
             return delivery.encode_mean(chunk, taken.values_n, taken.own_share, codec)
         if delivery.rounding is not None and taken.counted:
             return delivery.rounding.encode(chunk, taken.values_n, codec, self._share(chunk, taken))
@@ -370,7 +372,7 @@ class Owner:
     def _share(self, chunk: int, taken: ClosedSum) -> float:
         """The weight of this peer's mean in the chunk's result."""
         weights = self._attempt.roster.weights
-        weight = sum(weights[seat] for seat in taken.counted)
+        weight = sum(weights[participant] for participant in taken.counted)
         return weight / sum(weights) if weight and self._scope(chunk)[1] is not self._attempt.plan.root else 1.0
 
     def _signed(self, mean: Mean, taken: ClosedSum | None) -> Mean:

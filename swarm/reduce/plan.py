@@ -81,7 +81,7 @@ class Owning:
 class Group:
     """Peers or child groups that reduce among themselves. A group of peers has no `children`."""
 
-    seats: frozenset[int]
+    participants: frozenset[int]
     children: tuple["Group", ...] = ()
     able: tuple[int, ...] = ()
     """For a group of peers, the seats that may own chunks: dialable seats, or the group's only seat."""
@@ -100,7 +100,7 @@ class Group:
     @property
     def senders(self) -> int:
         """How many of this group's seats send a chunk to the group above: the owner, or all seats if none may own."""
-        return 1 if self.children or self.first else len(self.seats)
+        return 1 if self.children or self.first else len(self.participants)
 
 
 class ReducePlan:
@@ -121,12 +121,15 @@ class ReducePlan:
         self._owning = owning
         self._fastest_bps = fastest_bps
         by_region: dict[str, list[int]] = {}
-        for number, seat in enumerate(roster.seats):
-            by_region.setdefault(seat.region if levels > 1 else "", []).append(number)
+        for number, participant in enumerate(roster.participants):
+            by_region.setdefault(participant.region if levels > 1 else "", []).append(number)
         regions = tuple(self._region(numbers) for _, numbers in sorted(by_region.items()))
-        self.root = regions[0] if len(regions) == 1 else Group(frozenset(range(len(roster.seats))), regions)
-        givers = {region: [n for n in seats if roster.seats[n].contributes] for region, seats in by_region.items()}
-        small = [region for region, seats in givers.items() if not roster.may_cross(seats, least_members)]
+        self.root = regions[0] if len(regions) == 1 else Group(frozenset(range(len(roster.participants))), regions)
+        givers = {
+            region: [n for n in participants if roster.participants[n].contributes]
+            for region, participants in by_region.items()
+        }
+        small = [region for region, participants in givers.items() if not roster.may_cross(participants, least_members)]
         self._mute = frozenset(number for region in small for number in by_region[region])
         """Seats of regions with too few members: a mean with their own updates in it could not leave the region."""
         self._paths: dict[int, tuple[Group, ...]] = {}
@@ -137,102 +140,104 @@ class ReducePlan:
         """The first owner of a chunk in a group that is not in `failed`; None if no owner is left."""
         if group.first and group.first[chunk] not in failed:
             return group.first[chunk]
-        return next((seat for seat in self._owners(group, chunk) if seat not in failed), None)
+        return next((participant for participant in self._owners(group, chunk) if participant not in failed), None)
 
-    def upstream(self, seat: int, chunk: int, failed: Set[int]) -> int | None:
+    def upstream(self, participant: int, chunk: int, failed: Set[int]) -> int | None:
         """The seat to which this seat sends its part or sum of a chunk; None if it is the root's owner itself.
 
         Raises:
             LookupError: every possible owner of the chunk has failed.
         """
-        for group in self._paths[seat]:
+        for group in self._paths[participant]:
             owner = self.owner(group, chunk, failed)
-            if owner is not None and owner != seat:
+            if owner is not None and owner != participant:
                 return owner
         if self.owner(self.root, chunk, failed) is None:
             raise LookupError("every peer that could own a chunk has failed")
         return None
 
-    def scope(self, seat: int, chunk: int, failed: Set[int]) -> tuple[int, Group] | None:
+    def scope(self, participant: int, chunk: int, failed: Set[int]) -> tuple[int, Group] | None:
         """The largest group in which this seat owns a chunk, and its level; None if it owns the chunk nowhere."""
         found = None
-        for level, group in enumerate(self._paths[seat]):
-            if self.owner(group, chunk, failed) != seat:
+        for level, group in enumerate(self._paths[participant]):
+            if self.owner(group, chunk, failed) != participant:
                 break
             found = level, group
         return found
 
-    def branch(self, seat: int, other: int) -> frozenset[int]:
+    def branch(self, participant: int, other: int) -> frozenset[int]:
         """The seats for which `other` may send to `seat`: its largest group without `seat`, or itself alone."""
-        group = self._branch(seat, other)
-        return frozenset((other,)) if group is None else group.seats
+        group = self._branch(participant, other)
+        return frozenset((other,)) if group is None else group.participants
 
-    def speakers(self, seat: int, other: int, chunk: int) -> Iterator[int]:
+    def speakers(self, participant: int, other: int, chunk: int) -> Iterator[int]:
         """Owners that may send a chunk to `seat` for the branch of `other`: the first owner, then its heirs."""
-        group = self._branch(seat, other)
+        group = self._branch(participant, other)
         return iter(()) if group is None else self._owners(group, chunk)
 
-    def sums_for(self, seat: int, other: int, chunk: int) -> frozenset[int]:
+    def sums_for(self, participant: int, other: int, chunk: int) -> frozenset[int]:
         """The largest group without `seat` for which `other` may own a chunk; empty if there is none.
 
         This can be smaller than its branch: a peer that cannot be dialled only owns chunks in a group of its own.
         """
-        groups = (group for group in self._paths[other] if group not in self._paths[seat])
+        groups = (group for group in self._paths[other] if group not in self._paths[participant])
         return max(
-            (group.seats for group in groups if other in self._owners(group, chunk)), key=len, default=frozenset()
+            (group.participants for group in groups if other in self._owners(group, chunk)),
+            key=len,
+            default=frozenset(),
         )
 
     @cached_property
     def summing_groups(self) -> tuple[frozenset[int], ...]:
         """The seats of each group of peers that has owners."""
-        return tuple(dict.fromkeys(path[0].seats for path in self._paths.values() if path[0].first))
+        return tuple(dict.fromkeys(path[0].participants for path in self._paths.values() if path[0].first))
 
-    def neighbours(self, seat: int) -> frozenset[int]:
+    def neighbours(self, participant: int) -> frozenset[int]:
         """The seats in this seat's group of peers."""
-        return self._paths[seat][0].seats
+        return self._paths[participant][0].participants
 
-    def owned(self, seat: int) -> list[int]:
+    def owned(self, participant: int) -> list[int]:
         """The chunks that a seat owns first in its group of peers."""
-        return [chunk for chunk, owner in enumerate(self._paths[seat][0].first) if owner == seat]
+        return [chunk for chunk, owner in enumerate(self._paths[participant][0].first) if owner == participant]
 
-    def around(self, seat: int, level: int) -> frozenset[int]:
+    def around(self, participant: int, level: int) -> frozenset[int]:
         """The seats in this seat's group of a level."""
-        return self._paths[seat][min(level, len(self._paths[seat]) - 1)].seats
+        return self._paths[participant][min(level, len(self._paths[participant]) - 1)].participants
 
-    def contenders(self, seat: int) -> int:
+    def contenders(self, participant: int) -> int:
         """How many parts on the slowest link take as long as one part from each peer of this seat's group.
 
         In a cohort that was sized by links, a sender has a lane to each owner, and a fast owner takes many at once.
         """
-        group = self._paths[seat][0]
-        if self._owning is None or len(self._paths[seat][-1].seats) <= MAX_GROUP_PEERS:
-            return len(group.seats)
-        seats, slowest_bps = self._roster.seats, self._owning.unknown_bps
-        rate_bps = min((seats[owner].down_bps for owner in group.owned), default=0)
-        return max(len(group.owned), len(group.seats) * slowest_bps // max(rate_bps, slowest_bps))
+        group = self._paths[participant][0]
+        if self._owning is None or len(self._paths[participant][-1].participants) <= MAX_GROUP_PEERS:
+            return len(group.participants)
+        participants, slowest_bps = self._roster.participants, self._owning.unknown_bps
+        rate_bps = min((participants[owner].down_bps for owner in group.owned), default=0)
+        return max(len(group.owned), len(group.participants) * slowest_bps // max(rate_bps, slowest_bps))
 
-    def lane_rate_bps(self, seat: int, chunks: int) -> float | None:
+    def lane_rate_bps(self, participant: int, chunks: int) -> float | None:
         """The rate at which a lane with this many chunks, inside the seat's group of peers, ends with the others.
 
         None if owners are equal: then all links are used equally, and lanes need no limits.
         """
-        vector_bps = self._paths[seat][0].vector_bps
+        vector_bps = self._paths[participant][0].vector_bps
         return None if vector_bps is None else vector_bps * chunks / self._chunks
 
-    def vectors_through(self, seat: int) -> float:
+    def vectors_through(self, participant: int) -> float:
         """How many encoded vectors pass a seat's link each way, for its parts and its own chunks, if no peer fails."""
-        group, *above = self._paths[seat]
-        if not group.owned[seat]:
+        group, *above = self._paths[participant]
+        if not group.owned[participant]:
             return 1.0
-        owned = group.owned[seat] / self._chunks
-        vectors = (1 - owned) + owned * (len(group.seats) - 1)
+        owned = group.owned[participant] / self._chunks
+        vectors = (1 - owned) + owned * (len(group.participants) - 1)
         for inner in above:
             # Children take turns at owning chunks. Mute children are left out as long as there are others.
-            turning = [child for child in inner.children if not child.seats <= self._mute] or inner.children
-            mine = next(child for child in inner.children if seat in child.seats)
+            turning = [child for child in inner.children if not child.participants <= self._mute] or inner.children
+            mine = next(child for child in inner.children if participant in child.participants)
             own_turns = owned / len(turning) if mine in turning else 0.0
             if inner.turns:
-                own_turns = owned * len(mine.seats) / len(inner.seats)
+                own_turns = owned * len(mine.participants) / len(inner.participants)
             vectors += own_turns * sum(child.senders for child in inner.children if child is not mine)
             vectors += owned - own_turns
             owned = own_turns
@@ -242,9 +247,9 @@ class ReducePlan:
     def depth(self) -> int:
         return max(len(path) for path in self._paths.values())
 
-    def _branch(self, seat: int, other: int) -> Group | None:
+    def _branch(self, participant: int, other: int) -> Group | None:
         """The largest group with `other` but without `seat`; None if both are in one group of peers."""
-        mine = self._paths[seat]
+        mine = self._paths[participant]
         return next((group for group in reversed(self._paths[other]) if group not in mine), None)
 
     def _owners(self, group: Group, chunk: int) -> Iterator[int]:
@@ -264,31 +269,31 @@ class ReducePlan:
         begin = group.turns[chunk] if group.turns else chunk // self._cycle + self._roster.round
         begin %= len(group.children)
         turned = group.children[begin:] + group.children[:begin]
-        for child in sorted(turned, key=lambda child: child.seats <= self._mute) if self._mute else turned:
-            yield from (owner for owner in self._owners(child, chunk) if self._roster.seats[owner].dialable)
+        for child in sorted(turned, key=lambda child: child.participants <= self._mute) if self._mute else turned:
+            yield from (owner for owner in self._owners(child, chunk) if self._roster.participants[owner].dialable)
 
     def _region(self, numbers: Sequence[int]) -> Group:
         count = -(-len(numbers) // MAX_GROUP_PEERS)
         if count <= 1:
             return self._peers(numbers)
-        seats = self._roster.seats
-        ranks = {n: hashlib.sha256(f"{self._roster.round}/{seats[n].peer}".encode()).digest() for n in numbers}
-        dealt = sorted(numbers, key=lambda n: (not seats[n].dialable, ranks[n]))
+        participants = self._roster.participants
+        ranks = {n: hashlib.sha256(f"{self._roster.round}/{participants[n].peer}".encode()).digest() for n in numbers}
+        dealt = sorted(numbers, key=lambda n: (not participants[n].dialable, ranks[n]))
         if self._owning is not None and self._owning.peer_bps:
             return self._by_links(dealt, self._owning)
         return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::count])) for first in range(count)))
 
     def _by_links(self, dealt: Sequence[int], owning: Owning) -> Group:
         """A region whose cohorts are as large as their owners can carry. Seats are dealt in the given order."""
-        seats = self._roster.seats
+        participants = self._roster.participants
         fit, proven = self._fit(dealt)
         if not fit:
             return self._peers(sorted(dealt))
 
         def rate_bps(number: int) -> int:
-            seat = seats[number]
-            unknown_bps = cohorts.SERVER_BPS if seat.is_auxiliary and number in proven else owning.unknown_bps
-            return min(seat.up_bps, seat.down_bps, self._fastest_bps) or unknown_bps
+            participant = participants[number]
+            unknown_bps = cohorts.SERVER_BPS if participant.is_auxiliary and number in proven else owning.unknown_bps
+            return min(participant.up_bps, participant.down_bps, self._fastest_bps) or unknown_bps
 
         first, second = {n: rate_bps(n) for n in proven}, {n: rate_bps(n) for n in fit if n not in proven}
         loads = cohorts.owners(first, second, len(dealt), owning.peer_bps)
@@ -311,28 +316,28 @@ class ReducePlan:
 
     def _dialable(self, numbers: Sequence[int]) -> list[int]:
         """Without refused owners, if another seat remains."""
-        seats, refused = self._roster.seats, () if self._owning is None else self._owning.refused
-        dialable = [number for number in numbers if seats[number].dialable]
-        return [number for number in dialable if seats[number].peer not in refused] or dialable
+        participants, refused = self._roster.participants, () if self._owning is None else self._owning.refused
+        dialable = [number for number in numbers if participants[number].dialable]
+        return [number for number in dialable if participants[number].peer not in refused] or dialable
 
     def _fit(self, numbers: Sequence[int]) -> tuple[list[int], list[int]]:
         """The seats that are fit to own chunks, and the proven ones among them.
 
         A trainer that gives nothing has no residual for the loss from quantising a mean, so it is not fit.
         """
-        seats = self._roster.seats
-        fit = [n for n in self._dialable(numbers) if seats[n].contributes or seats[n].is_auxiliary]
-        return fit, [n for n in fit if self._owning is None or seats[n].peer not in self._owning.unproven]
+        participants = self._roster.participants
+        fit = [n for n in self._dialable(numbers) if participants[n].contributes or participants[n].is_auxiliary]
+        return fit, [n for n in fit if self._owning is None or participants[n].peer not in self._owning.unproven]
 
     def _peers(self, numbers: Sequence[int]) -> Group:
-        seats, dialable = self._roster.seats, self._dialable(numbers)
+        participants, dialable = self._roster.participants, self._dialable(numbers)
         # A peer that is alone in its group owns the group's chunks, even if it cannot be dialled.
         alone = numbers if len(numbers) == 1 else ()
         fit, proven = self._fit(numbers)
         able = tuple(proven or fit or dialable or alone)
         if not able:
             return Group(frozenset(numbers))
-        rates_bps = [min(seats[number].up_bps, seats[number].down_bps) for number in able]
+        rates_bps = [min(participants[number].up_bps, participants[number].down_bps) for number in able]
         weights = shares(rates_bps, len(numbers), self._fastest_bps)
         if self._owning is not None and (halves := self._owning.halved(weights, rates_bps, len(numbers))) != weights:
             weights = _whole_chunks(halves, self._chunks)
@@ -352,7 +357,7 @@ class ReducePlan:
         for child in group.children:
             self._climb(child, path)
         if not group.children:
-            self._paths.update(dict.fromkeys(group.seats, path))
+            self._paths.update(dict.fromkeys(group.participants, path))
 
 
 def shares(rates_bps: Sequence[int], peers: int, fastest_bps: int = MAX_RATE_BPS) -> list[int]:

@@ -63,7 +63,7 @@ class Sums:
     def begin(self, abandon: Callable[[str], None]) -> None:
         """Called when the reduction begins. Sums that can fail as a whole call `abandon` with a reason when they do."""
 
-    def lane(self, stream: AuditedStream, seat: int) -> AbstractContextManager[AuditedStream]:
+    def lane(self, stream: AuditedStream, participant: int) -> AbstractContextManager[AuditedStream]:
         """The stream on which parts and results go to or from a seat."""
         return nullcontext(stream)
 
@@ -97,7 +97,7 @@ class Reduction:
         self.roster = roster
         self.plan = plan
         self.inspector = inspector
-        self.seat = roster.index[caller.peer_id]
+        self.participant = roster.index[caller.peer_id]
         self.limit_s = limit_s
         self.sums = sums
         self.delivery = sums.delivery
@@ -110,7 +110,7 @@ class Reduction:
             run=run,
             roster=roster,
             plan=plan,
-            seat=self.seat,
+            participant=self.participant,
             gate=gate,
             delivery=self.delivery,
             results=self.results,
@@ -152,7 +152,7 @@ class Reduction:
 
     def _end_if_leader_is_wrong(self) -> None:
         """A leader cannot propose its own wrong result. The next attempt's roster gives its chunks to others."""
-        is_leader = self.roster.peers[self.seat] == self.roster.ballot.leader
+        is_leader = self.roster.peers[self.participant] == self.roster.ballot.leader
         if is_leader and self.inspector is not None and self.inspector.own_fault:
             raise ProtocolError(f"this leader's own result {self.inspector.own_fault}")
 
@@ -185,22 +185,22 @@ class Reduction:
         Raises:
             ProtocolError: the sender broke the protocol; the caller must close the stream.
         """
-        seat = self.roster.index.get(stream.remote)
-        if seat is None:
+        participant = self.roster.index.get(stream.remote)
+        if participant is None:
             raise ProtocolError("a lane from a peer that is not in the roster")
         if self._watches:
             stream.patience_s = None
-        with self.sums.lane(stream, seat) as lane:
-            await self._serve(lane, seat)
+        with self.sums.lane(stream, participant) as lane:
+            await self._serve(lane, participant)
 
-    async def _serve(self, stream: AuditedStream, seat: int) -> None:
+    async def _serve(self, stream: AuditedStream, participant: int) -> None:
         serving = asyncio.current_task()
         assert serving is not None
         self._tasks.add(serving)
         ready: asyncio.Queue[int] = asyncio.Queue()
         answering = spawn(self._tasks, self._answer(stream, ready))
         asked: set[int] = set()
-        given_before = self._given.setdefault(seat, set())
+        given_before = self._given.setdefault(participant, set())
         others = Turns()
         try:
             while True:
@@ -211,19 +211,19 @@ class Reduction:
                         raise ProtocolError(f"a part for chunk {chunk}, which does not exist or was sent before")
                     asked.add(chunk)
                     given_before.add(chunk)
-                    with self.arrivals.taking(seat, chunk, given):
+                    with self.arrivals.taking(participant, chunk, given):
                         await self._owner.room_for(chunk, given)
-                    await self._owner.count(seat, chunk, given)
+                    await self._owner.count(participant, chunk, given)
                     self.results.tell(chunk, ready)
                     await others.after(self._attempt.run.grid.length(chunk))
         except StreamLostError:
             # The sender may still owe parts that come on another lane, for chunks of an owner that has failed since. In
             # runs that do not watch for silent peers, it is lost even so.
-            is_owing = not self._watches and self._owner.owes(seat, asked)
+            is_owing = not self._watches and self._owner.owes(participant, asked)
             if any(chunk not in self.results for chunk in asked) or is_owing:
-                self._lose(seat)
+                self._lose(participant)
         except ProtocolError:
-            self._lose(seat)
+            self._lose(participant)
             raise
         finally:
             self._tasks.discard(serving)
@@ -249,43 +249,43 @@ class Reduction:
                 lane.sent()
                 await others.after(attempt.run.grid.length(result.chunk))
 
-    def _lose(self, seat: int, reason: str = "its stream ended early") -> None:
-        self._attempt.report_lost(seat, "sender", reason)
-        if self.sums.go_on_without(f"{self.roster.peers[seat]} left before its results were there"):
-            self._owner.lose(seat)
+    def _lose(self, participant: int, reason: str = "its stream ended early") -> None:
+        self._attempt.report_lost(participant, "sender", reason)
+        if self.sums.go_on_without(f"{self.roster.peers[participant]} left before its results were there"):
+            self._owner.lose(participant)
 
     def _awaited(self) -> dict[PeerId, float]:
         """Gives stragglers up. Returns the peers that owe something, and how long each may send nothing but answers."""
-        for seat in self.arrivals.stragglers((owing := self._owner.awaited()).keys()):
-            self._lose(seat, "its link is too slow")
+        for participant in self.arrivals.stragglers((owing := self._owner.awaited()).keys()):
+            self._lose(participant, "its link is too slow")
         if self.arrivals.is_holding_up():
             self._abandon("this peer's link is too slow, so it leaves its chunks to others")
             return {}
         due = dict.fromkeys(self._exchanges, math.inf) | owing
-        return {self.roster.peers[seat]: limit_s for seat, limit_s in due.items()}
+        return {self.roster.peers[participant]: limit_s for participant, limit_s in due.items()}
 
     def _give_up(self, peer: PeerId) -> None:
         """Stops waiting for a silent peer's parts, and gives its chunks to the next owner."""
-        seat = self.roster.index[peer]
-        self._silent.add(seat)
-        for limit in self._exchanges.pop(seat, ()):
+        participant = self.roster.index[peer]
+        self._silent.add(participant)
+        for limit in self._exchanges.pop(participant, ()):
             limit.reschedule(monotonic_s())
-        if seat in self._owner.awaited():
-            self._lose(seat, _SILENT)
+        if participant in self._owner.awaited():
+            self._lose(participant, _SILENT)
 
-    def _doubt(self, seat: int) -> None:
-        if seat not in self._doubted:
-            self._doubted.add(seat)
-            self._spawn(self._lose_if_dead(seat))
+    def _doubt(self, participant: int) -> None:
+        if participant not in self._doubted:
+            self._doubted.add(participant)
+            self._spawn(self._lose_if_dead(participant))
 
-    async def _lose_if_dead(self, seat: int) -> None:
+    async def _lose_if_dead(self, participant: int) -> None:
         """Asks an owner whether it is there. If it died before it opened a lane to this peer, no stream shows that."""
         try:
             request = wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES
-            await self._caller.ask(self.roster.peers[seat], *request, _PROBE_LIMIT_S)
+            await self._caller.ask(self.roster.peers[participant], *request, _PROBE_LIMIT_S)
         except (StreamLostError, ProtocolError):
-            self._attempt.report_lost(seat, "owner", "another peer speaks for it, and it does not answer")
-            self._owner.lose(seat)
+            self._attempt.report_lost(participant, "owner", "another peer speaks for it, and it does not answer")
+            self._owner.lose(participant)
 
     def _assign(self, chunks: Iterable[int], *, is_takeover: bool) -> None:
         """Starts a lane to each owner above for its chunks, and the work on this peer's own chunks."""
@@ -299,11 +299,11 @@ class Reduction:
                 self._break(StreamLostError(str(error)))
                 return
             if is_takeover:
-                heirs.setdefault(self.roster.peers[self.seat if above is None else above], []).append(chunk)
+                heirs.setdefault(self.roster.peers[self.participant if above is None else above], []).append(chunk)
             if above is not None:
                 lanes.setdefault(above, []).append(chunk)
             is_new = not self._owner.is_open(chunk) and (above is None or not self._owner.has(chunk))
-            if is_new and self.plan.scope(self.seat, chunk, self._attempt.failed) is not None:
+            if is_new and self.plan.scope(self.participant, chunk, self._attempt.failed) is not None:
                 mine.append(chunk)
         for heir, taken in heirs.items():
             event = events.ChunkTakenOver(round=self.roster.round, chunk=taken[0], owner=heir, chunks=len(taken))
@@ -359,11 +359,11 @@ class Reduction:
     async def _take_over(self, chunks: list[int]) -> None:
         """Takes over chunks of failed owners. Asks the group for existing results before it makes new ones."""
         request = wire.GetReduced(self.roster.round, self.roster.ballot, tuple(chunks))
-        near = self.plan.neighbours(self.seat) - self._attempt.failed - {self.seat}
+        near = self.plan.neighbours(self.participant) - self._attempt.failed - {self.participant}
         async with asyncio.TaskGroup() as group:
-            for seat in sorted(near):
-                if self.roster.seats[seat].dialable:
-                    group.create_task(self._ask_existing(self.roster.peers[seat], request))
+            for participant in sorted(near):
+                if self.roster.participants[participant].dialable:
+                    group.create_task(self._ask_existing(self.roster.peers[participant], request))
         await self._owner.see_to(chunks)
 
     async def _ask_existing(self, peer: PeerId, request: wire.GetReduced) -> None:

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarm import growing
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot, decode
@@ -91,7 +91,7 @@ def highest(accepted: list[Accepted]) -> Accepted | None:
 
 
 def may_be_decided(
-    value: bytes, accepted: Mapping[PeerId, Accepted], promised: Set[PeerId], electorate: Electorate
+    value: bytes, accepted: Mapping[PeerId, Accepted], promised: Set[PeerId], voter_set: VoterSet
 ) -> bool:
     """Whether a quorum can have voted for a value, given the highest votes of the peers that promised a later ballot.
 
@@ -100,7 +100,7 @@ def may_be_decided(
     able to form one.
     """
     against = {peer for peer in promised if peer not in accepted or accepted[peer].value != value}
-    return electorate.has_quorum(electorate.voters - against)
+    return voter_set.has_quorum(voter_set.voters - against)
 
 
 class Acceptor:

@@ -53,7 +53,7 @@ class Masking:
         self._peer, self._run, self._masks = peer, run, masks
         self._roster = roster
         self._plan = plan
-        self._seat = roster.index[self._peer.me]
+        self._participant = roster.index[self._peer.me]
         self._secrets = self._masks.take(roster.ballot)
         self._ranges_K = ranges_K
         self.circles: Circles = circles_of(self._run, roster, plan, self._ranges_K)
@@ -61,9 +61,9 @@ class Masking:
     def takes(self, offer: Offer) -> bool:
         """Whether this peer's update goes into a secure sum. If its region is too small for one, an event says so and
         the update is kept."""
-        if not self._roster.seats[self._seat].contributes or offer.is_spent or self._secrets is None:
+        if not self._roster.participants[self._participant].contributes or offer.is_spent or self._secrets is None:
             return False
-        if self._seat not in self.circles.givers:
+        if self._participant not in self.circles.givers:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
             denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
             self._peer.sink(denial(self._roster.round, denied))
@@ -82,7 +82,7 @@ class Masking:
             run=self._run,
             roster=self._roster,
             plan=self._plan,
-            seat=self._seat,
+            participant=self._participant,
             circles=self.circles,
             ranges_K=self._ranges_K,
             secrets=None if offer is None else self._secrets,
@@ -95,7 +95,7 @@ class Masking:
 def crossed(run: Run, decided: Decided) -> Literal["", "members", "few", "single", "masked"]:
     """How this round's sums came over borders between regions."""
     roster = decided.roster
-    if len({seat.region for seat in roster.seats}) == 1:
+    if len({participant.region for participant in roster.participants}) == 1:
         return ""
     if run.secure is not None and run.secure.across_regions:
         return "masked"
@@ -164,7 +164,7 @@ class Aggregator:
 
     def plan_of(self, run: Run, roster: Roster) -> ReducePlan:
         """The owners of a roster's chunks. Under secure sums groups must not shrink to fit their owners' links."""
-        service = self._replica.electorate.origin.service
+        service = self._replica.voter_set.origin.service
         owning = Owning.of(run, unproven(roster, service), refused(roster, service)) if run.secure is None else None
         levels, fastest_bps = run.charter.reduce.levels, run.charter.deadlines.fastest_bps
         return ReducePlan(roster, run.grid.chunks, levels, run.least_members, owning, fastest_bps)
@@ -258,7 +258,9 @@ class Aggregator:
             text = "no peer of this region can be dialled, so none can sum its updates: open the port of one of them"
             self._peer.sink(events.Note(text=text, is_warning=True))
         recipients = {
-            roster.peers[seat]: roster.seats[seat].region for seat in near if roster.peers[seat] != self._peer.me
+            roster.peers[participant]: roster.participants[participant].region
+            for participant in near
+            if roster.peers[participant] != self._peer.me
         }
         rms, offer.rms = offer.rms, None  # later attempts measure again: an owner may have refused the update
         await self._peer.gate.weigh(offer.x_N, self._replica.run.grid, rms)
@@ -268,7 +270,7 @@ class Aggregator:
             grid=self._replica.run.grid,
             max_rms=self._replica.run.charter.reduce.max_rms,
             recipients=recipients,
-            regions={seat.region for seat in roster.seats},
+            regions={participant.region for participant in roster.participants},
             basis=basis_of(self._replica.head.state_digest, roster.ballot.term, roster.ballot.attempt),
             receipt=offer.receipt,
             masked_among=masked_among,
@@ -303,8 +305,8 @@ async def settle(
         StateError: the disk refuses a chunk of the residual.
     """
     run, x_N = run.of_round(decided.value.round), offer.x_N
-    seat = decided.roster.index.get(me)
-    was_offered = seat is not None and decided.roster.ballot in offer.ballots
+    participant = decided.roster.index.get(me)
+    was_offered = participant is not None and decided.roster.ballot in offer.ballots
     here = None if reduction is None else (reduction.roster.round, reduction.roster.ballot)
     is_same_attempt = here == (decided.roster.round, decided.roster.ballot)
     was_given = reduction is not None and is_same_attempt and reduction.delivery.contribution is not None
@@ -315,14 +317,14 @@ async def settle(
 
     def settle_chunk(chunk: int) -> None:
         counted = decided.roster.contributors(decided.value.contributors[chunk])
-        if not (was_offered and seat in counted):
+        if not (was_offered and participant in counted):
             left.put(chunk, x_N[run.grid.bounds(chunk)])
         elif decided.value.is_rejected or (offer.is_spent and not was_given):
             return  # the quantising error went with a secure sum of an earlier attempt
         elif reduction is None or not was_given:
             left.put(chunk, loss_of(run, x_N[run.grid.bounds(chunk)]))
         else:
-            near = decided.roster.bitmap(reduction.plan.neighbours(reduction.seat).intersection(counted))
+            near = decided.roster.bitmap(reduction.plan.neighbours(reduction.participant).intersection(counted))
             reduction.delivery.settle_chunk(chunk, left, digest=decided.value.chunk_digests[chunk], group_bitmap=near)
 
     await map_chunks(run.grid, settle_chunk, range(len(decided.value.contributors)), x_N)

@@ -21,7 +21,7 @@ from swarm.round.due import grace_s, poll_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.telemetry import warnings
 
-_MOST_ASKED = 32
+_MAX_ASKED = 32
 """Peers that are asked after a failed attempt, others each time. Questions to all would make the next one fail."""
 _MANY, _RARER = 64, 5
 _REFUSED = wire.Status(-1, b"", 0, "")
@@ -32,12 +32,12 @@ _WATCHES = 8
 
 async def ask_around(ctx: Context) -> None:
     """After a failed attempt, asks other peers for this round's record and their attempt."""
-    announced, undialable = ctx.peer.announced().keys(), ctx.electorate.undialable
-    peers = ctx.electorate.voters.union(_ahead(ctx)) - undialable - {ctx.me}
-    few = few_of(sorted(peers), _MOST_ASKED, f"{ctx.me}/{ctx.round}/{ctx.open.attempt}")
+    announced, undialable = ctx.peer.announced().keys(), ctx.voter_set.undialable
+    peers = ctx.voter_set.voters.union(_ahead(ctx)) - undialable - {ctx.me}
+    few = few_of(sorted(peers), _MAX_ASKED, f"{ctx.me}/{ctx.round}/{ctx.open.attempt}")
     answers = await asyncio.gather(*(ask_status(ctx, peer) for peer in few))
     answered = {peer: status for peer, status in zip(few, answers, strict=True) if status is not None}
-    hidden = (ctx.electorate.voters & undialable) - {ctx.me}
+    hidden = (ctx.voter_set.voters & undialable) - {ctx.me}
     ctx.open.island.learn(hidden | frozenset(few), (answered.keys() | hidden & announced) - ctx.others.outdated())
 
 
@@ -84,7 +84,7 @@ async def _poll(ctx: Context, leader: PeerId) -> bool:
     """Whether the leader is in the open round. Voters also ask each other, to stay in one attempt."""
     status = None if leader == ctx.me or leader in ctx.others.outdated() else await ask_status(ctx, leader)
     is_there = leader == ctx.me or (status is not None and status.head >= ctx.head.round)
-    voters = sorted(ctx.electorate.leading) if ctx.is_voter or not is_there else []
+    voters = sorted(ctx.voter_set.leading) if ctx.is_voter or not is_there else []
     others = {*few_of(voters, 3, f"{ctx.me}/{monotonic_s()}"), *_ahead(ctx)} - {ctx.me, leader}
     await asyncio.gather(*(ask_status(ctx, peer) for peer in sorted(others)))
     return is_there
@@ -130,7 +130,7 @@ async def _ask_record(ctx: Context, peer: PeerId) -> None:
 
 async def _help_voter(ctx: Context, peer: PeerId, status: wire.Status) -> None:
     """Gives a voter the record that it lacks when the round is due. It may not know that it votes, nor whom to ask."""
-    if status.head < ctx.head.round and peer in ctx.electorate.peers and not ctx.due.left_s:
+    if status.head < ctx.head.round and peer in ctx.voter_set.peers and not ctx.due.left_s:
         record = ctx.replica.store.load_record(status.head + 1) if status.head >= 0 else None
         if record is not None and monotonic_s() - ctx.open.began_s > grace_s(ctx.run) and ctx.broadcast.is_drawn():
             await ctx.peer.push([peer], wire.PushRecord(record))
@@ -151,7 +151,7 @@ def read_documents(ctx: Context) -> None:
     """Takes the documents from the state folder, and sends new ones to all other peers. Raises StateError."""
     taken = told_documents(ctx, ctx.replica.store.load_documents())
     if taken:
-        others = {*ctx.electorate.voters, *ctx.peer.announced(), *ctx.peer.seeds} - {ctx.me}
+        others = {*ctx.voter_set.voters, *ctx.peer.announced(), *ctx.peer.seeds} - {ctx.me}
         ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushDocuments(tuple(taken))))
 
 

@@ -30,7 +30,7 @@ from swarm.chain.lengths import Lengths, Limits, agree
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
-from swarm.chain.seat import MOST_REFUSED, is_proof, read_refused, rounds_left
+from swarm.chain.seat import MAX_REFUSED, is_proof, read_refused, rounds_left
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -45,7 +45,7 @@ from swarm.storage.resume import resume
 from swarm.telemetry import warnings
 from swarm.vector.turns import Turns, compute, map_chunks
 
-_MOST_KEPT = 256
+_MAX_KEPT = 256
 _ROUNDING = 1.01
 """A voter must not refuse a result that its leader's CPU has measured as just within the limits."""
 _MANY = 0.25
@@ -72,7 +72,7 @@ class Suspects:
     def refuse(self, sealed: wire.Sealed, fault: str) -> None:
         """Takes a verified statement whose mean is wrong, and names its author once for each round."""
         made, peer = wire.decode(sealed.payload, wire.MeanMade), sealed.author
-        if peer not in self._kept and len(self._kept) >= _MOST_KEPT:
+        if peer not in self._kept and len(self._kept) >= _MAX_KEPT:
             self._forget(next(iter(self._kept)))
         if peer not in self._kept or _weight(made) >= _weight(self._kept[peer][1]):
             self._kept[peer] = sealed, made
@@ -89,7 +89,7 @@ class Suspects:
 
     def dispute(self, sealed: wire.Sealed) -> None:
         """Takes a verified statement that misstates this peer's update."""
-        if sealed.author not in self._disputed and len(self._disputed) < MOST_REFUSED:
+        if sealed.author not in self._disputed and len(self._disputed) < MAX_REFUSED:
             self._disputed[sealed.author] = sealed
             self._sink(events.Note(text=warnings.misstated(sealed.author), is_warning=True))
 
@@ -104,11 +104,11 @@ class Suspects:
     @property
     def statements(self) -> tuple[wire.Sealed, ...]:
         """For this peer's next roster, the newest last."""
-        return tuple(sealed for sealed, _ in self._kept.values())[-MOST_REFUSED:]
+        return tuple(sealed for sealed, _ in self._kept.values())[-MAX_REFUSED:]
 
     @property
     def for_join(self) -> tuple[wire.Sealed, ...]:
-        return (*self._disputed.values(), *self.statements)[-MOST_REFUSED:]
+        return (*self._disputed.values(), *self.statements)[-MAX_REFUSED:]
 
     def follow(self, round_number: int, service: Service) -> None:
         """Takes the service on record after a round. Names the newly barred peers, and forgets their statements."""
@@ -152,8 +152,8 @@ class MeanChecks:
         refused = {sealed.author for sealed in roster.refused}
         self.suspects.hear(roster.refused, refused)
         for peer in sorted(refused & roster.index.keys()):
-            seat = roster.index[peer]
-            if plan.owner(plan.root, 0, plan.root.seats - {seat}) == seat:
+            participant = roster.index[peer]
+            if plan.owner(plan.root, 0, plan.root.participants - {participant}) == participant:
                 self._peer.warn(warnings.cannot_replace(peer))
         limits = Limits(self._replica.run, roster, self.on_record())
         reports = self.suspects.refuse, self.suspects.dispute
@@ -200,7 +200,7 @@ class MeanChecks:
         """Warns of updates that owners had to scale down, and of many peers whose updates repeatedly do not count."""
         if at_limit:
             self._peer.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
-        givers = {seat.peer for seat in roster.seats if seat.contributes}
+        givers = {participant.peer for participant in roster.participants if participant.contributes}
         # One round says nothing: PCs that are switched off together miss their last one.
         before, now = self._useless.get(value.round - 1, set()), givers - helpers(roster, value.contributors)
         self._useless = {value.round - 1: before, value.round: now}

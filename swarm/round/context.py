@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from swarm import events
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.position import carried_documents, kept_rules
 from swarm.chain.records import Value, value_digest
 from swarm.chain.restarts import read_restart
@@ -27,7 +27,7 @@ from swarm.round.due import Attendance, due_rule
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.quality import QualityFloor
 from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_STEP, News, Replica
-from swarm.round.seats import Seats
+from swarm.round.seats import Followers
 from swarm.round.spreading import Broadcast
 from swarm.storage.head import Head
 
@@ -49,12 +49,12 @@ class Island:
         self.silent |= asked
         self.silent -= answered
 
-    def missing(self, electorate: Electorate) -> frozenset[PeerId]:
+    def missing(self, voter_set: VoterSet) -> frozenset[PeerId]:
         """The silent electors, if the others are no quorum; empty otherwise, and where fewer may go on."""
-        there = electorate.voters - self.silent
-        if electorate.may_thin or electorate.has_quorum(there):
+        there = voter_set.voters - self.silent
+        if voter_set.may_thin or voter_set.has_quorum(there):
             return frozenset()
-        return electorate.voters - there
+        return voter_set.voters - there
 
 
 @dataclass
@@ -98,7 +98,7 @@ class Context:
         self.peer, self.replica = peer, replica
         self.open = OpenRound()
         self.book = DeadlineBook()
-        self.followers = Seats()
+        self.followers = Followers()
         self.others = Attendance(peer, replica)
         self.broadcast = Broadcast(peer, replica)
         self.aggregator = Aggregator(peer, replica, self.book)
@@ -130,8 +130,8 @@ class Context:
         return self.replica.head
 
     @property
-    def electorate(self) -> Electorate:
-        return self.replica.electorate
+    def voter_set(self) -> VoterSet:
+        return self.replica.voter_set
 
     @property
     def news(self) -> News:
@@ -145,7 +145,7 @@ class Context:
 
     @property
     def is_voter(self) -> bool:
-        return self.me in self.electorate.peers
+        return self.me in self.voter_set.peers
 
     @property
     def is_leaving(self) -> bool:
@@ -156,7 +156,7 @@ class Context:
         """Whether this peer's group has its roster: such a group ends under the rules that it began with."""
         return self.open.is_attempting and not self.open.is_forming
 
-    def has_seat(self, peer: PeerId) -> bool:
+    def has_participant(self, peer: PeerId) -> bool:
         """Whether a peer is in this peer's group, or was in its last group of this attempt."""
         if self.aggregator.reduction is None:
             return False
@@ -194,12 +194,12 @@ class Context:
         self.followers.clear_before(self.round, 0)
         self.adopt_rules()
         self._begin_due(ended)
-        self.means.suspects.follow(self.head.round, self.electorate.origin.service)
+        self.means.suspects.follow(self.head.round, self.voter_set.origin.service)
 
     def _begin_due(self, ended: OpenRound) -> None:
         last = self.replica.archive.committed(self.head.round)
         seated_s = ended.roster_s if ended.roster is not None and ended.roster.round == self.head.round else None
-        self.due.begin(self.run, self.electorate, self.round, None if last is None else last.roster, seated_s)
+        self.due.begin(self.run, self.voter_set, self.round, None if last is None else last.roster, seated_s)
 
     def adopt_rules(self) -> None:
         """Puts the held documents in force that govern the open round. Joins made under other rules are sent back."""
@@ -213,7 +213,7 @@ class Context:
             before = self.replica.rulebook.run.rules  # a rollback goes to an earlier epoch, and calls no end off
             if self.head.rules.last_round or (before.finish_from and self.head.rules.epoch >= before.epoch):
                 self.sink(events.RunFinishing(round=since, last_round=self.head.rules.last_round))
-        restarts = (read_restart(document, self.run) for document in (*self.electorate.restarts, *self.news.restarts))
+        restarts = (read_restart(document, self.run) for document in (*self.voter_set.restarts, *self.news.restarts))
         is_changed = self.replica.rulebook.adopt(
             self.head.rules, self.round, max((one.epoch for one in restarts), default=0)
         )
@@ -229,7 +229,7 @@ class Context:
         if last is None:
             return frozenset()
         now_s = self.peer.wall_clock()
-        refused = {seat.peer for seat in last.roster.seats if seat.expires_s <= now_s}
+        refused = {participant.peer for participant in last.roster.participants if participant.expires_s <= now_s}
         if self.run.rules.in_force != GENESIS_RULES:
             joins = wire.decode(last.value.roster.payload, wire.Roster).joins
             refused |= {sealed.author for sealed in joins if not is_still_admitted(sealed, self.run)}
@@ -239,20 +239,20 @@ class Context:
         attempt = max(self.open.attempt, self.news.called_attempt)
         phase = self.open.call if self.open.is_forming and self.ballot(attempt).leader == self.me else ""
         head = self.head
-        return wire.Status(head.round, head.record_digest, attempt, phase, self.electorate.term, self.due.stated_s)
+        return wire.Status(head.round, head.record_digest, attempt, phase, self.voter_set.term, self.due.stated_s)
 
     def told_status(self, peer: PeerId, status: wire.Status) -> None:
-        if peer in self.electorate.witnesses:
+        if peer in self.voter_set.witnesses:
             self.others.saw_witness(peer, status)
-        if status.term > self.electorate.term:
+        if status.term > self.voter_set.term:
             self.peer.in_background(self._ask_restarts(peer))
-        elif status.term < self.electorate.term:
+        elif status.term < self.voter_set.term:
             return  # that peer has yet to hear of the founders' restart
         if status.head > self.round:
             self.news.told_ahead(status.head)
-        elif status.head == self.head.round and peer in self.electorate.peers and peer not in self.others.shunned():
+        elif status.head == self.head.round and peer in self.voter_set.peers and peer not in self.others.shunned():
             self.call_to(status.attempt)
-            if status.term == self.electorate.term:
+            if status.term == self.voter_set.term:
                 self._told_time(peer, status)
 
     def _told_time(self, voter: PeerId, status: wire.Status) -> None:

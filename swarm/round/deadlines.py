@@ -24,9 +24,9 @@ _KEPT = 32
 _SLOWEST_BYTES_PER_S = 500_000.0
 """In a peer's very first round no time has been observed. Then links slower than this are not waited for, unless the
 charter names the slowest one."""
-_LEAST_SPREAD = 0.25
+_MIN_SPREAD = 0.25
 """As a share of the median. A few equal observations have a MAD of zero, and say little about the next one."""
-_MOST_DOUBTS = 32
+_MAX_DOUBTS = 32
 """Attempts after which a deadline stops growing; any sensible ceiling is reached long before."""
 
 
@@ -68,7 +68,7 @@ def deadline_s(observed_s: list[float], rule: Deadlines, first_guess_s: float | 
     if not observed_s:
         return rule.ceiling_s if first_guess_s is None else min(first_guess_s, rule.ceiling_s)
     middle = median(observed_s)
-    spread = max(median(abs(value - middle) for value in observed_s), _LEAST_SPREAD * middle)
+    spread = max(median(abs(value - middle) for value in observed_s), _MIN_SPREAD * middle)
     return within(middle + rule.mad_factor * spread, rule)
 
 
@@ -85,8 +85,8 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     rule = run.charter.deadlines
     if not rule.slowest_bps:
         return within(roster.reduce_s, rule)
-    vectors = [plan.vectors_through(seat) for seat in range(len(roster.seats))]
-    rates_bps = [min(seat.up_bps, seat.down_bps, rule.fastest_bps) for seat in roster.seats]
+    vectors = [plan.vectors_through(participant) for participant in range(len(roster.participants))]
+    rates_bps = [min(participant.up_bps, participant.down_bps, rule.fastest_bps) for participant in roster.participants]
     slowness = (rule.slowest_bps / max(rate, rule.slowest_bps) for rate in rates_bps)
     needed_s = HEADROOM * run.vector_s * max(map(mul, vectors, slowness))
     most_s = rule.ceiling_s + HEADROOM * run.vector_s * max(vectors)
@@ -123,4 +123,4 @@ class DeadlineBook:
         `rule` is the result of `with_size` for this phase.
         """
         limit = deadline_s(list(self._observed_s[phase]), rule, first_guess_s)
-        return min(limit * 1.5 ** min(attempt - 1, _MOST_DOUBTS), rule.ceiling_s)
+        return min(limit * 1.5 ** min(attempt - 1, _MAX_DOUBTS), rule.ceiling_s)

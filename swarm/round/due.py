@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Protocol
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
@@ -23,7 +23,7 @@ from swarm.net import wire
 from swarm.round.deadlines import Phase, with_size
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.round.seats import Seats
+from swarm.round.seats import Followers
 
 FORGOTTEN_AFTER_ROUNDS = 64
 """Rounds after the last absence until a peer that announces nothing is given another chance."""
@@ -97,8 +97,8 @@ class Attendance:
 
     def unheard(self) -> frozenset[PeerId]:
         """Electors without a current announcement. Witnesses never announce anything and are left out."""
-        electorate = self._replica.electorate
-        return electorate.voters - electorate.witnesses - self._peer.announced().keys() - {self._peer.me}
+        voter_set = self._replica.voter_set
+        return voter_set.voters - voter_set.witnesses - self._peer.announced().keys() - {self._peer.me}
 
     def at_work(self) -> set[PeerId]:
         """Peers that announce work on the open round, or on the last one unless they were missed in it."""
@@ -123,13 +123,13 @@ class Attendance:
 
     def idle_voters(self) -> set[PeerId]:
         """Those of them that vote, and have a trainer."""
-        return (self.auxiliary() & self._replica.electorate.peers) - self._without_trainer
+        return (self.auxiliary() & self._replica.voter_set.peers) - self._without_trainer
 
     def lack_trainers(self) -> bool:
         """Whether all voters are here, but so many of them are idle that every secure sum would fail."""
         if self._replica.run.secure is None or self.unheard() or not self.idle_voters():
             return False
-        members, idle = dict(self._replica.electorate.members), self.auxiliary()
+        members, idle = dict(self._replica.voter_set.members), self.auxiliary()
         return len({members.get(peer, peer) for peer in self._peer.announced().keys() - idle}) < SECURE_MEMBERS
 
     def have_dialable(self) -> bool:
@@ -139,8 +139,8 @@ class Attendance:
 
     def saw_roster(self, roster: Roster) -> None:
         """Remembers the peers that announced work on this round and are not in its roster."""
-        self.seated = frozenset(seat.peer for seat in roster.seats if not seat.leaves)
-        self._without_trainer = {seat.peer for seat in roster.seats if seat.is_auxiliary}
+        self.seated = frozenset(participant.peer for participant in roster.participants if not participant.leaves)
+        self._without_trainer = {participant.peer for participant in roster.participants if participant.is_auxiliary}
         self.absences.saw(roster.round, roster.index.keys(), self.at_work() - roster.index.keys())
 
 
@@ -209,7 +209,7 @@ class DueRule(Protocol):
         """Until this time, the open round could not do without peers that were at their inner steps; 0 if never."""
         ...
 
-    def begin(self, run: Run, electorate: Electorate, number: int, last: Roster | None, seated_s: float | None) -> None:
+    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, seated_s: float | None) -> None:
         """Opens round `number`, after the record with roster `last`. `seated_s` is when this peer got that roster."""
         ...
 
@@ -226,9 +226,9 @@ class DueRule(Protocol):
         ...
 
 
-def due_rule(run: Run, announced: Announced, seats: Seats) -> DueRule:
+def due_rule(run: Run, announced: Announced, participants: Followers) -> DueRule:
     """The rule of a run. No amendment changes its kind."""
-    return AfterSeconds(run) if run.charter.training.due == "seconds" else AfterSteps(run, announced, seats)
+    return AfterSeconds(run) if run.charter.training.due == "seconds" else AfterSteps(run, announced, participants)
 
 
 class AfterSeconds:
@@ -257,7 +257,7 @@ class AfterSeconds:
     def ends_steps(self) -> bool:
         return not self.left_s
 
-    def begin(self, run: Run, electorate: Electorate, number: int, last: Roster | None, seated_s: float | None) -> None:
+    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, seated_s: float | None) -> None:
         self._run = run
         if seated_s is not None and last is not None and not last.has_updates:
             return
@@ -316,9 +316,9 @@ class AfterSteps:
 
     left_s, stated_s, ends_steps = 0.0, None, False
 
-    def __init__(self, run: Run, announced: Announced, seats: Seats) -> None:
-        self._run, self._announced, self._seats = run, announced, seats
-        self._electorate, self._round = Electorate.genesis(run), 0
+    def __init__(self, run: Run, announced: Announced, participants: Followers) -> None:
+        self._run, self._announced, self._participants = run, announced, participants
+        self._voter_set, self._round = VoterSet.genesis(run), 0
         self._trainers: dict[PeerId, str] = {}
         """The peers that are known to train for the open round, with their members."""
         self._began_s = monotonic_s()
@@ -335,16 +335,20 @@ class AfterSteps:
         phases = (entry.phase for entry in self._announced().values())
         return not self._is_overlong and any(phase in TRAINING_PHASES for phase in phases)
 
-    def begin(self, run: Run, electorate: Electorate, number: int, last: Roster | None, seated_s: float | None) -> None:
+    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, seated_s: float | None) -> None:
         now_s = monotonic_s()
         if self._round and last is not None and last.has_updates:
             self._rounds_s.append(now_s - self._began_s)
-            self._still_training.doubted -= {seat.peer for seat in last.seats if seat.contributes}
-        self._run, self._electorate, self._round, self._began_s, self.early_s = run, electorate, number, now_s, 0.0
-        members = dict(electorate.members)
-        self._trainers = {peer: members.get(peer, peer) for peer in electorate.peers}
-        if last is not None and not electorate.restarts:  # a committee is only a few of the trainers
-            self._trainers |= {seat.peer: seat.member for seat in last.seats if not seat.leaves}
+            self._still_training.doubted -= {
+                participant.peer for participant in last.participants if participant.contributes
+            }
+        self._run, self._voter_set, self._round, self._began_s, self.early_s = run, voter_set, number, now_s, 0.0
+        members = dict(voter_set.members)
+        self._trainers = {peer: members.get(peer, peer) for peer in voter_set.peers}
+        if last is not None and not voter_set.restarts:  # a committee is only a few of the trainers
+            self._trainers |= {
+                participant.peer: participant.member for participant in last.participants if not participant.leaves
+            }
 
     def told(self, left_s: float) -> None:
         return None
@@ -357,7 +361,7 @@ class AfterSteps:
         # On average, half of all peers join before any given peer does. So each peer can measure this wait: it is the
         # time from its own join to the last one, however early the first peer came.
         trainers = self._training_peers()
-        half_s = self._seats.waiting_since_s(self._round, ballot, trainers, max(1, len(trainers) // 2))
+        half_s = self._participants.waiting_since_s(self._round, ballot, trainers, max(1, len(trainers) // 2))
         return StepsWait(None if half_s is None else max(half_s, self.early_s), training)
 
     def needs_training(self, dead: Set[PeerId]) -> bool:
@@ -365,9 +369,9 @@ class AfterSteps:
 
     def _needed(self, here: Set[PeerId], dead: Set[PeerId]) -> frozenset[PeerId]:
         """The peers at their inner steps, if they are most trainers, or if a quorum or a secure sum needs them."""
-        announced, voters, now_s = self._announced(), self._electorate.voters - dead, monotonic_s()
+        announced, voters, now_s = self._announced(), self._voter_set.voters - dead, monotonic_s()
         anybody = self._still_training.of_round(announced.keys() - dead, announced, self._round, now_s) - here
-        trainers, quorum = self._training_peers() - dead, self._electorate.has_quorum
+        trainers, quorum = self._training_peers() - dead, self._voter_set.has_quorum
         training, others = anybody & trainers, trainers - anybody
         if self._run.secure is not None and len({self._trainers[peer] for peer in others}) < SECURE_MEMBERS:
             training = anybody  # a member that returns is in no record yet

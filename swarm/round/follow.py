@@ -174,7 +174,7 @@ class Follower:
         gone = (self._ctx.others.unheard() | self._ctx.others.shunned()) - {self._ballot.leader}
         if self._ctx.open.is_forming and self._ctx.due.needs_training(gone):
             self._until_s = monotonic_s() + self._patience_s
-            if joined <= len(self._ctx.electorate.peers) // 2:  # whatever those guests still announce
+            if joined <= len(self._ctx.voter_set.peers) // 2:  # whatever those guests still announce
                 self._early_s = monotonic_s()
         if monotonic_s() > self._until_s:
             awaited = "roster" if self._ctx.open.is_forming else "certificate" if self.has_voted else "proposal"
@@ -186,13 +186,13 @@ class Follower:
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         if (roster.round, roster.ballot) != (ctx.round, self._ballot) or ctx.me not in roster.index:
             raise ProtocolError("a roster for another attempt, or without this peer")
-        own = roster.seats[roster.index[ctx.me]]
+        own = roster.participants[roster.index[ctx.me]]
         if own.is_short and not says_the_same(own, read_join(self._join, ctx.run)[1]):
             raise ProtocolError("a roster in which this peer's seat differs from its join")
         now_unix_s = ctx.peer.wall_clock()
-        for seat in roster.seats:
-            if seat.expires_s <= now_unix_s:
-                raise ProtocolError(f"a roster with {seat.peer}, whose passport has expired")
+        for participant in roster.participants:
+            if participant.expires_s <= now_unix_s:
+                raise ProtocolError(f"a roster with {participant.peer}, whose passport has expired")
         ctx.open.is_forming = False
         ctx.open.seated(roster)
         return roster
@@ -201,7 +201,7 @@ class Follower:
         ctx, now_s = self._ctx, monotonic_s()
         # The time from this peer's join to the last one. The leader's wait for peers that never came does not count,
         # nor does the time by which this peer came too early.
-        last_join_s = now_s if len(roster.seats) > self._joined else self._last_join_s
+        last_join_s = now_s if len(roster.participants) > self._joined else self._last_join_s
         ctx.book.observe(Phase.JOIN, max(0.0, last_join_s - self._early_s))
         reduction = await begin_reduction(ctx, roster, self._offer, form_s=now_s - self._joined_s)
         # Twice, since an owner may fail at its deadline and its heir then reduces its chunks anew.

@@ -23,7 +23,7 @@ from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
 from swarm.round.replica import AWAITING_STEPS, FORMING
-from swarm.round.seats import LOOK_S_PER_GUEST, Guest
+from swarm.round.seats import LOOK_S_PER_GUEST, FollowerConnection
 from swarm.round.witnesses import ask_promise
 
 _PROBE_EVERY_S = 1.0
@@ -68,7 +68,7 @@ class Forming:
 
     async def run(self) -> None:
         """Waits until the roster can be closed. Raises AttemptError if it never can be."""
-        ctx, electorate = self._ctx, self._ctx.electorate
+        ctx, voter_set = self._ctx, self._ctx.voter_set
         self.began_s = monotonic_s()
         self._helpers.append(asyncio.create_task(self._ask_witnesses()))
         self._helpers.append(asyncio.create_task(self._probe()))
@@ -77,7 +77,7 @@ class Forming:
             self._dismiss_lapsed()
             guests = self.guests
             joined = {ctx.me, *(guest.peer for guest in guests)}
-            promised = (joined | self.promises.keys()) & electorate.voters
+            promised = (joined | self.promises.keys()) & voter_set.voters
             waited_s, limit_s = self._wait(joined, promised)
             expected = self._expected()
             waiting = wire.Waiting(len(joined), len(expected | joined))
@@ -91,11 +91,11 @@ class Forming:
                 self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
                 self._report_absent(self._dead() - expected - joined, "does not answer")
                 return
-            if not has_quorum and self._tried_s >= limit_s and not has_said_so and not electorate.may_thin:
+            if not has_quorum and self._tried_s >= limit_s and not has_said_so and not voter_set.may_thin:
                 has_said_so = True
                 self._say_no_quorum(promised)
             if not has_quorum and self._tried_s >= ctx.ceiling_s(Phase.JOIN) + self._called_s:
-                came = f"{float(electorate.voices.count(promised)):.3g} of {electorate.voices.all} voices"
+                came = f"{float(voter_set.vote_weights.count(promised)):.3g} of {voter_set.vote_weights.all} voices"
                 raise AttemptError(f"electors with {came} came: no quorum")
             await ctx.followers.changed.wait_within(0.1)
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
@@ -103,7 +103,7 @@ class Forming:
     def _wait(self, joined: Set[PeerId], promised: Set[PeerId]) -> tuple[float, float]:
         """How long this leader has waited for missing peers, and the limit. Calls them when their time has come."""
         ctx, steps = self._ctx, None
-        if self._has_update or any(guest.seat.contributes for guest in self.guests):
+        if self._has_update or any(guest.participant.contributes for guest in self.guests):
             steps = ctx.due.wait_for_steps(self._ballot, joined, (self._dead() | ctx.others.shunned()) - joined)
         if steps is None:
             self._call(FORMING)
@@ -112,7 +112,7 @@ class Forming:
             self._say_who_trains(steps.training)
         limit_s = ctx.limit_s(Phase.JOIN, self._ballot.attempt)
         # A voter whose trainer hangs can still vote.
-        is_stuck = self._tried_s >= limit_s and not ctx.electorate.has_quorum(promised)
+        is_stuck = self._tried_s >= limit_s and not ctx.voter_set.has_quorum(promised)
         self._call(FORMING if is_stuck else AWAITING_STEPS)
         if self._tried_s < return_s(ctx.run) and self._missing() & ctx.others.idle_voters():
             return 0.0, limit_s  # they come at once, unless a new job is about to give its first steps
@@ -127,8 +127,8 @@ class Forming:
         """Dismisses guests whose joins have no valid passport now. All peers would refuse a roster with one of them."""
         now_unix_s = self._ctx.peer.wall_clock()
         for guest in self.guests:
-            margin_s = _VOLUNTEER_MARGIN_S * (guest.seat.member == OPEN_MEMBER)
-            if not guest.seat.valid_from_s <= now_unix_s < guest.seat.expires_s - margin_s:
+            margin_s = _VOLUNTEER_MARGIN_S * (guest.participant.member == OPEN_MEMBER)
+            if not guest.participant.valid_from_s <= now_unix_s < guest.participant.expires_s - margin_s:
                 guest.tell(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
                 guest.dismiss()
 
@@ -138,12 +138,12 @@ class Forming:
         It takes a quorum, unless the charter lets fewer go on. Fewer may close it only after the deadline, when no
         other elector that can be dialled answers.
         """
-        electorate = self._ctx.electorate
-        if electorate.has_quorum(promised):
+        voter_set = self._ctx.voter_set
+        if voter_set.has_quorum(promised):
             return True
-        if not electorate.may_thin or self._tried_s < limit_s:
+        if not voter_set.may_thin or self._tried_s < limit_s:
             return False
-        return not electorate.peers - promised - electorate.undialable - self._dead() - self._ctx.others.outlaws
+        return not voter_set.peers - promised - voter_set.undialable - self._dead() - self._ctx.others.outlaws
 
     @property
     def _tried_s(self) -> float:
@@ -160,7 +160,7 @@ class Forming:
         """
         ctx = self._ctx
         announced = {peer for peer in ctx.others.at_work() if ctx.others.absences[peer] <= _ABSENCES_FORGIVEN}
-        wanted = set(ctx.electorate.peers) | announced
+        wanted = set(ctx.voter_set.peers) | announced
         wanted |= ctx.others.seated & ctx.peer.announced().keys()
         if ctx.open.call == FORMING and ctx.round % _ALL_AWAITED_EVERY == 0:
             wanted |= ctx.others.working()
@@ -176,8 +176,12 @@ class Forming:
             return set()  # announcements lag behind short rounds
         roster, late = last.roster, {peer for peer, entry in ctx.peer.announced().items() if entry.round < ctx.round}
         counted = [set(roster.contributors(bitmap)) for bitmap in set(last.value.contributors)]
-        cut = (seat for seat in roster.contributors(roster.givers) if not all(seat in each for each in counted))
-        return late.intersection(roster.peers[seat] for seat in cut) - ctx.electorate.peers
+        cut = (
+            participant
+            for participant in roster.contributors(roster.givers)
+            if not all(participant in each for each in counted)
+        )
+        return late.intersection(roster.peers[participant] for participant in cut) - ctx.voter_set.peers
 
     def _call(self, phase: str) -> None:
         if self._ctx.open.call not in (phase, FORMING):
@@ -212,7 +216,7 @@ class Forming:
     async def _probe_one(self, peer: PeerId) -> None:
         ctx = self._ctx
         entry = ctx.peer.announced().get(peer)
-        if peer in ctx.electorate.undialable or (entry is not None and not entry.dialable):
+        if peer in ctx.voter_set.undialable or (entry is not None and not entry.dialable):
             return
         try:
             status = await ctx.peer.caller.ask(
@@ -223,11 +227,11 @@ class Forming:
             return
         self._missed[peer] = 0
         ctx.told_status(peer, status)
-        if status.head == ctx.round and status.term == ctx.electorate.term:
+        if status.head == ctx.round and status.term == ctx.voter_set.term:
             ctx.news.told_ahead(status.head)
 
     async def _ask_witnesses(self) -> None:
-        witnesses = sorted(self._ctx.electorate.witnesses - {self._ctx.me})
+        witnesses = sorted(self._ctx.voter_set.witnesses - {self._ctx.me})
         await asyncio.gather(*(self._ask_witness(peer) for peer in witnesses))
 
     async def _ask_witness(self, peer: PeerId) -> None:
@@ -255,14 +259,14 @@ class Forming:
     def _say_no_quorum(self, promised: Set[PeerId]) -> None:
         if self._ctx.is_leaving:
             return  # nobody follows a member that has left, and the hand-over reports whether rounds pause
-        electorate = self._ctx.electorate
+        voter_set = self._ctx.voter_set
         self._ctx.sink(
             events.QuorumMissing(
                 round=self._ctx.round,
-                present=float(electorate.voices.count(promised)),
-                needed=electorate.voices.all / 2,
-                electors=electorate.voices.all,
-                missing=tuple(sorted(electorate.voters - promised)),
+                present=float(voter_set.vote_weights.count(promised)),
+                needed=voter_set.vote_weights.all / 2,
+                electors=voter_set.vote_weights.all,
+                missing=tuple(sorted(voter_set.voters - promised)),
             )
         )
 
@@ -272,5 +276,5 @@ class Forming:
             self._ctx.sink(events.PeerLost(round=self._ctx.round, peer=peer, role="expected", reason=reason))
 
     @property
-    def guests(self) -> list[Guest]:
+    def guests(self) -> list[FollowerConnection]:
         return self._ctx.followers.at(self._ctx.round, self._ballot)

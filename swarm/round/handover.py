@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
@@ -32,7 +32,7 @@ from swarm.round.deadlines import Phase
 from swarm.round.due import TRAINING_PHASES, grace_s, poll_s, return_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import TrainerLink
-from swarm.round.seats import Guest
+from swarm.round.seats import FollowerConnection
 
 NOT_NEEDED = "not_needed"
 """Code of a leader's refusal: the roster has no update, and would change nothing else."""
@@ -42,8 +42,8 @@ ALONE_S = 600.0
 """In a finishing run, a trainer that meets no other peer for so long ends: they have probably ended before it."""
 _SCORING_S = 1800.0
 """The last record waits so much longer for a trainer that is online, since a step on a CPU can take many minutes."""
-_LEAST_STAY_S = 5.0
-_LEAST_WAIT_S = 0.001
+_MIN_STAY_S = 5.0
+_MIN_WAIT_S = 0.001
 """Event loops round shorter waits down to none."""
 _BACK_SHARE = 0.75
 """Of the leader's wait. A peer whose trainer is back waits so long for its update, and then joins without."""
@@ -66,7 +66,7 @@ def wants_record(ctx: Context) -> bool:
     if monotonic_s() < max(ctx.open.rests_until_s, ctx.open.began_s + 2 * grace_s(ctx.run)):
         return False  # announcements of new voters may still be on their way
     # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
-    if any(read_restart(document, ctx.run).undoes for document in ctx.electorate.restarts):
+    if any(read_restart(document, ctx.run).undoes for document in ctx.voter_set.restarts):
         return True
     if is_scoring(ctx):
         return _has_scores(ctx) or ctx.run.charter.run != ctx.head.rules.charter.run  # another finish ends the wait
@@ -99,12 +99,14 @@ def _has_scores(ctx: Context) -> bool:
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
     """Whether a roster without updates is worth a record."""
-    is_stuck = any(seat.is_spent for seat in roster.seats)  # that peer can give to a secure sum in the next round only
+    is_stuck = any(
+        participant.is_spent for participant in roster.participants
+    )  # that peer can give to a secure sum in the next round only
     if _has_documents(ctx) or ctx.head.rules.last_round > 0 or is_stuck:
         return True
-    leaving = {seat.peer for seat in roster.seats if seat.leaves}
-    absent = frozenset[PeerId]() if _is_busy(ctx) else ctx.electorate.peers - roster.index.keys()
-    return bool(absent or leaving & ctx.electorate.peers)
+    leaving = {participant.peer for participant in roster.participants if participant.leaves}
+    absent = frozenset[PeerId]() if _is_busy(ctx) else ctx.voter_set.peers - roster.index.keys()
+    return bool(absent or leaving & ctx.voter_set.peers)
 
 
 def rest(ctx: Context) -> None:
@@ -117,14 +119,14 @@ async def hand_over(ctx: Context) -> None:
     ctx.leaves_from = ctx.round
     if not _is_needed(ctx):
         return
-    if ctx.electorate.voters <= {ctx.me} and not ctx.others.have_dialable():
+    if ctx.voter_set.voters <= {ctx.me} and not ctx.others.have_dialable():
         _say(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
         ctx.leaves_from = None
         return
     ctx.news.changed.fire()
     try:
         async with asyncio.timeout(limit_s(ctx.run)):
-            while _is_needed(ctx) and not ctx.open.island.missing(ctx.electorate):  # noqa: ASYNC110
+            while _is_needed(ctx) and not ctx.open.island.missing(ctx.voter_set):  # noqa: ASYNC110
                 await asyncio.sleep(_LOOK_EVERY_S)
             await _until_known(ctx)
     except TimeoutError:
@@ -136,7 +138,7 @@ async def hand_over(ctx: Context) -> None:
 def _outcome(ctx: Context) -> str:
     if not ctx.is_voter:
         return "other peers vote from now on"
-    if ctx.electorate.has_quorum(ctx.electorate.voters - ctx.open.island.silent - {ctx.me}):
+    if ctx.voter_set.has_quorum(ctx.voter_set.voters - ctx.open.island.silent - {ctx.me}):
         return "this peer leaves before its vote is handed over: the other voters replace it if they stay"
     return "this peer leaves as a voter: rounds pause until a quorum is back, or until `tapestry run recover`"
 
@@ -148,8 +150,8 @@ def _is_needed(ctx: Context) -> bool:
     roster = ctx.open.roster
     if roster is None or not ctx.is_in_group:
         return False
-    service = service_after(ctx.electorate.origin.service, roster, [roster.givers])
-    return ctx.me in Electorate.after(ctx.run, roster, ctx.electorate, service).peers
+    service = service_after(ctx.voter_set.origin.service, roster, [roster.givers])
+    return ctx.me in VoterSet.after(ctx.run, roster, ctx.voter_set, service).peers
 
 
 def _has_left(ctx: Context) -> bool:
@@ -157,12 +159,14 @@ def _has_left(ctx: Context) -> bool:
     if ctx.leaves_from is None or ctx.head.round < ctx.leaves_from:
         return False
     last = ctx.replica.archive.committed(ctx.head.round)
-    return last is not None and any(seat.peer == ctx.me and seat.leaves for seat in last.roster.seats)
+    return last is not None and any(
+        participant.peer == ctx.me and participant.leaves for participant in last.roster.participants
+    )
 
 
 async def _until_known(ctx: Context) -> None:
     """Waits until a next leader has the last record, which may still be on this peer's uplink. Raises TimeoutError."""
-    head, leaders = ctx.head.round, sorted(ctx.electorate.leading - {ctx.me})
+    head, leaders = ctx.head.round, sorted(ctx.voter_set.leading - {ctx.me})
     async with asyncio.timeout(grace_s(ctx.run)):
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
@@ -176,7 +180,7 @@ def _is_busy(ctx: Context) -> bool:
 
 
 def _has_documents(ctx: Context) -> bool:
-    return bool(ctx.replica.rulebook.brings or ctx.electorate.restarts)
+    return bool(ctx.replica.rulebook.brings or ctx.voter_set.restarts)
 
 
 def _say(ctx: Context, text: str) -> None:
@@ -204,8 +208,8 @@ async def until_alone(ctx: Context) -> None:
     """Returns when the run is finishing, and this peer has been without others and without a quorum for long."""
     met_s = monotonic_s()
     while monotonic_s() - met_s < max(ALONE_S, limit_s(ctx.run)):
-        await asyncio.sleep(max(_LEAST_STAY_S, poll_s(ctx.run)))
-        has_company = ctx.peer.announced().keys() - {ctx.me} or ctx.electorate.has_quorum([ctx.me])
+        await asyncio.sleep(max(_MIN_STAY_S, poll_s(ctx.run)))
+        has_company = ctx.peer.announced().keys() - {ctx.me} or ctx.voter_set.has_quorum([ctx.me])
         if has_company or not ctx.run.charter.run.final_rounds:
             met_s = monotonic_s()
 
@@ -214,7 +218,7 @@ async def stay(ctx: Context) -> None:
     """Stays while other peers lack the final round, so that they can fetch it here."""
     until_s = monotonic_s() + limit_s(ctx.run) + ctx.run.vector_s
     # The command that ends the run looks for its record, and announces nothing.
-    await asyncio.sleep(max(_LEAST_STAY_S, 2 * grace_s(ctx.run)))
+    await asyncio.sleep(max(_MIN_STAY_S, 2 * grace_s(ctx.run)))
     while monotonic_s() < until_s:
         if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer != ctx.me):
             return
@@ -243,7 +247,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
         called = max(attempt, ctx.news.called_attempt)
         if called != ctx.open.attempt:
             ctx.enter_attempt(called)
-        if wants_record(ctx) or _has_guests(ctx) or _wants_seat(ctx):
+        if wants_record(ctx) or _has_guests(ctx) or _wants_participant(ctx):
             ctx.open.want()
         lacks_trainers = ctx.others.lack_trainers() and not is_scoring(ctx)
         if lacks_trainers and trainer.offer is not None and not has_said:
@@ -259,7 +263,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
             wait_s = min(wait_s, poll_s(ctx.run))  # a new announcement wakes nobody
         if wait_s <= 0:
             return
-        sleep = asyncio.sleep(max(_LEAST_WAIT_S, min(wait_s, ctx.due.left_s or wait_s)))
+        sleep = asyncio.sleep(max(_MIN_WAIT_S, min(wait_s, ctx.due.left_s or wait_s)))
         update = () if trainer.offer is not None else (trainer.until_offer(),)
         await first_of(*update, ctx.news.changed.wait(), ctx.followers.changed.wait(), sleep)
 
@@ -290,7 +294,7 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
     return poll_s(ctx.run) if ctx.followers.at(ctx.round, ctx.ballot(ctx.open.attempt)) else pause_s(ctx)
 
 
-def _wants_seat(ctx: Context) -> bool:
+def _wants_participant(ctx: Context) -> bool:
     """Whether a peer without steps joins uncalled, as a round of steps begins. Without a seat it is always late."""
     if ctx.peer.makes_steps or not (monotonic_s() < ctx.open.began_s + poll_s(ctx.run) and _is_busy(ctx)):
         return False
@@ -302,22 +306,22 @@ def _has_guests(ctx: Context) -> bool:
     """Whether guests wait for this leader: with updates that are due, or voters that want a record."""
     ballot = ctx.ballot(ctx.open.attempt)
     guests = ctx.followers.at(ctx.round, ballot)
-    if any(guest.seat.contributes for guest in guests):
+    if any(guest.participant.contributes for guest in guests):
         if ctx.due.stated_s is None:
             ctx.due.told(0.0)
         return not ctx.due.left_s and (not ctx.peer.makes_steps or _are_steps_overdue(ctx, ballot, guests))
     if guests and ctx.open.attempt % _EMPTY_EVERY == 0:
         return True
-    if _is_busy(ctx) and not any(guest.seat.leaves for guest in guests):
+    if _is_busy(ctx) and not any(guest.participant.leaves for guest in guests):
         return False
-    if any(guest.peer in ctx.electorate.peers for guest in guests):
+    if any(guest.peer in ctx.voter_set.peers for guest in guests):
         return True
     for guest in guests if ctx.open.wanted_s is None else ():
         guest.dismiss()  # it follows a late call, and would still sit here when its update is due
     return False
 
 
-def _are_steps_overdue(ctx: Context, ballot: wire.Ballot, guests: Sequence[Guest]) -> bool:
+def _are_steps_overdue(ctx: Context, ballot: wire.Ballot, guests: Sequence[FollowerConnection]) -> bool:
     """Whether guests have waited long enough for this leader's own steps. One that comes much too early has not."""
     here = {guest.peer for guest in guests}
     wait = ctx.due.wait_for_steps(ballot, here, (ctx.others.unheard() | ctx.others.shunned()) - here)

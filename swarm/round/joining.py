@@ -72,7 +72,7 @@ def _is_spent(ctx: Context) -> bool:
 
 def _held_out(ctx: Context, scored: HeldOutScore | None) -> tuple[float | None, int]:
     """The trainer's newest loss on the run's held-out text, and its age in rounds."""
-    if scored is None or scored.term != ctx.electorate.term or not ctx.peer.gate.may_tell_loss:
+    if scored is None or scored.term != ctx.voter_set.term or not ctx.peer.gate.may_tell_loss:
         return None, 0  # after a rollback, the loss may be of a base that was given up
     age = ctx.head.round - scored.round
     # In the last record, older scores of slow trainers must not outvote that of the final model.
@@ -82,8 +82,8 @@ def _held_out(ctx: Context, scored: HeldOutScore | None) -> tuple[float | None, 
 
 def _reported_vote(ctx: Context) -> wire.Accepted | None:
     """This voter's highest vote. Many voters report the same long value, so they give only its digest."""
-    accepted = ctx.replica.acceptor.accepted_in(ctx.round) if ctx.me in ctx.electorate.voters else None
-    if accepted is None or not are_many(len(ctx.electorate.voters)):
+    accepted = ctx.replica.acceptor.accepted_in(ctx.round) if ctx.me in ctx.voter_set.voters else None
+    if accepted is None or not are_many(len(ctx.voter_set.voters)):
         return accepted
     return wire.Accepted(accepted.ballot, ctx.broadcast.passing.hold(accepted.value).digest)
 
@@ -113,7 +113,7 @@ def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepte
     """
     if accepted is None:
         return
-    if accepted.ballot > ballot or not replica.electorate.has_ballot(replica.run.id, replica.round, accepted.ballot):
+    if accepted.ballot > ballot or not replica.voter_set.has_ballot(replica.run.id, replica.round, accepted.ballot):
         raise ProtocolError("a vote in a ballot that is none, or later than the promise it comes with")
     replica.head.mark.read(replica.run, accepted.value)
 
@@ -141,12 +141,12 @@ def _is_void(
 
     A voter can report a vote for a value whose results nobody has. Leaders give it up too.
     """
-    electorate = replica.electorate
+    voter_set = replica.voter_set
     made, _ = replica.head.mark.read(replica.run, value)
     is_tried = attempt > _TRIED_ATTEMPTS
-    if electorate.may_thin or (isinstance(replica.run_of(made).charter.quality, NoFloor) and not is_tried):
+    if voter_set.may_thin or (isinstance(replica.run_of(made).charter.quality, NoFloor) and not is_tried):
         return False
-    return not may_be_decided(value, votes, promised & electorate.voters, electorate)
+    return not may_be_decided(value, votes, promised & voter_set.voters, voter_set)
 
 
 def _can_be_decided_here(replica: Replica, value: bytes, present: Set[PeerId]) -> bool:
@@ -155,7 +155,7 @@ def _can_be_decided_here(replica: Replica, value: bytes, present: Set[PeerId]) -
     Where fewer may go on, the peers that voted for the value may be out of reach. The peers that are here do not wait
     for them: if the others have decided the value, they are on a chain of their own.
     """
-    if not replica.electorate.may_thin:
+    if not replica.voter_set.may_thin:
         return True
     _, roster = replica.head.mark.read(replica.run, value)
-    return replica.electorate.decides(present, roster.peers)
+    return replica.voter_set.decides(present, roster.peers)

@@ -14,7 +14,7 @@ import msgspec
 from swarm import events
 from swarm.chain import records
 from swarm.chain.committee import Service, service_after
-from swarm.chain.electorate import Electorate, roster_for
+from swarm.chain.electorate import VoterSet, roster_for
 from swarm.chain.roster import Roster, read_join, read_roster
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -29,7 +29,7 @@ from swarm.round.forming import Forming
 from swarm.round.handover import NOT_NEEDED, is_record_needed, rest
 from swarm.round.joining import sealed_join, to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
-from swarm.round.seats import LOOK_S_PER_GUEST, Guest, same_address
+from swarm.round.seats import LOOK_S_PER_GUEST, FollowerConnection, same_address
 from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, hold, reduce, vote
 from swarm.round.witnesses import ask_vote
 from swarm.storage.head import unchanged
@@ -47,7 +47,7 @@ class Leader:
         self._offer = offer
         self._forming = Forming(ctx, ballot, has_update=offer is not None)
         self._asking: list[asyncio.Task[None]] = []
-        self._told: set[Guest] = set()
+        self._told: set[FollowerConnection] = set()
         """Guests that have this attempt's roster, so that a proposal need not repeat it."""
         self.has_voted = False
         self._watching: asyncio.Task[None] | None = None
@@ -94,7 +94,7 @@ class Leader:
     def _accepted(self) -> dict[PeerId, wire.Accepted]:
         """The highest vote of each voter whose promise this leader holds. Reports of other peers' votes are ignored."""
         ctx = self._ctx
-        voters = ctx.electorate.voters
+        voters = ctx.voter_set.voters
         found = {ctx.me: ctx.replica.acceptor.accepted_in(ctx.round)}
         found |= {guest.peer: guest.join.accepted for guest in self._forming.guests if guest.peer in voters}
         found |= {peer: promise.accepted for peer, promise in self._forming.promises.items()}
@@ -105,8 +105,8 @@ class Leader:
     def _watch(self) -> None:
         """Begins to watch the guests, which owe their votes now: a silent one is given up before the deadline."""
         if self._watching is None and self._ctx.run.charter.deadlines.slowest_bps:
-            hidden = {guest.peer for guest in self._forming.guests if not guest.seat.dialable}
-            silence = Silence(self._ctx.peer.caller, self._ctx.electorate.undialable | hidden, self._give_up)
+            hidden = {guest.peer for guest in self._forming.guests if not guest.participant.dialable}
+            silence = Silence(self._ctx.peer.caller, self._ctx.voter_set.undialable | hidden, self._give_up)
             self._watching = asyncio.create_task(silence.watch(self._owing))
 
     def _owing(self) -> dict[PeerId, float]:
@@ -120,22 +120,25 @@ class Leader:
 
     def _may_decide(self, votes: Iterable[PeerId], members: frozenset[PeerId]) -> bool:
         """Whether the remaining voters could make a certificate. Without a watch only the deadline tells."""
-        electorate = self._ctx.electorate
+        voter_set = self._ctx.voter_set
         here = {guest.peer for guest in self._forming.guests}
-        return self._watching is None or electorate.decides({*votes, *here, *electorate.witnesses}, members)
+        return self._watching is None or voter_set.decides({*votes, *here, *voter_set.witnesses}, members)
 
     # --- reducing -----------------------------------------------------------------------------------------------------
 
     async def _make_value(self) -> Candidate:
         """Closes the roster, and makes the value to vote on."""
         ctx = self._ctx
-        _, own_seat = read_join(self._own_join, ctx.run)
-        joins = ((self._own_join, own_seat), *((guest.sealed, guest.seat) for guest in self._forming.guests))
+        _, own_participant = read_join(self._own_join, ctx.run)
+        joins = (
+            (self._own_join, own_participant),
+            *((guest.sealed, guest.participant) for guest in self._forming.guests),
+        )
         refused, groups = ctx.means.suspects.statements, ()
         if ctx.run.charter.quorum.spread:
             hosts, own = {guest.peer: guest.host for guest in self._forming.guests}, ctx.peer.announced().get(ctx.me)
             groups = same_address(hosts, ctx.me, own.addresses if own else ())
-        sealed = ctx.peer.seal(roster_for(ctx.run, ctx.electorate, ctx.round, self._ballot, joins, refused, groups))
+        sealed = ctx.peer.seal(roster_for(ctx.run, ctx.voter_set, ctx.round, self._ballot, joins, refused, groups))
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         empty = records.Value(
             run_id=ctx.run.id,
@@ -150,7 +153,7 @@ class Leader:
             state_digest=ctx.head.state_digest,
             documents=ctx.replica.rulebook.brings,
             amended_in=ctx.head.rules.since,
-            service=service_after(ctx.electorate.origin.service, roster, ()),
+            service=service_after(ctx.voter_set.origin.service, roster, ()),
             lengths=ctx.means.on_record(),
             ranges=ctx.aggregator.current_ranges(),
             step=ctx.head.step,
@@ -185,7 +188,7 @@ class Leader:
             raise ProtocolError(_NO_UPDATE)
         records.check_contributors(ctx.run, roster, contributors)
         ctx.aggregator.check_counted(ctx.run, roster, contributors)
-        service = service_after(ctx.electorate.origin.service, roster, contributors)
+        service = service_after(ctx.voter_set.origin.service, roster, contributors)
         if not self._could_go_on(roster, service):
             raise ProtocolError("too many of this roster were lost on the way to commit anything after it")
         encoded = [result.data for result in results]
@@ -220,7 +223,7 @@ class Leader:
         withheld its update counts as here while its stream is open.
         """
         present = {self._ctx.me, *(guest.peer for guest in self._forming.guests)}
-        after = Electorate.after(self._ctx.run, roster, self._ctx.electorate, service)
+        after = VoterSet.after(self._ctx.run, roster, self._ctx.voter_set, service)
         return after.may_thin or after.has_quorum(present | self._forming.promises.keys())
 
     # --- deciding -----------------------------------------------------------------------------------------------------
@@ -230,10 +233,10 @@ class Leader:
         ctx, held = self._ctx, self._held
         self._watch()
         until_s = monotonic_s() + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
-        electorate = ctx.electorate
+        voter_set = ctx.voter_set
         _, roster = ctx.head.mark.read(ctx.run, held.encoded)
         proposal = ctx.peer.seal(wire.Proposal(ctx.run.id, ctx.round, self._ballot, held.digest))
-        guests: list[Guest] = []
+        guests: list[FollowerConnection] = []
         if roster.ballot == self._ballot:
             await hold(ctx, held)
             guests = self._propose(proposal, held)
@@ -245,7 +248,7 @@ class Leader:
         guests = guests or self._propose(proposal, held)
         members = frozenset(roster.peers)
         # If the value withdraws a voter's passport, that voter counts only if its roster seats it on another one.
-        silent = electorate.withdrawn(records.rules_after(ctx.head.rules, held.value)) - members
+        silent = voter_set.withdrawn(records.rules_after(ctx.head.rules, held.value)) - members
         votes = {ctx.me: own_vote}
         asked_witnesses = False
         while True:
@@ -254,14 +257,14 @@ class Leader:
                 if guest.vote is not None and is_new and self._is_vote(guest, held.digest):
                     votes[guest.peer] = guest.vote
             is_again = roster.ballot < self._ballot
-            if not asked_witnesses and (is_again or roster.voices.is_majority(votes)):
+            if not asked_witnesses and (is_again or roster.vote_weights.is_majority(votes)):
                 asked_witnesses = True
                 # The votes that convince a witness. For a value proposed again, voters outside its roster vote too.
                 shown = (own_vote,) if is_again else tuple(votes[peer] for peer in sorted(members & votes.keys()))
                 question = wire.AskVote(proposal, held.encoded, shown)
-                for peer in sorted(electorate.witnesses - {ctx.me}):
+                for peer in sorted(voter_set.witnesses - {ctx.me}):
                     self._asking.append(asyncio.create_task(self._ask_vote(peer, question, held, votes)))
-            if electorate.decides(votes, members):
+            if voter_set.decides(votes, members):
                 break
             if not self._may_decide(votes, members):
                 raise AttemptError("too many voters have left or fallen silent")
@@ -269,38 +272,38 @@ class Leader:
             if left_s <= 0 or not await ctx.followers.changed.wait_within(left_s):
                 raise AttemptError("too few votes came back in time")
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
-        voters = sorted(electorate.voters & votes.keys())
-        counted = voters if electorate.may_thin else electorate.first_quorum(voters)
+        voters = sorted(voter_set.voters & votes.keys())
+        counted = voters if voter_set.may_thin else voter_set.first_quorum(voters)
         self._decided = tuple(votes[peer] for peer in counted), roster, guests
 
     async def commit(self) -> Committed:
         """Stores the record, and sends it to all guests, voters and announced peers."""
-        ctx, electorate, held = self._ctx, self._ctx.electorate, self._held
+        ctx, voter_set, held = self._ctx, self._ctx.voter_set, self._held
         certificate, roster, guests = self._decided
-        record = wire.encode(records.Record(held.encoded, certificate, electorate.restarts))
+        record = wire.encode(records.Record(held.encoded, certificate, voter_set.restarts))
         outcome = await commit(ctx, record, held, [])
         # A committee decides before most guests have answered. They read the proposal first.
-        brief = wire.encode(records.Record(records.VALUE_LEFT_OUT, certificate, electorate.restarts))
+        brief = wire.encode(records.Record(records.VALUE_LEFT_OUT, certificate, voter_set.restarts))
         ctx.broadcast.tell_all(guests, wire.Committed(brief))
         told = set(guests)
         without = [guest for guest in self._forming.guests if guest not in told]
         here = {ctx.me, *(guest.peer for guest in (*guests, *without))}
-        others = (electorate.voters | ctx.peer.announced().keys()) - here
+        others = (voter_set.voters | ctx.peer.announced().keys()) - here
         ctx.broadcast.tell_record(record, roster, without, sorted(others))
         return outcome
 
-    def _propose(self, proposal: wire.Sealed, held: Candidate) -> list[Guest]:
+    def _propose(self, proposal: wire.Sealed, held: Candidate) -> list[FollowerConnection]:
         """Sends the proposal to the guests that are here, and returns them. Of many late ones, most get the record."""
         ctx, guests = self._ctx, self._forming.guests
         seated = [guest for guest in guests if guest in self._told]
         late = [guest for guest in guests if guest not in self._told]
         if seated and spreading.are_many(len(late)):
-            late = sorted(late, key=lambda guest: guest.peer not in ctx.electorate.voters)[: spreading.FEW]
+            late = sorted(late, key=lambda guest: guest.peer not in ctx.voter_set.voters)[: spreading.FEW]
         ctx.broadcast.tell_all(seated, wire.Propose(proposal, records.without_roster(held.encoded)))
         ctx.broadcast.tell_all(late, wire.Propose(proposal, held.encoded))
         return sorted((*seated, *late), key=lambda guest: guest.peer)
 
-    async def _confirm(self, held: Candidate, guests: list[Guest], until_s: float) -> None:
+    async def _confirm(self, held: Candidate, guests: list[FollowerConnection], until_s: float) -> None:
         """Waits until a guest has computed the same digest. A leader without guests computes it a second time.
 
         Later leaders must propose a value with votes again. If no other machine can compute it, the run stands still.
@@ -310,7 +313,7 @@ class Leader:
         """
         ctx = self._ctx
         # One faulty guest must not stop a sole voter that could train alone.
-        could_be_alone = len(guests) == 1 and ctx.electorate.voters <= {ctx.me} and self._offer is not None
+        could_be_alone = len(guests) == 1 and ctx.voter_set.voters <= {ctx.me} and self._offer is not None
         trusts_itself = not guests or (could_be_alone and self._ballot.attempt > 1)
         while not any(self._is_vote(guest, held.digest) for guest in guests):
             is_awaited = any(not guest.is_lost and guest.vote is None for guest in guests)
@@ -323,7 +326,7 @@ class Leader:
                 raise ProtocolError("the state that this leader has computed was not confirmed")
             return
 
-    def _is_vote(self, guest: Guest, digest: bytes) -> bool:
+    def _is_vote(self, guest: FollowerConnection, digest: bytes) -> bool:
         sealed = guest.vote
         if sealed is None or sealed.author != guest.peer:
             return False

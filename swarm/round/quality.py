@@ -34,7 +34,7 @@ from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import ComputedState
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
-from swarm.round.seats import Guest
+from swarm.round.seats import FollowerConnection
 from swarm.round.spreading import Broadcast
 from swarm.round.told_votes import ToldVotes, stands
 from swarm.sovereignty.permit import Denied, Permit
@@ -72,7 +72,7 @@ class QualityFloor:
         self.told_votes = ToldVotes()
 
     async def put_to_members(
-        self, roster: Roster, guests: Sequence[Guest], held: ComputedState, scorer: Scorer | None
+        self, roster: Roster, guests: Sequence[FollowerConnection], held: ComputedState, scorer: Scorer | None
     ) -> Verdict:
         """The leader's half: collects the roster's votes and counts them. Without a quality floor it asks no member."""
         if isinstance(self._replica.run.charter.quality, NoFloor):
@@ -114,7 +114,7 @@ class QualityFloor:
     def spread(self, word: Word, leader: PeerId) -> None:
         """Sends this peer's vote to all electors but the leader, so that no leader can leave it out unseen."""
         self.told_quality(self._peer.me, word.frame)
-        electors = self._replica.electorate.voters - self._replica.electorate.undialable - {self._peer.me, leader}
+        electors = self._replica.voter_set.voters - self._replica.voter_set.undialable - {self._peer.me, leader}
         self._peer.in_background(self._peer.push(sorted(electors), word.frame, word.permit))
 
     def told_quality(self, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
@@ -123,7 +123,7 @@ class QualityFloor:
         self._changed.fire()
 
     async def _collect(
-        self, roster: Roster, guests: Sequence[Guest], held: ComputedState, scorer: Scorer | None
+        self, roster: Roster, guests: Sequence[FollowerConnection], held: ComputedState, scorer: Scorer | None
     ) -> tuple[wire.Sealed, ...]:
         """Asks all peers of the roster, this leader included, and waits until all have answered or time is up.
 

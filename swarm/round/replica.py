@@ -7,7 +7,7 @@ that failed attempts and competing values do not pile up.
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.position import news_of
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, read_restarts
@@ -111,11 +111,11 @@ class Replica:
         return self.head.round + 1
 
     @property
-    def electorate(self) -> Electorate:
-        return self.head.electorate
+    def voter_set(self) -> VoterSet:
+        return self.head.voter_set
 
     def ballot(self, attempt: int) -> wire.Ballot:
-        return self.electorate.ballot(self.run.id, self.round, attempt)
+        return self.voter_set.ballot(self.run.id, self.round, attempt)
 
     def run_of(self, value: Value) -> Run:
         """The run under the rules that a value was made under; the rules in force may be newer.
@@ -135,7 +135,12 @@ class Replica:
             return kept_step(self.head.step, is_rejected=is_rejected)
         # Counted like the tokens of the trainers' decay, so that the fade keeps pace with it.
         tokens = limited(
-            run.genesis.charter, [seat.tokens for seat in roster.seats if seat.contributes and seat.tokens]
+            run.genesis.charter,
+            [
+                participant.tokens
+                for participant in roster.participants
+                if participant.contributes and participant.tokens
+            ],
         )
         return next_step(run, self.head.step, self.round, max(roster.effective_peers(bitmaps)), tokens)
 
@@ -202,7 +207,7 @@ class Replica:
         Raises:
             ProtocolError: they are not valid, or another restart of the same term was taken.
         """
-        newest = news_of(self.run, documents, self.electorate.term, load_restarts(self.store))
+        newest = news_of(self.run, documents, self.voter_set.term, load_restarts(self.store))
         told_term = ballot_term(self.run, read_restarts(self.news.restarts, self.run)) if self.news.restarts else 0
         if newest is None or ballot_term(self.run, newest) <= told_term:
             return

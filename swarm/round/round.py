@@ -133,7 +133,7 @@ async def take_part(role: Role) -> Outcome:
 def _first_attempt(ctx: Context) -> int:
     """The attempt that this peer was last in, if it was in any in this term; else 1."""
     promised = ctx.replica.acceptor.promised_in(ctx.round)
-    return max(1, promised.attempt) if promised is not None and promised.term == ctx.electorate.term else 1
+    return max(1, promised.attempt) if promised is not None and promised.term == ctx.voter_set.term else 1
 
 
 async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offer | None) -> Outcome | None:
@@ -166,7 +166,7 @@ async def _from_news(ctx: Context) -> Committed | None:
     if record is None:
         return None
     try:
-        return await commit(ctx, record, None, sorted(ctx.electorate.peers))
+        return await commit(ctx, record, None, sorted(ctx.voter_set.peers))
     except ProtocolError as error:
         ctx.sink(events.FrameRefused(peer="", reason=str(error)))
     except StreamLostError as error:
@@ -201,11 +201,11 @@ async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: floa
             round=ctx.head.round,
             attempt=attempt,
             peers=decided.roster.peers,
-            contributors=tuple(decided.roster.peers[seat] for seat in sorted(decided.counted)),
-            empty=tuple(decided.roster.peers[seat] for seat in sorted(decided.counted - decided.trained)),
-            voters=len(ctx.electorate.voters),
+            contributors=tuple(decided.roster.peers[participant] for participant in sorted(decided.counted)),
+            empty=tuple(decided.roster.peers[participant] for participant in sorted(decided.counted - decided.trained)),
+            voters=len(ctx.voter_set.voters),
             crossed=crossed(ctx.run, decided),
-            is_thin=ctx.electorate.is_thin,
+            is_thin=ctx.voter_set.is_thin,
             state_digest=ctx.head.state_digest.hex(),
             seconds=seconds,
         )
@@ -229,17 +229,17 @@ def _rejection(ctx: Context, decided: Decided, attempt: int, seconds: float) -> 
 
 def _look_for_quorum(ctx: Context, trainer: TrainerLink) -> None:
     """Reports a missing quorum, and sends a trainer on that waits for this round's result."""
-    missing = ctx.open.island.missing(ctx.electorate)
+    missing = ctx.open.island.missing(ctx.voter_set)
     if not missing:
         return
-    electorate, trains = ctx.electorate, ctx.run.charter.quorum.island and not ctx.peer.is_auxiliary
+    voter_set, trains = ctx.voter_set, ctx.run.charter.quorum.island and not ctx.peer.is_auxiliary
     if not ctx.open.island.is_said:
         ctx.open.island.is_said = True
         ctx.sink(
             events.IslandBegan(
                 round=ctx.round,
-                present=float(electorate.voices.count(electorate.voters - missing)),
-                needed=electorate.voices.all / 2,
+                present=float(voter_set.vote_weights.count(voter_set.voters - missing)),
+                needed=voter_set.vote_weights.all / 2,
                 missing=tuple(sorted(missing)),
                 trains=trains,
             )
@@ -273,21 +273,21 @@ async def take_restart(ctx: Context) -> bool:
     """
     documents = ctx.news.restarts
     newest = read_restarts(documents, ctx.run)
-    if ballot_term(ctx.run, newest) <= ctx.electorate.term:
+    if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
         ctx.news.restarts = ()  # a record has brought it meanwhile
         return True
     if not is_named(ctx.run, documents, ctx.head.mark):
         return False
     mark = ctx.head.mark.restarted(ctx.run, documents)
-    await ctx.replica.store.save_restarts(encode_restarts(mark.electorate.restarts))
-    await ctx.replica.acceptor.begin_term(mark.round, mark.electorate.term)
-    ctx.replica.head = replace(ctx.head, electorate=mark.electorate)
+    await ctx.replica.store.save_restarts(encode_restarts(mark.voter_set.restarts))
+    await ctx.replica.acceptor.begin_term(mark.round, mark.voter_set.term)
+    ctx.replica.head = replace(ctx.head, voter_set=mark.voter_set)
     if ctx.news.restarts == documents:  # a later restart may have come while this one was saved
         ctx.news.restarts = ()
     ctx.begin_round()
     ctx.followers.clear_before(ctx.round + 1, 0)
-    voters, is_elector = len(mark.electorate.voters), ctx.me in mark.electorate.peers
+    voters, is_elector = len(mark.voter_set.voters), ctx.me in mark.voter_set.peers
     ctx.sink(events.Restarted(term=newest.term, round=newest.round, voters=voters, is_elector=is_elector))
-    others = (mark.electorate.voters | ctx.peer.announced().keys()) - {ctx.me}
-    ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushRestarts(mark.electorate.restarts)))
+    others = (mark.voter_set.voters | ctx.peer.announced().keys()) - {ctx.me}
+    ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushRestarts(mark.voter_set.restarts)))
     return True

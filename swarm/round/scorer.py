@@ -12,7 +12,7 @@ Losses = float | tuple[float, ...]
 """A loss, or the losses of pieces of the data. The pieces are always the same."""
 Score = Callable[[Readable], Awaitable[Losses | None]]
 """Computes the loss of a base, float32 [N], on held-out data: infinite if it is no number, None if there is none."""
-_LEAST_PIECES = 4
+_MIN_PIECES = 4
 _SURE = 0.99
 """Confidence with which a change above the tolerance is told from chance."""
 
@@ -74,7 +74,7 @@ def _chance(before: Losses, after: Losses) -> float:
     if not (isinstance(before, tuple) and isinstance(after, tuple)) or len(before) != len(after):
         return 0.0
     pieces = len(before)
-    if pieces < _LEAST_PIECES:
+    if pieces < _MIN_PIECES:
         return 0.0
     differences = [new - old for old, new in zip(before, after, strict=True)]
     return _quantile(pieces - 1) * stdev(differences) / math.sqrt(pieces)

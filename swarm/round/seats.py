@@ -8,7 +8,7 @@ import ipaddress
 import re
 from collections.abc import Iterable, Mapping, Set
 
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Participant
 from swarm.charter.epochs import RulesId
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -47,14 +47,14 @@ def same_address(hosts: Mapping[PeerId, str], leader: PeerId, announced: Iterabl
     return tuple(tuple(group) for group in groups.values() if len(group) > 1)
 
 
-class Guest:
+class FollowerConnection:
     """One peer that has joined this leader."""
 
-    def __init__(self, stream: AuditedStream, sealed: wire.Sealed, join: wire.Join, seat: Seat) -> None:
+    def __init__(self, stream: AuditedStream, sealed: wire.Sealed, join: wire.Join, participant: Participant) -> None:
         self._stream = stream
         self.sealed = sealed
         self.join = join
-        self.seat = seat
+        self.participant = participant
         self._outbox: asyncio.Queue[wire.Frame | None] = asyncio.Queue()
         self.vote: wire.Sealed | None = None
         self.quality: wire.CastQuality | wire.NoQuality | None = None
@@ -66,7 +66,7 @@ class Guest:
 
     @property
     def peer(self) -> PeerId:
-        return self.seat.peer
+        return self.participant.peer
 
     @property
     def host(self) -> str:
@@ -126,16 +126,16 @@ class Guest:
             on_change.fire()
 
 
-class Seats:
+class Followers:
     """Guests of all open attempts of the open round."""
 
     def __init__(self) -> None:
-        self._guests: dict[tuple[int, wire.Ballot], dict[PeerId, Guest]] = {}
+        self._guests: dict[tuple[int, wire.Ballot], dict[PeerId, FollowerConnection]] = {}
         self.changed = Signal()
         self._came_at_s: dict[tuple[int, wire.Ballot], dict[PeerId, float]] = {}
         """When each guest first joined an attempt, in that order."""
 
-    def add(self, guest: Guest, now_s: float) -> bool:
+    def add(self, guest: FollowerConnection, now_s: float) -> bool:
         """Seats a guest. False if it had joined before: then this stream replaces its older one."""
         key = (guest.join.round, guest.join.ballot)
         table = self._guests.setdefault(key, {})
@@ -153,7 +153,7 @@ class Seats:
         table = self._guests.get((join.round, join.ballot), {})
         return peer in table or len(table) + sum(elector not in table for elector in electors) < wire.MAX_PEERS
 
-    def at(self, round_number: int, ballot: wire.Ballot) -> list[Guest]:
+    def at(self, round_number: int, ballot: wire.Ballot) -> list[FollowerConnection]:
         """Guests of one attempt that are still there, in order of peer id."""
         table = self._guests.get((round_number, ballot), {})
         return [table[peer] for peer in sorted(table) if not table[peer].is_lost]

@@ -16,7 +16,7 @@ from swarm.round.asking import ask_documents, told_documents
 from swarm.round.context import Context
 from swarm.round.joining import check_accepted, with_value
 from swarm.round.replica import MAX_ATTEMPT
-from swarm.round.seats import Guest
+from swarm.round.seats import FollowerConnection
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
 from swarm.vector.turns import Turns
@@ -24,7 +24,7 @@ from swarm.vector.turns import Turns
 _ROSTER_RACE_S = 10.0
 """How long a lane may wait until this peer knows the lane's roster. The time of a pass over the state is added, since
 the gate may judge this peer's update first."""
-_MOST_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
+_MAX_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
 """Without a voter's earlier vote. Rosters repeat joins, so one long join could make every roster too long to send."""
 
 
@@ -35,11 +35,11 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             await stream.send(ctx.status())
         case wire.JoinRound(sealed, refused):
             if refused:
-                known = ctx.peer.announced().keys() | dict(ctx.electorate.origin.service).keys()
+                known = ctx.peer.announced().keys() | dict(ctx.voter_set.origin.service).keys()
                 ctx.means.suspects.hear(refused, known)
                 if ctx.run.checks_means:
                     ctx.means.suspects.count_disputes(refused, stream.remote, known)
-            if (answer := await _seat(ctx, stream, sealed)) is not None:
+            if (answer := await _participant(ctx, stream, sealed)) is not None:
                 await stream.send(answer)
         case wire.OpenReduce(round_number, ballot):
             reduction = await _reduction_of(ctx, round_number, ballot)
@@ -67,7 +67,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.FetchFrom():
             if request.round > ctx.round:
                 ctx.news.told_ahead(request.round)
-            elif stream.remote in ctx.electorate.peers:  # strangers must not send this peer to dial others
+            elif stream.remote in ctx.voter_set.peers:  # strangers must not send this peer to dial others
                 await ctx.broadcast.take_record(stream.remote, request)
         case wire.GetPassed():
             await ctx.broadcast.give(stream, request)
@@ -80,7 +80,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
 
 def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
     ballot = call.ballot
-    if (call.round, ballot.term) != (ctx.round, ctx.electorate.term) or caller in ctx.others.outdated():
+    if (call.round, ballot.term) != (ctx.round, ctx.voter_set.term) or caller in ctx.others.outdated():
         return
     _check_ballot(ctx, ballot)
     if caller != ballot.leader:
@@ -94,21 +94,21 @@ def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
         ctx.news.changed.fire()
 
 
-async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wire.Frame | None:
+async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wire.Frame | None:
     """Takes a join to an attempt that this peer leads, and holds the stream until either side leaves.
 
     Returns the answer for a peer that gets no seat.
     """
-    join, seat = read_join(sealed, ctx.run)
+    join, participant = read_join(sealed, ctx.run)
     if sealed.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
     if is_outdated(ctx.run.charter, join.release):
         return wire.Refusal("upgrade", f"this run goes on with Tapestry {ONE_PROTOCOL}: upgrade this machine")
-    if join.round == ctx.round and stream.remote in ctx.electorate.voters:
+    if join.round == ctx.round and stream.remote in ctx.voter_set.voters:
         join = await with_value(ctx, join, stream.remote)
-    if join.ballot.term < ctx.electorate.term:
+    if join.ballot.term < ctx.voter_set.term:
         return wire.RestartsAre(load_restarts(ctx.replica.store))
-    if join.ballot.term > ctx.electorate.term:
+    if join.ballot.term > ctx.voter_set.term:
         return wire.Refusal("term", "an earlier term here")
     if join.round <= ctx.head.round:
         # A peer that is more than one record behind is told to catch up: a record per round would keep it behind.
@@ -128,19 +128,19 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wir
         raise ProtocolError("a join for another leader")
     if join.ballot.attempt < ctx.open.attempt:
         return wire.Refusal("late", f"this peer is in attempt {ctx.open.attempt} already")
-    is_voter = stream.remote in ctx.electorate.voters
+    is_voter = stream.remote in ctx.voter_set.voters
     vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
-    if len(sealed.payload) > _MOST_JOIN_BYTES + vote_bytes + len(join.verdicts or b""):
-        raise ProtocolError(f"a join of more than {_MOST_JOIN_BYTES} bytes, beside a voter's earlier vote")
+    if len(sealed.payload) > _MAX_JOIN_BYTES + vote_bytes + len(join.verdicts or b""):
+        raise ProtocolError(f"a join of more than {_MAX_JOIN_BYTES} bytes, beside a voter's earlier vote")
     if is_voter:
         check_accepted(ctx.replica, join.ballot, join.accepted)
-    elif not ctx.followers.has_room(join, stream.remote, ctx.electorate.peers):
+    elif not ctx.followers.has_room(join, stream.remote, ctx.voter_set.peers):
         return wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers")
-    if stream.remote in ctx.electorate.peers:
+    if stream.remote in ctx.voter_set.peers:
         ctx.call_to(join.ballot.attempt)
     if ctx.run.charter.deadlines.slowest_bps:
         stream.patience_s = None  # a busy voter may read nothing for minutes; lead.py watches it
-    guest = Guest(stream, sealed, join, seat)
+    guest = FollowerConnection(stream, sealed, join, participant)
     if not ctx.followers.add(guest, monotonic_s()):
         _report_guest(ctx, guest, "it joined again, so its older stream is closed")
     await guest.attend(ctx.followers.changed, ctx.run.beat_s)
@@ -149,13 +149,13 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wir
     return None
 
 
-def _report_guest(ctx: Context, guest: Guest, reason: str) -> None:
+def _report_guest(ctx: Context, guest: FollowerConnection, reason: str) -> None:
     ctx.sink(events.PeerLost(round=guest.join.round, peer=guest.peer, role="guest", reason=reason))
 
 
 def _check_ballot(ctx: Context, ballot: wire.Ballot) -> None:
     """Raises ProtocolError for a ballot that no attempt of the open round has, such as one with another leader."""
-    if ballot.attempt > MAX_ATTEMPT or not ctx.electorate.has_ballot(ctx.run.id, ctx.round, ballot):
+    if ballot.attempt > MAX_ATTEMPT or not ctx.voter_set.has_ballot(ctx.run.id, ctx.round, ballot):
         raise ProtocolError(f"a ballot that no attempt of round {ctx.round} has")
 
 

@@ -73,8 +73,8 @@ class EarlyStep:
 
 def helpers_in(roster: Roster, me: PeerId) -> list[PeerId]:
     """Holders beside the leader, other ones for every peer. A leader's home link cannot serve all late peers."""
-    auxiliary = [seat.peer for seat in roster.seats if seat.is_auxiliary]
-    others = [seat.peer for seat in roster.seats if seat.dialable]
+    auxiliary = [participant.peer for participant in roster.participants if participant.is_auxiliary]
+    others = [participant.peer for participant in roster.participants if participant.dialable]
     if len(others) <= _OTHERS:
         others = roster.peers  # relays carry the bytes of the others
     return few_of(auxiliary, _AUXILIARY, me) + few_of(others, _OTHERS, me)
@@ -209,7 +209,7 @@ async def candidate(
     if own is not None and (own.successor.peers, own.successor.step) == (peers, value.step):
         results, successor = own.results, own.successor
     else:
-        first = 0 if are_many(len(roster.seats)) else 1  # all late peers of a large run would ask the same one
+        first = 0 if are_many(len(roster.participants)) else 1  # all late peers of a large run would ask the same one
         results = await complete(
             run=ctx.replica.run_of(value),
             value=value,

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 import blake3
 
 from swarm import events
-from swarm.chain.committee import MOST_VOTERS, VOTERS
+from swarm.chain.committee import MAX_VOTERS, VOTERS
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import OPEN_MEMBER
@@ -32,17 +32,17 @@ from swarm.net.tasks import Signal, all_of
 from swarm.net.transport import StreamLostError
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.round.seats import Guest
+from swarm.round.seats import FollowerConnection
 
 _HELD = 8
 """A round has up to five: roster, candidate, proposal, certificate and record."""
 _HELD_BYTES = 2 * wire.MAX_CONTROL_BYTES
-_LEAST_PATIENCE_S = 10.0
+_MIN_PATIENCE_S = 10.0
 FAN_OUT = 8
 """Forwarders below the leader, and below each forwarder."""
 _OTHERS, _ROOTS = 3, 2
 """After its parent a guest asks so many of all forwarders, then so many of those right below the leader."""
-MOST_HOLDERS = 1 + _OTHERS + _ROOTS + 1
+MAX_HOLDERS = 1 + _OTHERS + _ROOTS + 1
 FEW = 16
 """So many peers get a copy each from the leader. It also has so many for peers whose forwarders have all failed."""
 SHORT_BYTES = 2048
@@ -98,7 +98,7 @@ class Passing:
         if self._fetching[digest]:
             await self._until_held(digest, wait_s)  # not to its end: that fetch may ask bad holders only
         unasked, asking = list(holders), set[asyncio.Task[None]]()
-        until_s = monotonic_s() + max(_LEAST_PATIENCE_S, (len(holders) + 2) * wait_s)
+        until_s = monotonic_s() + max(_MIN_PATIENCE_S, (len(holders) + 2) * wait_s)
         self._fetching[digest] += 1
         try:
             while digest not in self._held and (unasked or asking) and (left_s := until_s - monotonic_s()) > 0:
@@ -186,14 +186,14 @@ class Broadcast:
         self._peer, self._replica = peer, replica
         self.passing = Passing(peer.caller, peer.sink)
 
-    def tell_all(self, guests: Sequence[Guest], frame: wire.Frame) -> None:
+    def tell_all(self, guests: Sequence[FollowerConnection], frame: wire.Frame) -> None:
         """Sends a frame to the guests, along a tree if they are many and the frame is long."""
         notices: dict[PeerId, wire.FetchFrom] = {}
         if are_many(len(guests)) and is_long(data := wire.encode(frame)):
             held = self.passing.hold(data)
             held.most_copies = FEW
             voters = self._few_voters()
-            leaves = [guest.peer for guest in guests if not guest.seat.dialable and guest.peer not in voters]
+            leaves = [guest.peer for guest in guests if not guest.participant.dialable and guest.peer not in voters]
             turn = self._replica.round % max(1, len(leaves))  # a bad forwarder delays other peers in each round
             holders = holders_for(self._peer.me, self._forwarders(guests, voters), leaves[turn:] + leaves[:turn])
             children = max(Counter(asked[0] for asked in holders.values()).values(), default=0)
@@ -206,15 +206,21 @@ class Broadcast:
 
     def _few_voters(self) -> frozenset[PeerId]:
         """A committee, which gets every frame from the leader: its votes must not hang on strangers."""
-        most = MOST_VOTERS if self._replica.run.charter.quorum.spread else VOTERS
-        return self._replica.electorate.peers if len(self._replica.electorate.peers) <= most else frozenset()
+        most = MAX_VOTERS if self._replica.run.charter.quorum.spread else VOTERS
+        return self._replica.voter_set.peers if len(self._replica.voter_set.peers) <= most else frozenset()
 
-    def _forwarders(self, guests: Sequence[Guest], voters: frozenset[PeerId]) -> list[PeerId]:
+    def _forwarders(self, guests: Sequence[FollowerConnection], voters: frozenset[PeerId]) -> list[PeerId]:
         """The dialable guests, those first that have earned the most trust. Identities are free, and service is not."""
-        served = dict(self._replica.electorate.origin.service)
-        seats = [guest.seat for guest in guests if guest.seat.dialable]
-        seats.sort(key=lambda seat: (seat.peer not in voters, seat.member == OPEN_MEMBER, -served.get(seat.peer, 0)))
-        return [seat.peer for seat in seats]
+        served = dict(self._replica.voter_set.origin.service)
+        participants = [guest.participant for guest in guests if guest.participant.dialable]
+        participants.sort(
+            key=lambda participant: (
+                participant.peer not in voters,
+                participant.member == OPEN_MEMBER,
+                -served.get(participant.peer, 0),
+            )
+        )
+        return [participant.peer for participant in participants]
 
     def pass_on(self, frame: wire.Frame) -> None:
         """Holds a leader's frame for the peers that ask this one."""
@@ -231,22 +237,24 @@ class Broadcast:
             ProtocolError: the notice is beyond the limits, or names bytes that are no such frame.
         """
         is_in_range = 0 < notice.size <= wire.MAX_CONTROL_BYTES and notice.wait_s > 0
-        if not (is_in_range and len(notice.holders) <= MOST_HOLDERS):
+        if not (is_in_range and len(notice.holders) <= MAX_HOLDERS):
             raise ProtocolError("a notice of a frame beyond the limits")
         holders = [peer for peer in notice.holders if peer != self._peer.me]
         data = await self.passing.fetch(notice.digest, notice.size, holders, min(notice.wait_s, _LONGEST_WAIT_S))
         return None if data is None else wire.decode(data, _PASSED)
 
-    def tell_record(self, record: bytes, roster: Roster, guests: Sequence[Guest], others: Sequence[PeerId]) -> None:
+    def tell_record(
+        self, record: bytes, roster: Roster, guests: Sequence[FollowerConnection], others: Sequence[PeerId]
+    ) -> None:
         """Sends a leader's new record to guests that lack its value, and pushes it to peers that are no guests."""
         whole, pushed = wire.Committed(record), wire.PushRecord(record)
         notices: dict[PeerId, wire.FetchFrom] = {}
         if are_many(len(guests) + len(others)):
             peers = (
-                {*(guest.peer for guest in guests), *others} - self._few_voters() - self._replica.electorate.witnesses
+                {*(guest.peer for guest in guests), *others} - self._few_voters() - self._replica.voter_set.witnesses
             )
             held = self.passing.hold(wire.encode(whole))
-            notices = self._to_seats(held, roster, peers)
+            notices = self._to_participants(held, roster, peers)
             held.most_copies = FEW
         for guest in guests:
             guest.tell(notices.get(guest.peer, whole))
@@ -268,7 +276,7 @@ class Broadcast:
             held.given.add(peer)
             return whole
         last = self._replica.archive.committed(self._replica.head.round)
-        return whole if last is None else self._to_seats(held, last.roster, [peer]).get(peer, whole)
+        return whole if last is None else self._to_participants(held, last.roster, [peer]).get(peer, whole)
 
     async def take_record(self, teller: PeerId, notice: wire.FetchFrom) -> None:
         """Fetches the open round's record. If no holder gives it, this peer catches up from donors."""
@@ -286,14 +294,21 @@ class Broadcast:
     def is_drawn(self) -> bool:
         """Whether this peer should do something now that all peers could do, and that a few suffice for."""
         me = self._peer.me
-        peers = sorted({me, *self._peer.announced(), *dict(self._replica.electorate.origin.service)})
+        peers = sorted({me, *self._peer.announced(), *dict(self._replica.voter_set.origin.service)})
         return me in self._few_voters() or len(peers) <= FEW or me in drawn(peers, FEW, f"{me}/{monotonic_s()}")
 
-    def _to_seats(self, held: Held, roster: Roster, peers: Collection[PeerId]) -> dict[PeerId, wire.FetchFrom]:
+    def _to_participants(self, held: Held, roster: Roster, peers: Collection[PeerId]) -> dict[PeerId, wire.FetchFrom]:
         """Refers peers to dialable seats of a record's roster. These hold it once they have computed its state."""
-        seats = [seat.peer for seat in roster.seats if seat.dialable and seat.peer != self._peer.me]
-        if not seats:
+        participants = [
+            participant.peer
+            for participant in roster.participants
+            if participant.dialable and participant.peer != self._peer.me
+        ]
+        if not participants:
             return {}
-        wait_s = _wait_s(self._replica.run, len(held.data) * (1 + len(peers) // len(seats))) + self._replica.run.pass_s
-        asked = {peer: drawn(seats, MOST_HOLDERS - 1, f"{peer}/{monotonic_s()}") for peer in peers}
+        wait_s = (
+            _wait_s(self._replica.run, len(held.data) * (1 + len(peers) // len(participants)))
+            + self._replica.run.pass_s
+        )
+        asked = {peer: drawn(participants, MAX_HOLDERS - 1, f"{peer}/{monotonic_s()}") for peer in peers}
         return {peer: _notice(roster.round, held, [*holders, self._peer.me], wait_s) for peer, holders in asked.items()}

@@ -50,7 +50,7 @@ class Witness:
         """Follows a founders' restart to another electorate. Raises ProtocolError for one that is not valid here."""
 
         async def going_back(mark: ChainPosition) -> None:
-            await self.acceptor.begin_term(mark.round, mark.electorate.term)
+            await self.acceptor.begin_term(mark.round, mark.voter_set.term)
 
         await self.chain.restart(documents, going_back)
 
@@ -76,12 +76,12 @@ class Witness:
         if elsewhere is not None:
             return elsewhere
         value, roster = self.chain.mark.read(self.run, request.value)
-        if len(request.votes) > len(roster.seats):
+        if len(request.votes) > len(roster.participants):
             raise ProtocolError("more votes than there are peers in the roster")
         by_ballot = count_votes(request.votes, self.run, proposal.round, digest)
         voted = by_ballot.get(proposal.ballot, frozenset())
         is_again = proposal.ballot > roster.ballot and proposal.ballot.leader in voted
-        if not roster.voices.is_majority(voted) and not is_again:
+        if not roster.vote_weights.is_majority(voted) and not is_again:
             return wire.Refusal("too_few_holders", "no more than half of the roster's voices are for this value")
         run = self.run.under(rules_after(self.chain.mark.rules, value))
         if stands(roster.ballot, proposal.ballot) and self.told_votes.left_out(run, roster, value):
@@ -103,6 +103,6 @@ class Witness:
         record = self.chain.record(round_number)
         if record is not None:
             return wire.RecordIs(record)
-        if not mark.electorate.has_ballot(self.run.id, round_number, ballot):
+        if not mark.voter_set.has_ballot(self.run.id, round_number, ballot):
             return wire.Refusal("no_such_ballot", f"no attempt of round {round_number} has this ballot")
         return None

@@ -25,7 +25,7 @@ async def ask_promise(local: LocalPeer, replica: Replica, witness: PeerId, ballo
         ProtocolError: the witness refused, or sent something else.
     """
     # Restarts that came with a record count too: a witness that was away may stand on records that they took back.
-    restarts = replica.electorate.restarts or load_restarts(replica.store)
+    restarts = replica.voter_set.restarts or load_restarts(replica.store)
     if restarts:
         await local.push([witness], wire.PushRestarts(restarts))
     answer = await _ask(local, replica, witness, wire.Prepare(replica.round, ballot), wire.PromiseIs)

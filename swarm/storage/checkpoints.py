@@ -30,7 +30,7 @@ from swarm.vector.grid import Buffer
 
 _MARGIN_ROUNDS = 2
 """Rounds that writing a checkpoint may take before `keep` waits for it."""
-_LEAST_EXIT_S, _SLOWEST_DISK_BYTES_PER_S = 30.0, 30e6
+_MIN_EXIT_S, _SLOWEST_DISK_BYTES_PER_S = 30.0, 30e6
 
 T = TypeVar("T")
 
@@ -129,7 +129,7 @@ class Checkpoints:
     def last_limit_s(self) -> float:
         """Seconds for which a peer that leaves waits for `keep_last`'s writes; 0 if each round has saved enough."""
         size_bytes = self._run.state_bytes + self._run.grid.elements
-        return 0.0 if self._unsaved is None else _LEAST_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
+        return 0.0 if self._unsaved is None else _MIN_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
 
     def keep_state(self, head: Head) -> None:
         """Hands over a head, however new the last checkpoint is."""

@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # it brings numpy, which a command that only writes files doe
 _WRITES = count()
 _SYNC_EVERY_BYTES = 32 * 1024 * 1024
 """Large files are synced after so many bytes. A vote's sync waits for all unsynced data, so there must be little."""
-_LEAST_HOLE_BYTES = 2**20
+_MIN_HOLE_BYTES = 2**20
 
 
 def read_file(path: Path) -> bytes | None:
@@ -75,7 +75,7 @@ def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) ->
                 unsynced_bytes = 0
                 for part in parts:
                     # Many zeros, as the outer vectors of state 0 are, become a hole.
-                    if len(part) >= _LEAST_HOLE_BYTES and not any(part[:64]) and bytes(part) == bytes(len(part)):
+                    if len(part) >= _MIN_HOLE_BYTES and not any(part[:64]) and bytes(part) == bytes(len(part)):
                         file.truncate(file.seek(len(part), os.SEEK_CUR))
                         continue
                     file.write(part)

@@ -16,9 +16,9 @@ from swarm.charter.holdings import Equivocation, Rejected, Taken, in_force_for, 
 from swarm.charter.revocation import scope
 from swarm.storage.store import Store
 
-MOST_AT_ONCE = 4_096
+MAX_AT_ONCE = 4_096
 """Documents of one message that are read; the rest comes with the next."""
-MOST_TOLD = 256
+MAX_TOLD = 256
 """Different causes of refusal that are reported, so that endless nonsense fills no log."""
 _NAME_HEX = 16
 
@@ -37,7 +37,7 @@ class DocumentStore:
 
     def take(self, rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
         """Keeps and returns the new documents that are valid under the rules on record and the held documents."""
-        waiting: dict[bytes, tuple[str, str]] = dict.fromkeys(documents[:MOST_AT_ONCE], ("", ""))
+        waiting: dict[bytes, tuple[str, str]] = dict.fromkeys(documents[:MAX_AT_ONCE], ("", ""))
         taken: list[bytes] = []
         is_moving = True
         while is_moving and waiting:
@@ -94,7 +94,7 @@ class DocumentStore:
             await self._store.save_document(f"{_kind_of(decode(data))}-{digest_of(data)[:_NAME_HEX]}.json", data)
 
     def _say_once(self, reason: str, event: events.AnyEvent) -> None:
-        if reason not in self._told and len(self._told) < MOST_TOLD:
+        if reason not in self._told and len(self._told) < MAX_TOLD:
             self._told.add(reason)
             self._sink(event)
 

@@ -13,7 +13,7 @@ from typing import Self
 
 import numpy as np
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
@@ -35,7 +35,7 @@ class Head(Pinned):
 
     round: int
     record_digest: bytes
-    electorate: Electorate
+    voter_set: VoterSet
     vectors: tuple[StoredVector, ...] = field(repr=False)
     """The base, then the outer optimiser's vectors."""
     state_digest: bytes
@@ -52,7 +52,7 @@ class Head(Pinned):
     def at(cls, mark: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
         """The head at a point of the chain. It takes the vectors over; the caller has checked their digest."""
         return cls(
-            mark.round, mark.digest, mark.electorate, vectors, mark.state_digest, mark.rules, leaves, (), mark.step
+            mark.round, mark.digest, mark.voter_set, vectors, mark.state_digest, mark.rules, leaves, (), mark.step
         )
 
     @property
@@ -66,7 +66,7 @@ class Head(Pinned):
     @property
     def mark(self) -> ChainPosition:
         """This head as a point of the chain, which verifies the next record."""
-        return ChainPosition(self.round, self.record_digest, self.electorate, self.state_digest, self.rules, self.step)
+        return ChainPosition(self.round, self.record_digest, self.voter_set, self.state_digest, self.rules, self.step)
 
     def pin(self) -> Self:
         """The same head for code that reads it while other tasks run: the next commit releases this one."""
@@ -129,7 +129,7 @@ def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> 
     return Head(
         decided.value.round,
         decided.digest,
-        Electorate.after(run, decided.roster, decided.voters, decided.value.service),
+        VoterSet.after(run, decided.roster, decided.voters, decided.value.service),
         pin_all(successor.vectors or head.vectors),
         successor.state_digest,
         decided.rules or run.genesis.rules,

@@ -22,7 +22,7 @@ from swarm.storage.stored_chain import Archive
 
 HOUR_S, HOURS_A_DAY = 3600.0, 24
 _BY_LOSS = 2
-_LEAST_RISE = 0.02
+_MIN_RISE = 0.02
 """A smaller share is the noise of held-out losses."""
 _NARROWEST_ROUNDS, _OF_EACH_WIDTH = 4, 6
 DISK_SHARE = 1 / 3
@@ -56,7 +56,7 @@ def by_worth(rounds: Sequence[int], round_s: float, losses: Mapping[int, float])
     dense = zip_longest(*(_firsts(rounds, width)[:_OF_EACH_WIDTH] for width in widths))
     by_loss: list[int] = []
     if known := sorted(number for number in rounds if number in losses):
-        rises = [(losses[after] - (1 + _LEAST_RISE) * losses[number], number) for number, after in pairwise(known)]
+        rises = [(losses[after] - (1 + _MIN_RISE) * losses[number], number) for number, after in pairwise(known)]
         rise, before = max(rises, default=(0.0, 0))
         by_loss = [min(reversed(known), key=losses.__getitem__), *([before] if rise > 0 else [])]
     ranked = chain[int | None](by_loss, *in_turns, *dense)

@@ -18,10 +18,10 @@ from swarm.net import wire
 from swarm.storage.disk import read_file, write_file
 
 NAMES_FILE = "names"
-MOST_NAMES = 16_384
+MAX_NAMES = 16_384
 MAX_NAME_BYTES = 384
 """Of one signed statement."""
-MAX_BOOK_BYTES = MOST_NAMES * (MAX_NAME_BYTES + 192)
+MAX_BOOK_BYTES = MAX_NAMES * (MAX_NAME_BYTES + 192)
 """Of all statements with their authors and signatures."""
 
 
@@ -68,7 +68,7 @@ class Names:
 class NameBook:
     """The names at one keeper."""
 
-    def __init__(self, folder: Path, most: int = MOST_NAMES) -> None:
+    def __init__(self, folder: Path, most: int = MAX_NAMES) -> None:
         """Raises StateError if the file cannot be read. A damaged file counts as empty."""
         self._folder = folder
         self._most = most

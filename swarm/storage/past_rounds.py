@@ -62,7 +62,7 @@ def as_round(decided: Decided) -> Round:
         basis=basis_of(value.base_digest, roster.ballot.term, roster.ballot.attempt),
         state=value.state_digest.hex(),
         peers=roster.peers,
-        counted=frozenset(roster.peers[seat] for seat in decided.counted),
+        counted=frozenset(roster.peers[participant] for participant in decided.counted),
     )
 
 

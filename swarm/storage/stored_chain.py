@@ -122,13 +122,13 @@ class StoredChain:
             ProtocolError: a restart is not valid, names an unknown record, or has no term above the one in force.
         """
         async with self._lock:
-            newest = news_of(self.run, documents, self.mark.electorate.term, load_restarts(self.store))
+            newest = news_of(self.run, documents, self.mark.voter_set.term, load_restarts(self.store))
             if newest is None or newest.round > self.mark.round:
                 return  # nothing new, or records are missing: after them, the restart is told again
             if (named := self.at(newest.round)) is None:
                 raise ProtocolError(f"the record of round {newest.round}, which a restart names, is not here")
             mark = named.restarted(self.run, documents)
-            await self.store.save_restarts(encode_restarts(mark.electorate.restarts))
+            await self.store.save_restarts(encode_restarts(mark.voter_set.restarts))
             await going_back(mark)
             self.cut(mark)
 

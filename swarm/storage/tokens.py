@@ -17,9 +17,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.disk import read_file, replace_file
 
-_MOST_ROUNDS, _MOST_MEDIANS = 16, 4
+_MAX_ROUNDS, _MAX_MEDIANS = 16, 4
 """Nobody can check a claim. So an update counts for at most so many usual updates, and so many medians of its round."""
-_MOST_FLOPS, _MOST_MEDIANS_BY_SPEED = 2e15, 32
+_MAX_FLOPS, _MAX_MEDIANS_BY_SPEED = 2e15, 32
 """Where rounds are due after seconds, claims follow speeds. The limits are a round's work of 200 gaming GPUs, and three
 rounds' work of a peer with ten times the median speed."""
 TOKENS_NAME = "tokens"
@@ -61,10 +61,10 @@ def limited(charter: Charter, claims: Sequence[int]) -> list[int]:
     """The tokens that each of them counts for."""
     training, median = charter.training, median_low(claims or [0])
     usual = training.target_tokens or training.round_steps * training.batch_size * training.sequence_length
-    most, medians = _MOST_ROUNDS * usual, _MOST_MEDIANS
+    most, medians = _MAX_ROUNDS * usual, _MAX_MEDIANS
     if training.due == "seconds":
-        most = max(most, int(_MOST_FLOPS * training.round_seconds / (6 * charter.model.all_parameters)))
-        medians = _MOST_MEDIANS_BY_SPEED
+        most = max(most, int(_MAX_FLOPS * training.round_seconds / (6 * charter.model.all_parameters)))
+        medians = _MAX_MEDIANS_BY_SPEED
     return [min(tokens, most, medians * median) for tokens in claims]
 
 

@@ -11,7 +11,7 @@ from swarm.charter.manifest import Charter
 
 BYTES_A_DAY = 16e9
 DAY_S = 86_400.0
-_MOST_STATES_REPLAYED = 2
+_MAX_STATES_REPLAYED = 2
 """Results since the last checkpoint stay on the disk, and a restart replays them. They take at most so many states."""
 
 
@@ -29,4 +29,4 @@ def checkpoint_rounds(charter: Charter, state_bytes: float, results_bytes: float
     if not charter.training.round_seconds:
         return 0
     by_budget = math.ceil(pause_s(charter, state_bytes) / charter.training.round_seconds)
-    return min(by_budget, int(_MOST_STATES_REPLAYED * state_bytes / results_bytes))
+    return min(by_budget, int(_MAX_STATES_REPLAYED * state_bytes / results_bytes))

@@ -32,7 +32,7 @@ from swarm.sync.partial import Partials, Target
 from swarm.sync.results import fetch_results
 from swarm.vector.grid import Buffer
 
-_MOST_LOOKS = 6
+_MAX_LOOKS = 6
 """Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""
 _ROUNDS_AT_ONCE = 8
 _BYTES_AT_ONCE = 2**22
@@ -118,7 +118,7 @@ class CatchUp:
             await self.records.load(head.mark if head else start or self.records.start)
             self._has_begun = True
         looks, is_close = 0, False
-        while looks < _MOST_LOOKS:
+        while looks < _MAX_LOOKS:
             before, known = self._reached, self.records.mark
             if not is_close:
                 await self._look()
@@ -250,7 +250,7 @@ class CatchUp:
         marks = [self.records.at(last.round - 1)] if last.round and self.answers.furthest >= last.round else []
         for status in self.answers.statuses.values():
             # Pieces of a later state are given up only if founders have taken that state back.
-            if begun is None or status.head >= begun.round or status.term > last.electorate.term:
+            if begun is None or status.head >= begun.round or status.term > last.voter_set.term:
                 marks.append(self.records.at(status.head) if self._client.has(status) else None)
         first = max(self._reached + 1, self.records.start.round)
         found = {mark.round: mark for mark in marks if mark is not None and first <= mark.round < last.round}

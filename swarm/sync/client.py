@@ -126,7 +126,7 @@ class ChainClient:
                 if self.has(status) or self.is_rolled_back:
                     continue
                 source = donor_source(caller, donor)
-                if term < self.stored.mark.electorate.term:  # its chain has lost, and may have parted months ago
+                if term < self.stored.mark.voter_set.term:  # its chain has lost, and may have parted months ago
                     self._end, self.proven_round = None, max(self.proven_round, status.head)
                 elif min(status.head, self.stored.mark.round) > floor and await self.switch(source, status.head, floor):
                     await self._extend(caller, alike)
@@ -172,7 +172,7 @@ class ChainClient:
         if not fork.theirs:
             return False
         if fork.at.round < floor:
-            self.is_rolled_back = fork.their_term > ours.electorate.term
+            self.is_rolled_back = fork.their_term > ours.voter_set.term
             return False
         self.proven_round = max(self.proven_round, self.end.round, fork.theirs[-1].value.round)
         counted = replace(fork, ours=fork.ours[: max(0, self.end.round - fork.at.round)])
@@ -195,7 +195,7 @@ class ChainClient:
 
     async def _extend(self, caller: Caller, donors: Mapping[PeerId, wire.Status]) -> None:
         """Moves `end` along the stored chain and beyond it, as far as some donors of one term stand on it."""
-        term = self.stored.mark.electorate.term
+        term = self.stored.mark.voter_set.term
         ahead = {donor: status for donor, status in donors.items() if status.term >= term}
         await OldRecords(self.stored, caller, self._grew, self._blame).take(ahead)
         for donor, status in donors.items():

@@ -60,7 +60,7 @@ def weight_of(run: Run, decided: Decided) -> int:
     """Members whose updates a round counted (peers, in a run without members); 0 if it was rejected."""
     if not run.genesis.charter.members:
         return len(decided.counted)
-    return len({decided.roster.seats[seat].member for seat in decided.counted})
+    return len({decided.roster.participants[participant].member for participant in decided.counted})
 
 
 async def find_fork(

@@ -34,7 +34,7 @@ from swarm.vector.grid import DType, Grid, StateVector
 from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
 _OWNER_ONLY = 0o600
-MOST_LIARS = 1000
+MAX_LIARS = 1000
 """Only the newest are remembered. An attacker with more identities is asked once for each."""
 
 
@@ -144,7 +144,7 @@ class Partials:
 
     def distrust(self, donor: PeerId) -> None:
         self._liars[donor] = None
-        if len(self._liars) > MOST_LIARS:
+        if len(self._liars) > MAX_LIARS:
             del self._liars[next(iter(self._liars))]
 
     def target(self) -> Target | None:

@@ -26,9 +26,9 @@ _ALONE_S = 1.0
 _HELPERS = 5
 """A home link receives about five times as fast as it sends."""
 _BATCHES = 24
-_MOST_OWING = 3
+_MAX_OWING = 3
 """Holders that one chunk is asked from at a time."""
-MOST_ASKED = 8_192
+MAX_ASKED = 8_192
 """Chunks in one request: their numbers take 40 KiB of the 64 that a request may have."""
 
 
@@ -100,7 +100,7 @@ class _Fetch:
         """Asks one holder until it fails, or has none of the missing chunks."""
         answered = set[int]()
         while missing := [chunk for chunk in order if chunk not in self.found and chunk not in answered]:
-            free = [chunk for chunk in missing if self._owing[chunk] < _MOST_OWING]
+            free = [chunk for chunk in missing if self._owing[chunk] < _MAX_OWING]
             wanted = sorted(free, key=self._owing.__getitem__)[:batch]
             if not wanted:
                 await self._changed.wait()
@@ -138,8 +138,8 @@ async def results_from(
     run = run.of_round(value.round)
     limit_bytes = run.encoded_bytes(0) + wire.MAX_CHUNK_OVERHEAD_BYTES
     with suppress(StreamLostError, ProtocolError, TimeoutError):
-        for start in range(0, len(chunks), MOST_ASKED):
-            batch = tuple(chunks[start : start + MOST_ASKED])
+        for start in range(0, len(chunks), MAX_ASKED):
+            batch = tuple(chunks[start : start + MAX_ASKED])
             stream = await caller.open_bulk(donor, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
             with closing(stream):
                 for chunk in batch:

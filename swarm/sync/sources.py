@@ -25,7 +25,7 @@ from swarm.sync.upload import BUSY, TELL_EVERY_S
 
 WINDOW_S = 1.0
 MIN_WINDOW, MAX_WINDOW = 2, 32
-_MOST_ASKED = 2
+_MAX_ASKED = 2
 """Donors that one piece is asked from at a time."""
 _NEWEST_SHARE = 0.3
 """Weight of the newest piece in a donor's smoothed time per piece."""
@@ -36,7 +36,7 @@ STALL_LIMIT_S = 30.0
 """How long a donor may be silent. Donors that have nothing else to do take over its pieces sooner."""
 _TURN_LIMIT_S = 600.0
 """How long a donor may promise a piece that waits for its turn (`upload.py`)."""
-_MOST_WAITS = 2 * round(_TURN_LIMIT_S / TELL_EVERY_S)
+_MAX_WAITS = 2 * round(_TURN_LIMIT_S / TELL_EVERY_S)
 """How often a donor may promise the same piece: a flood of promises would keep this peer busy."""
 _BUSY_PAUSE_S = 5.0
 _BUSY_BEATS = 6
@@ -129,7 +129,7 @@ class Pieces:
             piece_s = float("inf") if theirs.piece_s is None else max(theirs.piece_s, silent_s)
             for place, index in enumerate(theirs.asked):
                 askers = sum(index in one.asked for one in self._lines.values())
-                if index in self._missing and askers < _MOST_ASKED and index not in line.asked:
+                if index in self._missing and askers < _MAX_ASKED and index not in line.asked:
                     awaited.append(((place + 1) * piece_s, index))
         return [max(awaited)[1]] if awaited and max(awaited)[0] > mine_s else []
 
@@ -310,7 +310,7 @@ class Sources(ABC):
     async def _next_piece(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Missing:
         """The donor's next piece. Raises TimeoutError if the donor is silent, or only promises pieces for too long."""
         until_s = monotonic_s() + _TURN_LIMIT_S
-        for _ in range(_MOST_WAITS):
+        for _ in range(_MAX_WAITS):
             async with asyncio.timeout(max(0.0, until_s - monotonic_s())):
                 answer = await self._receive(stream)
             if not isinstance(answer, wire.Waiting):

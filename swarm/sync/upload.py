@@ -30,7 +30,7 @@ _WINDOW_S = 20.0
 _KEPT_WINDOWS = 30
 _LINKS_A_PLACE = 5
 """A download has a place for so many times the charter's slowest link: half of a home PC's downlink."""
-_MOST_PLACES = 32
+_MAX_PLACES = 32
 BUSY = "busy"
 """Code of the refusal that asks a peer to come again a little later."""
 TELL_EVERY_S = 10.0
@@ -60,7 +60,7 @@ class Upload:
     def places(self) -> int:
         """Downloads at once that keep this uplink busy; 0 if that is not known."""
         slowest_bps = 0 if self._run is None else self._run.charter.deadlines.slowest_bps
-        return min(_MOST_PLACES, int(self._link_bps / (_LINKS_A_PLACE * slowest_bps))) if slowest_bps else 0
+        return min(_MAX_PLACES, int(self._link_bps / (_LINKS_A_PLACE * slowest_bps))) if slowest_bps else 0
 
     @property
     def _link_bps(self) -> float:

@@ -94,8 +94,8 @@ def apply(facts: Facts, seen: Seen) -> Facts:
             known = facts.rounds.get(seen.round, RoundFacts())
             best = max(known.decided or seen, seen, key=lambda each: (each.chain, _content(each)))
             facts = _with_round(facts, seen.round, replace(known, decided=best))
-            for seat in seen.seats:  # a record's seats never expire, but any newer statement wins
-                facts = _with_peer(facts, seat.peer, 0.0, region=seat.region, member=seat.member)
+            for participant in seen.participants:  # a record's seats never expire, but any newer statement wins
+                facts = _with_peer(facts, participant.peer, 0.0, region=participant.region, member=participant.member)
             return facts
         case Parted():
             return replace(facts, parted=facts.parted | {seen.chain: seen.round})

@@ -49,7 +49,7 @@ class Announced(_Seen, frozen=True, kw_only=True):
     reach: str
 
 
-class Seat(msgspec.Struct, frozen=True, kw_only=True):
+class Participant(msgspec.Struct, frozen=True, kw_only=True):
     """One peer in a committed round."""
 
     peer: str
@@ -67,7 +67,7 @@ class Decided(_Seen, frozen=True, kw_only=True):
     round: int
     attempt: int
     leader: str
-    seats: tuple[Seat, ...] = msgspec.field(name="seats")
+    participants: tuple[Participant, ...] = msgspec.field(name="seats")
     votes: tuple[str, ...]
     """The peers that signed the certificate."""
     voters: int

@@ -238,14 +238,18 @@ def _round_rows(facts: Facts, regions_of: dict[str, str]) -> Iterable[RoundRow]:
             apart=len(digests) > 1,
             at=min((part.at for part in parts if part.committed), default=0.0),
             attempt=each.attempt if record is None else record.attempt,
-            peers=len(each.peers) if record is None else len(record.seats),
-            counted=len(each.contributors) if record is None else sum(seat.counted for seat in record.seats),
+            peers=len(each.peers) if record is None else len(record.participants),
+            counted=len(each.contributors)
+            if record is None
+            else sum(participant.counted for participant in record.participants),
             votes=None if record is None else len(record.votes),
             voters=each.voters if record is None else record.voters,
             form_s=_most(part.form_s for part in parts),
             reduce_s=_most(part.reduce_s for part in parts),
             seconds=_most(part.seconds for part in parts),
-            tokens=sum(part.tokens for part in parts) if record is None else sum(seat.tokens for seat in record.seats),
+            tokens=sum(part.tokens for part in parts)
+            if record is None
+            else sum(participant.tokens for participant in record.participants),
             inside_bytes=inside,
             across_bytes=across,
             loss=_losses(each.parts, regions_of),

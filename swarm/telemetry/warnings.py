@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-_MOST_NAMED = 8
+_MAX_NAMED = 8
 HOW_TO_SCORE = "`tapestry eval INVITE --text DIR` scores it on text of your own"
 ALARM = "alarm:"
 """Begins a warning that screens show in red."""
@@ -92,7 +92,7 @@ def scaled_down(round_number: int, scaled: int, chunks: int) -> str:
 def of_no_use(round_number: int, peers: Sequence[str], givers: int) -> str:
     return (
         f"round {round_number}: the updates of {len(peers)} of {givers} peers were empty, late or left out as broken, "
-        f"as in the round before. If that goes on, look at those machines. {_ban(peers[:_MOST_NAMED])}"
+        f"as in the round before. If that goes on, look at those machines. {_ban(peers[:_MAX_NAMED])}"
     )
 
 

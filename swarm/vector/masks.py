@@ -74,7 +74,7 @@ def stream(key: bytes, elements: int) -> Words:
 
 
 def mask(
-    codes_N: Words, weight: int, *, seat: int, pairs: Mapping[int, bytes], own: bytes, stream: Stream = stream
+    codes_N: Words, weight: int, *, participant: int, pairs: Mapping[int, bytes], own: bytes, stream: Stream = stream
 ) -> Words:
     """One member's masked part of a chunk, in the memory of `codes_N`.
 
@@ -86,7 +86,7 @@ def mask(
     if weight != 1:
         np.multiply(masked_N, np.uint16(weight), out=masked_N)
     for other, key in pairs.items():
-        combine = np.add if other > seat else np.subtract
+        combine = np.add if other > participant else np.subtract
         combine(masked_N, stream(key, masked_N.size), out=masked_N)
     return np.add(masked_N, stream(own, masked_N.size), out=masked_N)
 

@@ -18,7 +18,7 @@ from swarm.vector.grid import MAX_MAGNITUDE, MIN_SCALE_BITS, Buffer, ScaleBits, 
 _BFLOAT16 = np.dtype("<u2")
 _HEAD_BYTES = 5
 """Bytes per block for its scale, its largest value, and that value's place."""
-_MOST_BITS = int(np.float32(MAX_MAGNITUDE).view(np.uint32) >> 16)
+_MAX_BITS = int(np.float32(MAX_MAGNITUDE).view(np.uint32) >> 16)
 _SIGN = 0x8000
 
 _Bytes = npt.NDArray[np.uint8]
@@ -63,7 +63,7 @@ class ToppedCodec(Codec):
         scales_K, tops_K, places_K, packed = self._parts(data, elements)
         magnitudes_K = tops_K & ~np.uint16(_SIGN)
         is_zero_K = magnitudes_K == 0
-        if ((magnitudes_K > _MOST_BITS) | ((magnitudes_K < MIN_SCALE_BITS) & (tops_K != 0))).any():
+        if ((magnitudes_K > _MAX_BITS) | ((magnitudes_K < MIN_SCALE_BITS) & (tops_K != 0))).any():
             raise ProtocolError(f"an {self.name} chunk has a largest value that is not finite or out of range")
         is_scaled_K = scales_K != 0
         most_K = np.minimum(magnitudes_K, SIZES[self._bits].most_scale_bits)

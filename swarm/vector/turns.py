@@ -28,7 +28,7 @@ from swarm.vector.kernels import kernels
 
 _ELEMENTS = 2**20
 """Elements between two pauses: a few milliseconds of work."""
-_LEAST_PIECE = 2**12
+_MIN_PIECE = 2**12
 """A shorter piece counts as so many elements, because its cost is the Python code around it."""
 THREADED_FROM = 2**19
 """Elements of a chunk."""
@@ -111,7 +111,7 @@ class Turns:
 
     async def after(self, elements: int) -> None:
         """Call this after each piece of work with its number of elements."""
-        self._done += max(elements, _LEAST_PIECE)
+        self._done += max(elements, _MIN_PIECE)
         if self._done >= _ELEMENTS:
             self._done = 0
             await asyncio.sleep(0)
@@ -155,7 +155,7 @@ async def map_chunks(grid: Grid, work: Callable[[int], T], chunks: Sequence[int]
 
     `vectors` are those that the work reads or writes, as far as they may lie in files.
     """
-    length = max(grid.length(0), _LEAST_PIECE)
+    length = max(grid.length(0), _MIN_PIECE)
     if len(chunks) * length < 2 * THREADED_FROM and not lie_on_disk(*vectors):
         return [*map(work, chunks)]
     found, running, each = list[T](), deque[Job[list[T]]](), -(-_BATCH_ELEMENTS // length)

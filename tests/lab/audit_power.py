@@ -33,7 +33,7 @@ from swarm.node.audits.evidence import SEQUENCES, t_statistics
 from swarm.node.audits.trainer_side import Audit, AuditFiles, most_chunks, places_of
 from swarm.vector.flatten import gather, named_parameters
 from tests.lab.languages.updates import MODEL, fortunes
-from tests.processes import papers
+from tests.processes import credentials
 from tests.summary import write_summary
 
 _LENGTH, _BATCH, _VOCABULARY = 32, 32, 2048
@@ -100,7 +100,7 @@ def main() -> None:
             "intermediate_size": 4 * width,
             "num_hidden_layers": 2,
         }
-        model = model_for(json.dumps(papers.MODEL | shape))
+        model = model_for(json.dumps(credentials.MODEL | shape))
         rows.append({"model": "Llama from scratch, Muon", **measure(model, tokens, muon, 60, (128, 1024, 4096))})
     model, tokenizer = AutoModelForCausalLM.from_pretrained(MODEL).float(), AutoTokenizer.from_pretrained(MODEL)
     tokens = [tokenizer.encode(text[:1_000_000]) for text in texts]

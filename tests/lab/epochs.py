@@ -21,7 +21,7 @@ from peers.data.shards.provided import ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora.contents import contents_of, encode
 from swarm.corpora.folder import CorpusFolder
-from swarm.corpora.giving import Giver
+from swarm.corpora.giving import CorpusServer
 from swarm.corpora.supply import NodeView, ShardSupply
 from swarm.storage.tokens import Claims
 from swarm.sync.upload import free_upload
@@ -42,7 +42,9 @@ def _at_night(number: int) -> dict[int, int]:
 
 
 def _replaced(number: int) -> dict[int, int]:
-    return {pc: _speed(pc) for pc in (seat + 8 * ((number + 12 * seat) // 96) for seat in range(8))}
+    return {
+        pc: _speed(pc) for pc in (participant + 8 * ((number + 12 * participant) // 96) for participant in range(8))
+    }
 
 
 SWARMS: dict[str, tuple[int, Swarm]] = {
@@ -81,7 +83,7 @@ async def reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
                 supplies[pc] = ShardSupply(
                     run_id=town.run.id,
                     caller=town.caller(peer_identity(40 + pc)),
-                    giver=Giver(town.gate(), free_upload(), town.said.append),
+                    giver=CorpusServer(town.gate(), free_upload(), town.said.append),
                     node=node,
                     folder=folder / f"{pc}-corpora",
                     scratch=scratch,

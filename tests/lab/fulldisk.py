@@ -31,9 +31,9 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.storage.store import KEPT_SNAPSHOTS, snapshot_rounds
-from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.on_files import IN_FILES
-from tests.processes.papers import MODEL, Papers
+from tests.processes.papers import MODEL, Credentials
 from tests.processes.processes import Peer, wait_for
 from tests.processes.test_found import Founded
 
@@ -75,9 +75,9 @@ class Ballast:
 
 def play(folder: Path, say: Callable[[str], None]) -> None:
     """Plays one disk that fills up. Raises AssertionError if a check fails."""
-    papers = Papers(folder / "papers", model=WIDE_MODEL, chunk_elements=CHUNK_ELEMENTS)
-    bootstrap = Bootstrap(papers, folder / "bootstrap")
-    crew = Crew(papers, bootstrap, folder / "crew")
+    credentials = Credentials(folder / "papers", model=WIDE_MODEL, chunk_elements=CHUNK_ELEMENTS)
+    bootstrap = Bootstrap(credentials, folder / "bootstrap")
+    crew = Fleet(credentials, bootstrap, folder / "crew")
     try:
         crew.muster()
         crew[SMALL].wait_for_round(ROUNDS_BEFORE)
@@ -87,9 +87,9 @@ def play(folder: Path, say: Callable[[str], None]) -> None:
         bootstrap.kill()
 
 
-def _fill(crew: Crew, ballast: Ballast, say: Callable[[str], None]) -> None:
-    small, papers = crew[SMALL], crew.papers
-    identity, checkpoint_bytes = small.id, 8 * papers.charter.model.parameters
+def _fill(crew: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
+    small, credentials = crew[SMALL], crew.credentials
+    identity, checkpoint_bytes = small.id, 8 * credentials.charter.model.parameters
     ballast.leave(checkpoint_bytes // 2)
     failed = small.wait_for(events.CheckpointFailed)
     assert isinstance(failed, events.CheckpointFailed)

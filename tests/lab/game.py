@@ -22,7 +22,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import MODEL, Papers
+from tests.processes.papers import MODEL, Credentials
 from tests.processes.processes import Peer, command_line, descendants, wait_for
 from tests.simulated_device import Card, Machine
 from tests.simulated_device.machine import reserved_bytes
@@ -61,17 +61,25 @@ class Game:
 
 
 def measure(folder: Path) -> dict[str, Any]:
-    papers = Papers(folder / "papers", model=WIDE, training=TRAINING, chunk_elements=2**16)
-    alone = replace(papers.charter.genesis, peers=(papers.peers["ada"].peer_id,))
-    papers.charter = replace(papers.charter, genesis=alone)
-    papers.run_id = run_id(papers.charter)
-    papers.sign(papers.charter, papers.charter_path)
+    credentials = Credentials(folder / "papers", model=WIDE, training=TRAINING, chunk_elements=2**16)
+    alone = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
+    credentials.charter = replace(credentials.charter, genesis=alone)
+    credentials.run_id = run_id(credentials.charter)
+    credentials.sign(credentials.charter, credentials.charter_path)
     machine, nvml, game = Machine(folder, [CARD]), SimulatedNvml(folder), Game()
     environment = machine.environment | nvml.environment(machine.environment["PYTHONPATH"])
     with ExitStack() as stack:
-        bootstrap = Bootstrap(papers, folder / "bootstrap")
+        bootstrap = Bootstrap(credentials, folder / "bootstrap")
         stack.callback(bootstrap.kill)
-        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--machine", "shared")
+        words = (
+            *credentials.of("ada").words(),
+            "--join",
+            bootstrap.start(),
+            "--listen",
+            LOOPBACK,
+            "--machine",
+            "shared",
+        )
         words += ("--anyway", "--rung", "float32")  # a real card's driver alone takes more than this card has
         peer = Peer(folder / "ada", *words, environment=environment)
         (thread := threading.Thread(target=game.run, args=(machine, nvml, peer))).start()

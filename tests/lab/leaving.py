@@ -17,7 +17,7 @@ from typing import Any
 from swarm import events
 from swarm.chain.run import KEPT_ROUNDS
 from tests.lab.screens.swarm import small_swarm
-from tests.processes.conftest import Crew
+from tests.processes.conftest import Fleet
 from tests.processes.processes import tapestry
 
 ROUNDS = KEPT_ROUNDS + 5
@@ -49,10 +49,10 @@ def main() -> None:
     print("leaving: all is as it should be")
 
 
-def left(crew: Crew, peer: str, bundle: Path) -> dict[str, Any]:
+def left(crew: Fleet, peer: str, bundle: Path) -> dict[str, Any]:
     """Makes a bundle of a peer at work; returns the command's report."""
-    papers, state = crew.papers.of(peer), crew[peer].state
-    words = ("--out", bundle, "--identity", papers.identity, "--passport", papers.passport, "--json")
+    credentials, state = crew.credentials.of(peer), crew[peer].state
+    words = ("--out", bundle, "--identity", credentials.identity, "--passport", credentials.passport, "--json")
     found = said(tapestry("exit", state, *words, limit_s=LIMIT_S))
     assert crew[peer].is_running and found["records"] == found["round"] and found["ledger_entries"] > 0
     assert (found["policies"], found["policies_missing"]) == (1, 0) and found["countersigned_frames"] > 0
@@ -60,7 +60,7 @@ def left(crew: Crew, peer: str, bundle: Path) -> dict[str, Any]:
     return found
 
 
-def checked_alone(crew: Crew, folder: Path, made: dict[str, dict[str, Any]]) -> None:
+def checked_alone(crew: Fleet, folder: Path, made: dict[str, dict[str, Any]]) -> None:
     """Checks both bundles without a network, and one of them against the heads that another peer holds."""
     for peer, found in made.items():
         again = said(alone(folder, "-m", "peers", "exit", "verify", folder / f"{peer}.tar", *run_id(crew), "--json"))
@@ -73,12 +73,12 @@ def checked_alone(crew: Crew, folder: Path, made: dict[str, dict[str, Any]]) -> 
     say("both bundles hold without a network, for who knows the run id alone; bo's heads witness ada's ledger")
 
 
-def restored(crew: Crew, folder: Path, found: dict[str, Any]) -> None:
+def restored(crew: Fleet, folder: Path, found: dict[str, Any]) -> None:
     """The model loads, and its statement leads back to the charter, with every mean replayed."""
     alone(folder, "-m", "peers", "exit", "restore", folder / "ada.tar", *run_id(crew), "--out", folder / "back")
     state = folder / "back" / "state"
     elements = alone(folder, "-c", LOADS, state / "shared-base").stdout
-    assert int(elements) == crew.papers.charter.model.parameters
+    assert int(elements) == crew.credentials.charter.model.parameters
     checked = said(alone(folder, "-m", "peers", "lineage", "verify", state, "--state", state, "--json"))
     rounds = found["round"]
     assert checked["state_digest"] == found["state_digest"]
@@ -94,7 +94,7 @@ def restored(crew: Crew, folder: Path, found: dict[str, Any]) -> None:
     say(f"{elements.strip()} parameters load; {rounds} of {rounds} means replayed; three exports written")
 
 
-def goes_on(crew: Crew, folder: Path, found: dict[str, Any]) -> None:
+def goes_on(crew: Fleet, folder: Path, found: dict[str, Any]) -> None:
     """The same peer goes on from the restored folder, and the others from their own."""
     crew.folder, before = folder / "back", crew.folder
     (folder / "back" / "state").rename(folder / "back" / "ada")
@@ -109,8 +109,8 @@ def goes_on(crew: Crew, folder: Path, found: dict[str, Any]) -> None:
     say(f"ada went on from round {found['round']} and is in round {ada.round} with the others")
 
 
-def run_id(crew: Crew) -> tuple[str, str]:
-    return "--run-id", crew.papers.run_id
+def run_id(crew: Fleet) -> tuple[str, str]:
+    return "--run-id", crew.credentials.run_id
 
 
 def alone(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:

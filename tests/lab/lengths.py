@@ -27,7 +27,7 @@ from peers.models.model import load_vector
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
 from tests.lab.languages.updates import MODEL, fortunes
-from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Crew, Phase, Story, spoilt_copies
+from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Fleet, Phase, Story, spoilt_copies
 from tests.summary import write_summary
 
 _SIZES = {"intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -76,7 +76,7 @@ class Transformer:
 
 def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
     async def play() -> list[Phase]:
-        crew = Crew(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH)
+        crew = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH)
         return await Story(crew, _CROWD, lambda phase: print(phase, flush=True)).play()
 
     with memoised(), spoilt_copies() as found:

@@ -17,9 +17,9 @@ from benchmarks.wan.topology import Host, Topology, host_outer
 from swarm import events
 from swarm.errors import TapestryError
 from swarm.identity.key import Identity
-from tests.lab.screens.swarm import observer_papers
+from tests.lab.screens.swarm import observer_credentials
 from tests.processes import watching
-from tests.processes.papers import Papers
+from tests.processes.papers import Credentials
 from tests.processes.processes import Peer, Running, wait_for
 
 _MBIT = 1_000_000
@@ -37,14 +37,14 @@ TOPOLOGY = Topology(
 class Natted:
     """The running crew."""
 
-    def __init__(self, built: Lab, papers: Papers, folder: Path) -> None:
+    def __init__(self, built: Lab, credentials: Credentials, folder: Path) -> None:
         self._lab = built
-        self._papers = papers
+        self._credentials = credentials
         self._folder = folder
-        node = Identity.load(papers.bootstrap_key).peer_id
+        node = Identity.load(credentials.bootstrap_key).peer_id
         self._join = f"/ip4/{host_outer(BOOTSTRAP)}/tcp/{_PORT}/p2p/{node}"
         self.bootstrap = Running(
-            *("bootstrap", "--json", "--charter", papers.charter_path, "--identity", papers.bootstrap_key),
+            *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
             *("--state", folder / "bootstrap", "--listen", LISTEN),
             command=self._inside(BOOTSTRAP),
         )
@@ -57,7 +57,7 @@ class Natted:
     def start(self, host: int, *more: str) -> Peer:
         """Starts the peer of a host."""
         name = NAMES[host]
-        words = [*self._papers.of(name).words(), "--join", self._join, "--listen", LISTEN, *more]
+        words = [*self._credentials.of(name).words(), "--join", self._join, "--listen", LISTEN, *more]
         self.peers[host] = Peer(self._folder / name, *words, command=self._inside(host))
         return self.peers[host]
 
@@ -65,9 +65,9 @@ class Natted:
         """Starts an observer on the bootstrap node's host. It ends with the view in which so many peers tell their
         figures.
         """
-        papers = observer_papers(self._papers, self._folder / "observer")
+        credentials = observer_credentials(self._credentials, self._folder / "observer")
         command = (*self._inside(BOOTSTRAP)[:-1], watching.__name__)
-        return Running(self._join, papers.identity, papers.passport, peers, command=command)
+        return Running(self._join, credentials.identity, credentials.passport, peers, command=command)
 
     def start_all(self, *more: str) -> None:
         wait_for("the bootstrap node", lambda: "\n" in self.bootstrap.stdout)
@@ -85,7 +85,7 @@ class Natted:
 def natted(folder: Path, *more: str) -> Generator[Natted]:
     """Peers with `more` options, until the block ends. Raises BenchError where no network can be built."""
     with lab.started(TOPOLOGY) as built:
-        crew = Natted(built, Papers(folder / "papers"), folder)
+        crew = Natted(built, Credentials(folder / "papers"), folder)
         try:
             crew.start_all(*more)
             yield crew

@@ -25,7 +25,7 @@ from benchmarks.allreduce.rounds import WARM_UP_ROUNDS
 from benchmarks.allreduce.run import ENGINES
 from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, say, to_json
 from benchmarks.workers.control import started
-from benchmarks.workers.interface import Plan, RoundFigures, Seat, Site, Worker
+from benchmarks.workers.interface import Participant, Plan, RoundFigures, Site, Worker
 from peers.founding.pacing import usual_chunk_elements
 from swarm.charter.manifest import Reduce
 from swarm.identity.key import Identity
@@ -67,9 +67,12 @@ Play = Callable[[int], float | None]
 class NativeLoops(Worker):
     """Does one peer's share of a round, and sends its frames to itself. Its result is no mean."""
 
-    async def prepare(self, seat: Seat) -> None:
-        chunks = seat.plan.elements // CHUNK
-        self._rank, self._update_CN = seat.rank, seat.vector.numpy()[: chunks * CHUNK].reshape(chunks, CHUNK)
+    async def prepare(self, participant: Participant) -> None:
+        chunks = participant.plan.elements // CHUNK
+        self._rank, self._update_CN = (
+            participant.rank,
+            participant.vector.numpy()[: chunks * CHUNK].reshape(chunks, CHUNK),
+        )
         self._codec, self._rule = make_codec("int8", Reduce().block_elements), NesterovRule(lr=1.0, momentum=0.0)
         size = self._codec.encoded_bytes(CHUNK)
         self._base_CN, self._next_CN = np.ones((2, chunks, CHUNK), np.float32)

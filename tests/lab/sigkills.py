@@ -31,8 +31,8 @@ from swarm.chain.records import Record, value_digest
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from tests.processes.conftest import Bootstrap, Crew
-from tests.processes.papers import Papers
+from tests.processes.conftest import Bootstrap, Fleet
+from tests.processes.papers import Credentials
 from tests.processes.processes import Peer, command_line, descendants, is_alive, wait_for
 from tests.summary import write_summary
 
@@ -126,8 +126,8 @@ class Watch:
 class Shooting:
     """The kills of one run."""
 
-    def __init__(self, crew: Crew, watch: Watch, seed: int) -> None:
-        self._crew = crew
+    def __init__(self, crew: Fleet, watch: Watch, seed: int) -> None:
+        self._fleet = crew
         self._watch = watch
         self._random = random.Random(seed)
         self._died_s: dict[str, float] = {}
@@ -163,13 +163,13 @@ class Shooting:
                 del self._died_s[name]
                 self.recoveries_s.append(seen_s - died_s)
         for name in NAMES:
-            peer = self._crew[name]
+            peer = self._fleet[name]
             if peer.is_running:
                 continue
             # The address it was given to join is the bootstrap node's, which may have been killed meanwhile.
             assert CLOSED_DOOR in peer.stderr, f"{name} ended by itself: {peer.stderr[-500:]}"
             self.closed_doors += 1
-            self._crew.start(name)
+            self._fleet.start(name)
 
     def _pause(self) -> None:
         """Waits a random while, and until few enough peers are on their way back."""
@@ -181,13 +181,13 @@ class Shooting:
     def _kill_one(self) -> None:
         if self._random.random() < BOOTSTRAP_SHARE:
             self.hits["bootstrap"] += 1
-            self._crew.bootstrap.kill()
-            self._crew.bootstrap.start()
+            self._fleet.bootstrap.kill()
+            self._fleet.bootstrap.start()
             return
         name, part = self._random.choice(NAMES), self._random.choice(PARTS)
-        peer = self._crew[name]
+        peer = self._fleet[name]
         tree = [peer.pid, *descendants(peer.pid)]
-        word = "stand_in.py" if name in self._crew.stand_ins and "trainer" in part else part
+        word = "stand_in.py" if name in self._fleet.stand_ins and "trainer" in part else part
         victim = next((pid for pid in tree[1:] if word in command_line(pid)), peer.pid)
         self.hits[part if victim != peer.pid else "supervisor"] += 1
         self._died_s[name] = time.monotonic()
@@ -197,7 +197,7 @@ class Shooting:
             self.daemons_started_again += 1
             return
         wait_for(f"the end of all of {name}", lambda: not any(is_alive(pid) for pid in tree))
-        self._crew.start(name)
+        self._fleet.start(name)
 
 
 def _has_new_daemon(peer: int, known: Sequence[int]) -> bool:
@@ -212,9 +212,9 @@ def _kill(pid: int) -> None:
 
 def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> dict[str, object]:
     """Sends all kills. Raises AssertionError if a check fails."""
-    papers = Papers(folder / "papers")
-    bootstrap = Bootstrap(papers, folder / "bootstrap")
-    crew = Crew(papers, bootstrap, folder / "crew", stand_ins)
+    credentials = Credentials(folder / "papers")
+    bootstrap = Bootstrap(credentials, folder / "bootstrap")
+    crew = Fleet(credentials, bootstrap, folder / "crew", stand_ins)
     watch = Watch(folder / "crew")
     began_s = time.monotonic()
     try:
@@ -247,10 +247,10 @@ def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> d
         bootstrap.kill()
 
 
-def _until_all_are_in_one_round(shooting: Shooting, watch: Watch, crew: Crew) -> int:
+def _until_all_are_in_one_round(shooting: Shooting, watch: Watch, crew: Fleet) -> int:
     """Waits for a round that every peer commits from now on, and returns it; its one digest is checked on the way."""
     since = watch.front
-    ids = {crew.papers.peers[name].peer_id for name in NAMES}
+    ids = {crew.credentials.peers[name].peer_id for name in NAMES}
     while True:
         shooting.look()
         committed = [{event.round for event in _later(crew[name], since, ids)} for name in NAMES]

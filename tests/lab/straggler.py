@@ -21,7 +21,7 @@ from benchmarks.home.machine import Machine
 PCS, AT_S, END_S = 8, HOUR_S, 3 * HOUR_S
 SLOW_PCS = {"behind NAT": PCS, "an owner": 2, "the leader": 1}
 SLOW_MBIT = (3.6, 100.0), (0.9, 100.0), (0.9, 0.9)
-LEAST_SHARE, LONGEST_PAUSE_S = 0.99, 900
+MIN_SHARE, LONGEST_PAUSE_S = 0.99, 900
 
 
 def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
@@ -65,7 +65,7 @@ def main() -> None:
         rows.append({"slow_pc": name, **measure(SLOW_PCS[name], *rates)})
         print(rows[-1], file=sys.stderr)
     print(to_json({"command": "python -m tests.lab.straggler", "machine": fingerprint(), "rows": rows}))
-    least = LEAST_SHARE * rows[0]["others_tokens_per_s"]
+    least = MIN_SHARE * rows[0]["others_tokens_per_s"]
     sys.exit(any(row["others_tokens_per_s"] < least or row["longest_pause_s"] > LONGEST_PAUSE_S for row in rows))
 
 

@@ -15,7 +15,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import MODEL, Papers
+from tests.processes.papers import MODEL, Credentials
 from tests.processes.processes import Peer
 from tests.simulated_device import Card, Machine
 from tests.summary import report_bars
@@ -27,18 +27,18 @@ TIMES = 4
 
 def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
     """The peer chooses its rung by itself. The card refuses every allocation beyond its memory."""
-    papers = Papers(folder / "papers", model=DEEP, training=TRAINING, chunk_elements=2**16)
-    alone = replace(papers.charter.genesis, peers=(papers.peers["ada"].peer_id,))
-    papers.charter = replace(papers.charter, genesis=alone)
-    papers.run_id = run_id(papers.charter)
-    papers.sign(papers.charter, papers.charter_path)
-    weights_bytes = 2 * papers.charter.model.parameters
+    credentials = Credentials(folder / "papers", model=DEEP, training=TRAINING, chunk_elements=2**16)
+    alone = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
+    credentials.charter = replace(credentials.charter, genesis=alone)
+    credentials.run_id = run_id(credentials.charter)
+    credentials.sign(credentials.charter, credentials.charter_path)
+    weights_bytes = 2 * credentials.charter.model.parameters
     card = Card(memory_bytes=weights_bytes // TIMES)
-    peer = _train(papers, folder / "card", rounds, Machine(folder, [card]).environment)
-    losses, on_cpu = _losses(peer), _losses(_train(papers, folder / "cpu", rounds, {}))
+    peer = _train(credentials, folder / "card", rounds, Machine(folder, [card]).environment)
+    losses, on_cpu = _losses(peer), _losses(_train(credentials, folder / "cpu", rounds, {}))
     set_up = peer.happened(events.TrainerSetUp)[-1]
     return {
-        "parameters": papers.charter.model.parameters,
+        "parameters": credentials.charter.model.parameters,
         "weights_bytes": weights_bytes,
         "card_bytes": set_up.memory_bytes,
         "rung": set_up.rung,
@@ -55,13 +55,13 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
     }
 
 
-def _train(papers: Papers, folder: Path, rounds: int, environment: dict[str, str]) -> Peer:
+def _train(credentials: Credentials, folder: Path, rounds: int, environment: dict[str, str]) -> Peer:
     folder.mkdir()
     with ExitStack() as stack:
-        bootstrap = Bootstrap(papers, folder / "bootstrap")
+        bootstrap = Bootstrap(credentials, folder / "bootstrap")
         stack.callback(bootstrap.kill)
         # `--anyway`, since a real card's driver alone takes more than this card has.
-        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
+        words = (*credentials.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
         peer = Peer(folder / "ada", *words, environment=environment)
         stack.callback(peer.kill)
         for count in range(1, rounds + 1):

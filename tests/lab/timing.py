@@ -17,8 +17,8 @@ from peers.demo.settings import PILOT_MODEL
 from swarm import events
 from swarm.charter import manifest
 from swarm.net.invite import Invite, encode
-from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
-from tests.processes.papers import Papers, write_data
+from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
+from tests.processes.papers import Credentials, write_data
 from tests.processes.processes import Peer, descendants, is_alive, tapestry, wait_for
 from tests.processes.test_wan import filled
 
@@ -32,17 +32,17 @@ ROUND_TRIP_S = 0.04
 
 
 @pytest.fixture
-def pilot(tmp_path: Path) -> Iterator[Crew]:
+def pilot(tmp_path: Path) -> Iterator[Fleet]:
     """Two peers of the pilot's run (with the witness a quorum) that have committed a few rounds."""
-    papers = Papers(
+    credentials = Credentials(
         tmp_path / "papers",
         model=PILOT_MODEL,
         training=manifest.Training(inner_steps=10),
         chunk_elements=manifest.Reduce().chunk_elements,
         admission="mixed",
     )
-    bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
-    crew = Crew(papers, bootstrap, tmp_path / "crew")
+    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
+    crew = Fleet(credentials, bootstrap, tmp_path / "crew")
     try:
         for name in ("ada", "bo"):
             crew.start(name)
@@ -60,7 +60,7 @@ def round_s(peer: Peer) -> float:
     return median(later - earlier for earlier, later in pairwise(commits))
 
 
-def test_a_newcomer_is_counted_soon_and_ctrl_c_ends_it_soon(pilot: Crew) -> None:
+def test_a_newcomer_is_counted_soon_and_ctrl_c_ends_it_soon(pilot: Fleet) -> None:
     newcomer = pilot.start("dee")
     counted = newcomer.wait_for(events.FirstCounted)
     # Node and trainer import side by side, and no update is counted before both have.
@@ -69,8 +69,8 @@ def test_a_newcomer_is_counted_soon_and_ctrl_c_ends_it_soon(pilot: Crew) -> None
     assert newcomer.end(signal.SIGINT, STOP_S) == 0
 
 
-def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: Crew, tmp_path: Path) -> None:
-    invite = encode(Invite(pilot.papers.run_id, (pilot.bootstrap.start(),)))
+def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: Fleet, tmp_path: Path) -> None:
+    invite = encode(Invite(pilot.credentials.run_id, (pilot.bootstrap.start(),)))
     data = write_data(tmp_path / "data", "volunteer")
     peer = pilot.peers["volunteer"] = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, by="join")
     counted = peer.wait_for(events.FirstCounted)
@@ -81,7 +81,7 @@ def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: C
     assert not is_alive(trainer) and time.monotonic() - began_s < STOP_S + COMMAND_S
 
 
-def test_a_killed_peer_is_gone_soon_and_counts_again_within_two_rounds(pilot: Crew) -> None:
+def test_a_killed_peer_is_gone_soon_and_counts_again_within_two_rounds(pilot: Fleet) -> None:
     """Nobody waits until the announcement of its former life expires."""
     dead, peer = pilot.bootstrap.start(), pilot.muster()["cy"]
     peer.wait_for_round(peer.round + 2)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from tests.processes.papers import Papers
+from tests.processes.papers import Credentials
 from tests.processes.processes import COMMAND, STAND_IN, Peer, Running, digests_of, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
@@ -27,8 +27,8 @@ def free_port() -> int:
 class Bootstrap:
     """The run's bootstrap node, at an address that stays the same when it is restarted."""
 
-    def __init__(self, papers: Papers, folder: Path) -> None:
-        self._papers = papers
+    def __init__(self, credentials: Credentials, folder: Path) -> None:
+        self._credentials = credentials
         self._folder = folder
         self.port = free_port()
         self.running: Running | None = None
@@ -36,9 +36,16 @@ class Bootstrap:
     def start(self, command: Sequence[str] = COMMAND) -> str:
         """Starts the node if it does not run; returns the address to join."""
         if self.running is None or not self.running.is_running:
-            papers = self._papers
+            credentials = self._credentials
             self.running = Running(
-                *("bootstrap", "--json", "--charter", papers.charter_path, "--identity", papers.bootstrap_key),
+                *(
+                    "bootstrap",
+                    "--json",
+                    "--charter",
+                    credentials.charter_path,
+                    "--identity",
+                    credentials.bootstrap_key,
+                ),
                 *("--state", self._folder, "--listen", f"/ip4/127.0.0.1/tcp/{self.port}"),
                 command=command,
             )
@@ -56,13 +63,15 @@ class Bootstrap:
             self.running.kill()
 
 
-class Crew:
+class Fleet:
     """Three genesis peers. A test may kill any of them, and the next test gets them all back."""
 
-    def __init__(self, papers: Papers, bootstrap: Bootstrap, folder: Path, stand_ins: Collection[str] = ()) -> None:
+    def __init__(
+        self, credentials: Credentials, bootstrap: Bootstrap, folder: Path, stand_ins: Collection[str] = ()
+    ) -> None:
         self.stand_ins = stand_ins
         """Peers that start with `stand_in.py` in place of the built-in trainer."""
-        self.papers = papers
+        self.credentials = credentials
         self.bootstrap = bootstrap
         self.folder = folder
         self.peers: dict[str, Peer] = {}
@@ -72,23 +81,23 @@ class Crew:
 
     def start(self, name: str, *more: object, join: str | None = None, terminal_fd: int | None = None) -> Peer:
         """Starts (or restarts, with its old state folder) a peer."""
-        words = [*self.papers.of(name).words(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
+        words = [*self.credentials.of(name).words(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
         if name in self.stand_ins:
             words += STAND_IN
         self.peers[name] = Peer(self.folder / name, *words, *more, terminal_fd=terminal_fd)
         return self.peers[name]
 
-    def muster(self) -> "Crew":
+    def muster(self) -> "Fleet":
         """Starts the peers that do not run, and waits until the three have committed a round together."""
         self.bootstrap.start()
-        for name in self.peers.keys() - self.papers.members:
+        for name in self.peers.keys() - self.credentials.members:
             self.peers.pop(name).kill()  # still running after a failed test
-        fresh = [n for n in self.papers.members if n not in self.peers or not self.peers[n].is_running]
+        fresh = [n for n in self.credentials.members if n not in self.peers or not self.peers[n].is_running]
         for name in fresh:
             self.start(name)
-        front = max((self[name].round for name in self.papers.members if name not in fresh), default=0)
-        three = {self.papers.peers[name].peer_id for name in self.papers.members}
-        for name in self.papers.members:
+        front = max((self[name].round for name in self.credentials.members if name not in fresh), default=0)
+        three = {self.credentials.peers[name].peer_id for name in self.credentials.members}
+        for name in self.credentials.members:
             self[name].wait_for(
                 events.RoundCommitted, lambda event: event.round > front and three <= set(event.contributors)
             )
@@ -108,27 +117,29 @@ class Crew:
 
 
 @pytest.fixture(scope="module")
-def papers(tmp_path_factory: pytest.TempPathFactory) -> Papers:
+def credentials(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
     """Each module has a run of its own: a witness would remember votes of peers that have lost their state."""
-    return Papers(tmp_path_factory.mktemp("papers"))
+    return Credentials(tmp_path_factory.mktemp("papers"))
 
 
 @pytest.fixture(scope="module")
-def bootstrap(papers: Papers, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bootstrap]:
-    node = Bootstrap(papers, tmp_path_factory.mktemp("bootstrap"))
+def bootstrap(credentials: Credentials, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bootstrap]:
+    node = Bootstrap(credentials, tmp_path_factory.mktemp("bootstrap"))
     node.start()
     yield node
     node.kill()
 
 
 @pytest.fixture(scope="module")
-def shared_crew(papers: Papers, bootstrap: Bootstrap, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Crew]:
-    crew = Crew(papers, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("ada", "bo"))
+def shared_fleet(
+    credentials: Credentials, bootstrap: Bootstrap, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Fleet]:
+    crew = Fleet(credentials, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("ada", "bo"))
     yield crew
     crew.end()
 
 
 @pytest.fixture
-def crew(shared_crew: Crew) -> Crew:
+def crew(shared_fleet: Fleet) -> Fleet:
     """Three peers that have just committed a round together. Only cy has the built-in trainer."""
-    return shared_crew.muster()
+    return shared_fleet.muster()

@@ -48,7 +48,7 @@ uses = ["shared-base"]
 
 
 @dataclass(frozen=True)
-class PeerPapers:
+class PeerCredentials:
     """The files that one peer is started with."""
 
     id: str
@@ -62,7 +62,7 @@ class PeerPapers:
         return ["--identity", self.identity, *admission, "--data", self.data]
 
 
-class Papers:
+class Credentials:
     """A run of three members with one peer each, two jurisdictions in two regions, a witness, and room for one more."""
 
     def __init__(
@@ -123,19 +123,19 @@ class Papers:
         files.write(path, sign_charter(SignedCharter(charter=charter), self.founder))
         return path
 
-    def of(self, name: str) -> PeerPapers:
+    def of(self, name: str) -> PeerCredentials:
         """A peer's papers; dee belongs to ada and is not a genesis peer."""
         plain = self.volunteer(name)
         return replace(plain, passport=self.passport(name, self.folder / f"{name}.passport"))
 
-    def volunteer(self, name: str) -> PeerPapers:
+    def volunteer(self, name: str) -> PeerCredentials:
         """The same without a passport."""
         identity = self.peers[name]
         key, data = self.folder / f"{name}.key", self.folder / f"{name}-data"
         if not key.exists():
             identity.save(key)
             write_data(data, name)
-        return PeerPapers(identity.peer_id, key, None, data)
+        return PeerCredentials(identity.peer_id, key, None, data)
 
     def passport(self, name: str, path: Path, *, expires_s: float | None = None, now_s: float | None = None) -> Path:
         """Issues a passport, which has expired if `now_s` and `expires_s` lie in the past."""

@@ -6,20 +6,20 @@ from pathlib import Path
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
-from tests.processes.conftest import LOOPBACK, Crew
+from tests.processes.conftest import LOOPBACK, Fleet
 from tests.processes.papers import write_data
 from tests.processes.processes import STAND_IN, Peer, tapestry, wait_for
 
 
-def test_a_member_lets_a_waiting_peer_in(shared_crew: Crew, tmp_path: Path) -> None:
-    crew = shared_crew
+def test_a_member_lets_a_waiting_peer_in(shared_fleet: Fleet, tmp_path: Path) -> None:
+    crew = shared_fleet
     for name in ("ada", "bo"):
         crew.start(name)
     crew["ada"].wait_for_round(1)
-    papers = crew.papers
-    invite = encode(Invite(papers.run_id, (crew.bootstrap.start(),)))
+    credentials = crew.credentials
+    invite = encode(Invite(credentials.run_id, (crew.bootstrap.start(),)))
     key, other = tmp_path / "ada.key", tmp_path / "other.key"
-    papers.members["ada"].save(key)
+    credentials.members["ada"].save(key)
     Identity.generate().save(other)
     data = write_data(tmp_path / "data", "newcomer")
     newcomer = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, *STAND_IN, by="join")

@@ -10,8 +10,8 @@ import msgspec
 from swarm import events
 from swarm.net import wire
 from swarm.storage.store import KEPT_SNAPSHOTS
-from tests.lab.screens.swarm import Dashboard, observer_papers
-from tests.processes.conftest import Crew
+from tests.lab.screens.swarm import Dashboard, observer_credentials
+from tests.processes.conftest import Fleet
 from tests.processes.processes import (
     PARTS,
     STAND_IN,
@@ -25,9 +25,9 @@ from tests.processes.processes import (
 )
 
 
-def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(crew: Crew, tmp_path: Path) -> None:
-    papers = observer_papers(crew.papers, tmp_path)
-    shown = Dashboard(crew.bootstrap.start(), *papers.words())
+def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(crew: Fleet, tmp_path: Path) -> None:
+    credentials = observer_credentials(crew.credentials, tmp_path)
+    shown = Dashboard(crew.bootstrap.start(), *credentials.words())
     try:
 
         def has_everything() -> bool:
@@ -48,7 +48,7 @@ def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(crew: Crew, tmp
         shown.close()
 
 
-def test_a_stopped_node_catches_up_and_the_others_go_on(crew: Crew) -> None:
+def test_a_stopped_node_catches_up_and_the_others_go_on(crew: Fleet) -> None:
     node = crew["cy"].child("swarm.node")
     os.kill(node, signal.SIGSTOP)
     try:
@@ -66,7 +66,7 @@ def test_a_stopped_node_catches_up_and_the_others_go_on(crew: Crew) -> None:
     assert all(len(each) == 1 for each in digests.values()), digests
 
 
-def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_met(crew: Crew) -> None:
+def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_met(crew: Fleet) -> None:
     """One checkpoint is torn, too. The one before it, and the results since, lead to the same round."""
     dead = crew.bootstrap.start()
     peer, identity = crew["cy"], crew["cy"].id
@@ -94,7 +94,7 @@ def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_
     peer.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
 
 
-def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_resumes(crew: Crew) -> None:
+def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_resumes(crew: Fleet) -> None:
     peer = crew["cy"]
     family = descendants(peer.pid)
     assert all(any(part in command_line(pid) for pid in family) for part in PARTS)

@@ -19,7 +19,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import MODEL, Papers, write_data
+from tests.processes.papers import MODEL, Credentials, write_data
 from tests.processes.processes import ENVIRONMENT, Running, in_process, tapestry, wait_for
 
 NOBODY = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"
@@ -57,9 +57,9 @@ def join(bootstrap: Bootstrap) -> str:
 
 
 @pytest.fixture
-def peer_words(papers: Papers, join: str, tmp_path: Path) -> dict[str, object]:
+def peer_words(credentials: Credentials, join: str, tmp_path: Path) -> dict[str, object]:
     """A command line that works."""
-    ada = papers.of("ada")
+    ada = credentials.of("ada")
     return {
         "--join": join,
         "--data": ada.data,
@@ -145,13 +145,15 @@ def test_addresses_where_nobody_is_or_somebody_else(peer_words: dict[str, object
     assert "cannot reach" in refused(FAILED, *peer(peer_words, join=somebody_else))
 
 
-def test_passports_that_the_run_refuses(peer_words: dict[str, object], papers: Papers, tmp_path: Path) -> None:
+def test_passports_that_the_run_refuses(
+    peer_words: dict[str, object], credentials: Credentials, tmp_path: Path
+) -> None:
     day_s = 86_400.0
     assert "give --passport" in refused(FAILED, *peer(peer_words, passport=None))
-    foreign = papers.passport("bo", tmp_path / "foreign")
+    foreign = credentials.passport("bo", tmp_path / "foreign")
     assert "wrong peer" in refused(FAILED, *peer(peer_words, passport=foreign))
     now_s = unix_s()
-    expired = papers.passport("ada", tmp_path / "expired", now_s=now_s - 2 * day_s, expires_s=now_s - day_s)
+    expired = credentials.passport("ada", tmp_path / "expired", now_s=now_s - 2 * day_s, expires_s=now_s - day_s)
     assert "expired" in refused(FAILED, *peer(peer_words, passport=expired))
     (tmp_path / "garbage").write_text("{}")
     assert "passport" in refused(FAILED, *peer(peer_words, passport=tmp_path / "garbage"))
@@ -168,13 +170,15 @@ def test_data_that_is_too_short_to_train_on(peer_words: dict[str, object], tmp_p
     assert "all text together has 6 tokens; a training sequence needs 33" in cause
 
 
-def test_a_port_in_use(peer_words: dict[str, object], papers: Papers, bootstrap: Bootstrap, tmp_path: Path) -> None:
+def test_a_port_in_use(
+    peer_words: dict[str, object], credentials: Credentials, bootstrap: Bootstrap, tmp_path: Path
+) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         listen = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
         assert f"cannot listen on {listen}" in refused(FAILED, *peer(peer_words, listen=listen))
-        words = ("bootstrap", "--charter", papers.charter_path, "--state", tmp_path / "b", "--listen", listen)
+        words = ("bootstrap", "--charter", credentials.charter_path, "--state", tmp_path / "b", "--listen", listen)
         assert f"cannot listen on {listen}" in refused(FAILED, *words)
 
 
@@ -182,15 +186,17 @@ def test_a_port_in_use(peer_words: dict[str, object], papers: Papers, bootstrap:
 
 
 def test_a_state_folder_in_use_and_one_of_another_run(
-    peer_words: dict[str, object], papers: Papers, tmp_path: Path
+    peer_words: dict[str, object], credentials: Credentials, tmp_path: Path
 ) -> None:
     state = tmp_path / "state"
     state.mkdir()
     with (state / "lock").open("wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert "another peer is using the state folder" in refused(FAILED, *peer(peer_words))
-    other = msgspec.structs.replace(papers.charter, run=msgspec.structs.replace(papers.charter.run, name="other"))
-    papers.sign(other, state / "charter.toml")
+    other = msgspec.structs.replace(
+        credentials.charter, run=msgspec.structs.replace(credentials.charter.run, name="other")
+    )
+    credentials.sign(other, state / "charter.toml")
     before = contents(state)
     assert "belongs to another run" in refused(FAILED, *peer(peer_words))
     assert contents(state).items() >= before.items(), "nothing is overwritten"
@@ -205,11 +211,11 @@ def test_a_state_folder_in_use_and_one_of_another_run(
     ],
 )
 def test_a_damaged_state_folder_is_refused_and_kept(
-    peer_words: dict[str, object], papers: Papers, tmp_path: Path, name: str, cause: str
+    peer_words: dict[str, object], credentials: Credentials, tmp_path: Path, name: str, cause: str
 ) -> None:
     state = tmp_path / "state"
     state.mkdir()
-    shutil.copy(papers.charter_path, state / "charter.toml")
+    shutil.copy(credentials.charter_path, state / "charter.toml")
     (state / name).write_bytes(b"\xffgarbage")
     (state / name).chmod(0o600)
     changes: dict[str, object] = {"identity": None} if name == "identity.key" else {}
@@ -254,15 +260,17 @@ def test_a_folder_that_cannot_be_written(peer_words: dict[str, object], tmp_path
 # --- charters ---------------------------------------------------------------------------------------------------------
 
 
-def test_charters_a_bootstrap_node_refuses(papers: Papers, tmp_path: Path) -> None:
+def test_charters_a_bootstrap_node_refuses(credentials: Credentials, tmp_path: Path) -> None:
     def refusal(charter: Path, code: int = FAILED) -> str:
         return refused_at_once(code, "bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK)
 
     unsigned = tmp_path / "unsigned.toml"
-    files.write(unsigned, SignedCharter(charter=papers.charter))
+    files.write(unsigned, SignedCharter(charter=credentials.charter))
     assert "signature" in refusal(unsigned)
-    run = msgspec.structs.replace(papers.charter.run, created=1, expires=2)
-    assert "expired" in refusal(papers.sign(msgspec.structs.replace(papers.charter, run=run), tmp_path / "old.toml"))
+    run = msgspec.structs.replace(credentials.charter.run, created=1, expires=2)
+    assert "expired" in refusal(
+        credentials.sign(msgspec.structs.replace(credentials.charter, run=run), tmp_path / "old.toml")
+    )
     (tmp_path / "garbage.toml").write_text("a charter?")
     assert "not TOML" in refusal(tmp_path / "garbage.toml")
     assert "does not exist" in refusal(tmp_path / "nowhere.toml", WRONG_USAGE)
@@ -277,28 +285,35 @@ def test_charters_a_bootstrap_node_refuses(papers: Papers, tmp_path: Path) -> No
     ],
 )
 def test_a_model_config_that_transformers_refuses(
-    papers: Papers, tmp_path: Path, config: dict[str, object], cause: str
+    credentials: Credentials, tmp_path: Path, config: dict[str, object], cause: str
 ) -> None:
     (tmp_path / "model.json").write_text(json.dumps(config))
-    ada = papers.members["ada"].peer_id
+    ada = credentials.members["ada"].peer_id
     words = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
-    words += ["--founder", papers.founder.peer_id, "--genesis", papers.peers["ada"].peer_id]
+    words += ["--founder", credentials.founder.peer_id, "--genesis", credentials.peers["ada"].peer_id]
     assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *words, run=in_process)
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
 
-def test_a_cap_that_cannot_be_kept(papers: Papers, tmp_path: Path) -> None:
+def test_a_cap_that_cannot_be_kept(credentials: Credentials, tmp_path: Path) -> None:
     (tmp_path / "model.json").write_text(json.dumps(MODEL))
-    ada = papers.members["ada"].peer_id
+    ada = credentials.members["ada"].peer_id
     words = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
-    words += ["--founder", papers.founder.peer_id, "--genesis", papers.peers["ada"].peer_id, "--cap-percent", 50]
+    words += [
+        "--founder",
+        credentials.founder.peer_id,
+        "--genesis",
+        credentials.peers["ada"].peer_id,
+        "--cap-percent",
+        50,
+    ]
     assert "100 %" in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *words)
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
 
-def test_ctrl_c_ends_a_bootstrap_node_cleanly(papers: Papers, tmp_path: Path) -> None:
+def test_ctrl_c_ends_a_bootstrap_node_cleanly(credentials: Credentials, tmp_path: Path) -> None:
     node = Running(
-        *("bootstrap", "--charter", papers.charter_path, "--state", tmp_path / "b", "--listen", LOOPBACK),
+        *("bootstrap", "--charter", credentials.charter_path, "--state", tmp_path / "b", "--listen", LOOPBACK),
     )
     wait_for("the bootstrap node", lambda: "Ctrl+C to stop" in node.stdout)
     assert node.end(signal.SIGINT) == 0, node.stderr

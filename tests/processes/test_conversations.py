@@ -33,8 +33,8 @@ def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: 
     said = tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small, *of_found, "--json")
     assert any("1 of 301" in each for each in json.loads(said)["warnings"]) == (whose == "provided")
     with ExitStack() as stack:
-        papers = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
-        node = Running("bootstrap", *papers, "--listen", LOOPBACK, "--json")
+        credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
+        node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")

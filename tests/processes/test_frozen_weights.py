@@ -33,8 +33,8 @@ def start(tmp_path: Path) -> Iterator[Start]:
     tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, "--lora", 4, *small)
 
     def start(of_node: tuple[object, ...] = (), of_peer: tuple[object, ...] = ()) -> Peer:
-        papers = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
-        node = Running("bootstrap", *papers, "--listen", LOOPBACK, "--json", *of_node)
+        credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
+        node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json", *of_node)
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
@@ -75,8 +75,8 @@ def test_other_adopted_weights_end_the_peer_and_the_bootstrap_node(start: Start,
     said = f"{changed} has other content than the charter's"
     peer = start((), ("--adopt", changed.parent))
     assert peer.end() == 1 and said in " ".join(peer.stderr.split())
-    papers = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "c", "--anyway")
-    node = Running("bootstrap", *papers, "--listen", LOOPBACK, "--adopt", changed.parent)
+    credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "c", "--anyway")
+    node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--adopt", changed.parent)
     assert node.end() == 1 and said in " ".join(node.stderr.split())
 
 

@@ -13,29 +13,29 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from tests.governing import amendment, changed, revocation
 from tests.lab.screens.swarm import Dashboard
-from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
-from tests.processes.papers import DAY_S, Papers
+from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
+from tests.processes.papers import DAY_S, Credentials
 from tests.processes.processes import tapestry, wait_for
 
 
 def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_path: Path) -> None:
-    papers = Papers(tmp_path / "papers")
-    bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
-    crew = Crew(papers, bootstrap, tmp_path / "crew", stand_ins=papers.peers)
-    members, di = list(papers.members.values()), Identity.generate()
-    genesis = Rules.genesis(papers.charter)
+    credentials = Credentials(tmp_path / "papers")
+    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
+    crew = Fleet(credentials, bootstrap, tmp_path / "crew", stand_ins=credentials.peers)
+    members, di = list(credentials.members.values()), Identity.generate()
+    genesis = Rules.genesis(credentials.charter)
     try:
         crew.muster()
-        with_di = (*papers.charter.members, Member(name="di", key=di.peer_id))
+        with_di = (*credentials.charter.members, Member(name="di", key=di.peer_id))
         admits = amendment(genesis, members, members=with_di, reason="di joins the consortium")
         (crew["ada"].state / "governance" / "di joins.json").write_bytes(admits)
-        for name in papers.members:
+        for name in credentials.members:
             crew[name].wait_for(events.RulesInForce, lambda event: event.epoch == 1)
         crew["cy"].wait_for_round(crew["cy"].round + 1)
 
         # dee learns them through the bootstrap node, which has the founding charter and got the amendment.
-        dee, charter = papers.peers["dee"].peer_id, plus(genesis, admits).charter
-        of_di = passports.issue(di, charter, dee, "DE", charter.run.expires, unix_s(), run=papers.run_id)
+        dee, charter = credentials.peers["dee"].peer_id, plus(genesis, admits).charter
+        of_di = passports.issue(di, charter, dee, "DE", charter.run.expires, unix_s(), run=credentials.run_id)
         path = tmp_path / "di.passport"
         write_document(path, passports.encode(of_di), PassportError)
         newcomer = crew.start("dee", "--passport", path)
@@ -47,14 +47,14 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
         finally:
             shown.close()
 
-        gone = revocation(papers.run_id, di.peer_id, [di], passport=passports.digest(of_di))
+        gone = revocation(credentials.run_id, di.peer_id, [di], passport=passports.digest(of_di))
         (crew["bo"].state / "governance" / "stolen.json").write_bytes(gone)
         assert newcomer.end() == 1
         assert "no longer admits this peer (revoked)" in newcomer.stderr and newcomer.stderr.count("\n") <= 2
-        front = max(crew[name].round for name in papers.members) + 2
-        for name in papers.members:
+        front = max(crew[name].round for name in credentials.members) + 2
+        for name in credentials.members:
             crew[name].wait_for_round(front)
-        rounds = {name: crew[name].happened(events.RoundCommitted) for name in papers.members}
+        rounds = {name: crew[name].happened(events.RoundCommitted) for name in credentials.members}
         assert all(dee not in found[-1].peers for found in rounds.values())
         assert len({event.state_digest for found in rounds.values() for event in found if event.round == front}) == 1
     finally:
@@ -63,17 +63,17 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
 
 
 def test_a_run_whose_expiry_was_amended_is_examined_and_watched_past_the_first_one(tmp_path: Path) -> None:
-    papers = Papers(tmp_path / "papers")
-    created = papers.charter.run.created
-    papers.charter = changed(papers.charter, run={"expires": created + 5})
-    papers.sign(papers.charter, papers.charter_path)
+    credentials = Credentials(tmp_path / "papers")
+    created = credentials.charter.run.created
+    credentials.charter = changed(credentials.charter, run={"expires": created + 5})
+    credentials.sign(credentials.charter, credentials.charter_path)
     africa = Region(name="africa", jurisdictions=("KE",))
-    amended = {"run": {"expires": created + DAY_S}, "regions": (*papers.charter.regions, africa)}
-    extends = amendment(Rules.genesis(papers.charter), list(papers.members.values()), **amended)
+    amended = {"run": {"expires": created + DAY_S}, "regions": (*credentials.charter.regions, africa)}
+    extends = amendment(Rules.genesis(credentials.charter), list(credentials.members.values()), **amended)
     governance = tmp_path / "bootstrap" / "governance"
     governance.mkdir(parents=True)
     (governance / "longer.json").write_bytes(extends)
-    bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
+    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
     try:
         join = bootstrap.start()
         done = tapestry("doctor", "--join", join, "--listen", LOOPBACK, "--json")

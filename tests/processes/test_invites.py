@@ -6,30 +6,32 @@ from pathlib import Path
 from swarm import events
 from swarm.net.invite import Invite, decode
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import Papers
+from tests.processes.papers import Credentials
 from tests.processes.processes import STAND_IN, Peer, Running, wait_for
 
 
-def _bootstrap(papers: Papers, folder: Path, *words: str) -> Running:
-    node = Running("bootstrap", "--charter", papers.charter_path, "--state", folder, *words, "--json")
+def _bootstrap(credentials: Credentials, folder: Path, *words: str) -> Running:
+    node = Running("bootstrap", "--charter", credentials.charter_path, "--state", folder, *words, "--json")
     wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
     return node
 
 
 def test_on_loopback_the_invite_leads_there_and_says_that_nobody_else_gets_there(
-    papers: Papers, tmp_path: Path
+    credentials: Credentials, tmp_path: Path
 ) -> None:
-    node = _bootstrap(papers, tmp_path / "b", "--listen", LOOPBACK)
+    node = _bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK)
     try:
         printed = json.loads(node.stdout)
-        assert decode(printed["invite"]) == Invite(papers.run_id, (printed["join"],))
+        assert decode(printed["invite"]) == Invite(credentials.run_id, (printed["join"],))
         assert "only this machine can join with this invite" in node.stderr
     finally:
         node.kill()
 
 
-def test_chosen_names_take_the_place_of_the_addresses_that_the_machine_knows(papers: Papers, tmp_path: Path) -> None:
-    node = _bootstrap(papers, tmp_path / "b", "--listen", LOOPBACK, "--announce", "example.org:443")
+def test_chosen_names_take_the_place_of_the_addresses_that_the_machine_knows(
+    credentials: Credentials, tmp_path: Path
+) -> None:
+    node = _bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK, "--announce", "example.org:443")
     try:
         printed = json.loads(node.stdout)
         assert printed["join"].startswith("/dns/example.org/tcp/443/p2p/")
@@ -39,11 +41,13 @@ def test_chosen_names_take_the_place_of_the_addresses_that_the_machine_knows(pap
         node.kill()
 
 
-def test_a_peer_joins_through_the_name_that_another_one_announces(papers: Papers, tmp_path: Path) -> None:
-    started = [_bootstrap(papers, tmp_path / "b", "--listen", LOOPBACK)]
+def test_a_peer_joins_through_the_name_that_another_one_announces(credentials: Credentials, tmp_path: Path) -> None:
+    started = [_bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK)]
 
     def peer(name: str, join: str, *words: str) -> Peer:
-        one = Peer(tmp_path / name, "--join", join, "--listen", LOOPBACK, *STAND_IN, *words, *papers.of(name).words())
+        one = Peer(
+            tmp_path / name, "--join", join, "--listen", LOOPBACK, *STAND_IN, *words, *credentials.of(name).words()
+        )
         started.append(one)
         one.wait_for(events.NodeStarted)
         return one

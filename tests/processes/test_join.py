@@ -10,8 +10,8 @@ import pytest
 
 from swarm import events
 from swarm.net.invite import Invite, encode
-from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
-from tests.processes.papers import Papers, write_data
+from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
+from tests.processes.papers import Credentials, write_data
 from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, tapestry, wait_for
 
 
@@ -19,11 +19,11 @@ class Open:
     """A run that admits volunteers, with two members' peers at work."""
 
     def __init__(self, folder: Path) -> None:
-        self.papers = Papers(folder / "papers", admission="mixed")
-        self.bootstrap = Bootstrap(self.papers, folder / "bootstrap")
-        self.crew = Crew(self.papers, self.bootstrap, folder / "crew", stand_ins=("ada", "bo"))
+        self.credentials = Credentials(folder / "papers", admission="mixed")
+        self.bootstrap = Bootstrap(self.credentials, folder / "bootstrap")
+        self.crew = Fleet(self.credentials, self.bootstrap, folder / "crew", stand_ins=("ada", "bo"))
         self.data = write_data(folder / "data", "volunteer")
-        self.invite = encode(Invite(self.papers.run_id, (self.bootstrap.start(),)))
+        self.invite = encode(Invite(self.credentials.run_id, (self.bootstrap.start(),)))
 
     def join(self, state: Path, *words: object) -> Peer:
         return Peer(state, self.invite, "--data", self.data, "--listen", LOOPBACK, *words, by="join")

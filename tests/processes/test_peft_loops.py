@@ -32,8 +32,8 @@ class Run:
         self.text, self.model = write_data(place / "text", "ada"), make_checkpoint(place / "model")
         small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
         tapestry("found", place / "run", "--name", "x", "--open", "--adopt", self.model, "--lora", 4, *small)
-        papers = ("--charter", place / "run/charter.toml", "--state", place / "b")
-        node = Running("bootstrap", *papers, "--listen", LOOPBACK, "--json")
+        credentials = ("--charter", place / "run/charter.toml", "--state", place / "b")
+        node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         self.address: str = json.loads(node.stdout)["join"]

@@ -27,8 +27,8 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.sovereignty.ledger import read_totals
 from swarm.vector.grid import Grid
-from tests.processes.conftest import Bootstrap, Crew
-from tests.processes.papers import TRAINING, Papers
+from tests.processes.conftest import Bootstrap, Fleet
+from tests.processes.papers import TRAINING, Credentials
 from tests.processes.processes import LIMIT_S, Running, wait_for
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps
@@ -36,12 +36,12 @@ NOISE, CHUNK_ELEMENTS = 1.0, 4096
 BO_TIER = ("secagg",)
 
 
-def four_members(folder: Path) -> Papers:
+def four_members(folder: Path) -> Credentials:
     """A run of masked sums in one region, with dee as a fourth member."""
-    papers = Papers(folder, chunk_elements=CHUNK_ELEMENTS)
-    papers.members["dee"] = Identity.generate()
-    founding = papers.charter
-    papers.charter = msgspec.structs.replace(
+    credentials = Credentials(folder, chunk_elements=CHUNK_ELEMENTS)
+    credentials.members["dee"] = Identity.generate()
+    founding = credentials.charter
+    credentials.charter = msgspec.structs.replace(
         founding,
         reduce=msgspec.structs.replace(founding.reduce, min_contributors=3),
         aggregation=manifest.SecureSum(block_elements=512),
@@ -49,54 +49,56 @@ def four_members(folder: Path) -> Papers:
         deadlines=manifest.Deadlines(floor_s=LIMIT_S / 2, ceiling_s=LIMIT_S),
         quorum=manifest.Quorum(island=False),
         regions=(manifest.Region(name="world", jurisdictions=("DE", "JP")),),
-        members=tuple(manifest.Member(name=name, key=key.peer_id) for name, key in papers.members.items()),
+        members=tuple(manifest.Member(name=name, key=key.peer_id) for name, key in credentials.members.items()),
         genesis=msgspec.structs.replace(
-            founding.genesis, peers=tuple(papers.peers[name].peer_id for name in papers.members)
+            founding.genesis, peers=tuple(credentials.peers[name].peer_id for name in credentials.members)
         ),
     )
-    papers.run_id = run_id(papers.charter)
-    papers.sign(papers.charter, papers.charter_path)
-    return papers
+    credentials.run_id = run_id(credentials.charter)
+    credentials.sign(credentials.charter, credentials.charter_path)
+    return credentials
 
 
-def demand(papers: Papers, name: str, privacy: str, table: str = "") -> Path:
+def demand(credentials: Credentials, name: str, privacy: str, table: str = "") -> Path:
     """Makes a member's policy demand a protection; returns the path of its text."""
-    policy = papers.of(name).data / "policy.toml"
+    policy = credentials.of(name).data / "policy.toml"
     policy.write_text(policy.read_text() + f'privacy = "{privacy}"\n{table}')
     return policy.parent / "text.txt"
 
 
 @pytest.fixture(scope="module")
-def sampling_rate(papers_of_four: Papers) -> float:
+def sampling_rate(credentials_of_four: Credentials) -> float:
     """The rate for ada's text. The policy written here has a budget for so many steps, and not one more."""
-    text = papers_of_four.of("ada").data / "text.txt"
+    text = credentials_of_four.of("ada").data / "text.txt"
     rate = sample_rate(len(find_records([text], "sequence", TRAINING.sequence_length)), TRAINING.batch_size)
-    delta = papers_of_four.charter.privacy.delta
+    delta = credentials_of_four.charter.privacy.delta
     least, too_much = (epsilon_of([Charge(NOISE, rate, AFFORDED_STEPS + more)], delta) for more in (0, 1))
     budget = (least + too_much) / 2
-    demand(papers_of_four, "ada", "dp", f"[dp]\nepsilon = {budget}\nnoise_multiplier = {NOISE}\nmax_grad_norm = 1.0\n")
+    demand(
+        credentials_of_four, "ada", "dp", f"[dp]\nepsilon = {budget}\nnoise_multiplier = {NOISE}\nmax_grad_norm = 1.0\n"
+    )
     return rate
 
 
 @pytest.fixture(scope="module")
-def papers_of_four(tmp_path_factory: pytest.TempPathFactory) -> Papers:
+def credentials_of_four(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
     return four_members(tmp_path_factory.mktemp("papers"))
 
 
 @pytest.fixture(scope="module")
 def mixed(
-    papers_of_four: Papers, sampling_rate: float, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[tuple[Crew, Bootstrap]]:
+    credentials_of_four: Credentials, sampling_rate: float, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[Fleet, Bootstrap]]:
     """Four peers, two rounds after ada's budget was spent."""
     assert sampling_rate < 1
-    demand(papers_of_four, "bo", BO_TIER[0])
-    bootstrap = Bootstrap(papers_of_four, tmp_path_factory.mktemp("bootstrap"))
-    crew = Crew(papers_of_four, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("bo", "cy", "dee"))
+    demand(credentials_of_four, "bo", BO_TIER[0])
+    bootstrap = Bootstrap(credentials_of_four, tmp_path_factory.mktemp("bootstrap"))
+    crew = Fleet(credentials_of_four, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("bo", "cy", "dee"))
     try:
         crew.muster()
         ended = crew["ada"].wait_for(events.PrivacyBudgetSpent)
         assert isinstance(ended, events.PrivacyBudgetSpent)
-        for name in papers_of_four.members:
+        for name in credentials_of_four.members:
             crew[name].wait_for_round(ended.round + 1)
         yield crew, bootstrap
     finally:
@@ -105,7 +107,7 @@ def mixed(
 
 
 def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
-    mixed: tuple[Crew, Bootstrap], sampling_rate: float
+    mixed: tuple[Fleet, Bootstrap], sampling_rate: float
 ) -> None:
     crew, _ = mixed
     last = crew["ada"].happened(events.PrivacySpent)[-1]
@@ -113,7 +115,7 @@ def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
     step = PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(NOISE))
     theirs.compose(SelfComposedDpEvent(step, AFFORDED_STEPS))
     assert last.steps == AFFORDED_STEPS
-    assert last.epsilon == pytest.approx(theirs.get_epsilon(crew.papers.charter.privacy.delta), rel=0.01)
+    assert last.epsilon == pytest.approx(theirs.get_epsilon(crew.credentials.charter.privacy.delta), rel=0.01)
     for name, protections in (("ada", ("dp",)), ("bo", BO_TIER), ("cy", ("licence",))):
         happened = [each for kind in (events.PolicyInForce, events.PrivacySpent) for each in crew[name].happened(kind)]
         found = peer_privacy(name, happened)
@@ -121,7 +123,7 @@ def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
         assert (found.spent is not None and found.spent.epsilon == last.epsilon) == (name == "ada")
 
 
-def test_a_spent_budget_is_said_and_nothing_more_leaves_while_the_others_go_on(mixed: tuple[Crew, Bootstrap]) -> None:
+def test_a_spent_budget_is_said_and_nothing_more_leaves_while_the_others_go_on(mixed: tuple[Fleet, Bootstrap]) -> None:
     crew, _ = mixed
     ada, cy = crew["ada"], crew["cy"]
     ended = ada.happened(events.PrivacyBudgetSpent)[-1]
@@ -135,9 +137,9 @@ def test_a_spent_budget_is_said_and_nothing_more_leaves_while_the_others_go_on(m
     assert "privacy_budget_spent" in {event.code for event in ada.happened(events.UpdateDenied)}
 
 
-def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Crew, Bootstrap]) -> None:
+def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Bootstrap]) -> None:
     crew, _ = mixed
-    peers = [crew[name] for name in crew.papers.members]
+    peers = [crew[name] for name in crew.credentials.members]
     digests: dict[int, set[str]] = {}
     for peer in peers:
         for event in peer.happened(events.RoundCommitted):
@@ -145,15 +147,15 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Crew, Boot
     assert digests and all(len(found) == 1 for found in digests.values())
     ledgers = {peer.id: peer.state / "ledger.jsonl" for peer in peers}
     regions = dict.fromkeys(ledgers, "world")
-    seen = masked_wire(ledgers, regions, Grid(crew.papers.charter.model.parameters, CHUNK_ELEMENTS), {}, ())
+    seen = masked_wire(ledgers, regions, Grid(crew.credentials.charter.model.parameters, CHUNK_ELEMENTS), {}, ())
     assert seen.masked_parts and seen.self_masks
     assert (seen.other_parts, seen.parts_abroad) == (0, 0)
     assert not any(read_totals(path).get("sum") for path in ledgers.values()), "one region: nothing but masked parts"
 
 
-def test_who_watches_sees_what_was_spent(mixed: tuple[Crew, Bootstrap], tmp_path: Path) -> None:
+def test_who_watches_sees_what_was_spent(mixed: tuple[Fleet, Bootstrap], tmp_path: Path) -> None:
     crew, bootstrap = mixed
-    key, passport = observer(crew.papers, tmp_path)
+    key, passport = observer(crew.credentials, tmp_path)
     watching = Running(
         *("dashboard", bootstrap.start(), "--port", 0, "--json", "--identity", key, "--passport", passport)
     )
@@ -164,17 +166,17 @@ def test_who_watches_sees_what_was_spent(mixed: tuple[Crew, Bootstrap], tmp_path
         wait_for("four peers and an epsilon", lambda: len(told := spent_by_peer(url)) == 4 and any(told.values()))
         last = crew["ada"].happened(events.PrivacySpent)[-1]
         assert spent_by_peer(url) == {
-            crew[name].id: last.epsilon if name == "ada" else None for name in crew.papers.members
+            crew[name].id: last.epsilon if name == "ada" else None for name in crew.credentials.members
         }
     finally:
         watching.end(signal.SIGINT)
 
 
-def observer(papers: Papers, folder: Path) -> tuple[Path, Path]:
+def observer(credentials: Credentials, folder: Path) -> tuple[Path, Path]:
     """Key and passport of an observer."""
-    identity, charter = Identity.generate(), papers.charter
+    identity, charter = Identity.generate(), credentials.charter
     issued = passports.issue(
-        papers.members["cy"], charter, identity.peer_id, "JP", charter.run.expires, unix_s(), "observer"
+        credentials.members["cy"], charter, identity.peer_id, "JP", charter.run.expires, unix_s(), "observer"
     )
     identity.save(folder / "observer.key")
     write_document(folder / "observer.passport", passports.encode(issued), PassportError)

@@ -81,9 +81,9 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
         passport = tmp_path / f"{country}.passport"
         issuer = ("--charter", path, "--identity", tmp_path / f"{country}.member")
         done("passport", "issue", passport, *issuer, "--peer", ids[country], "--jurisdiction", country)
-        papers = ("--identity", tmp_path / f"{country}.key", "--passport", passport)
-        papers += ("--data", write_private(tmp_path / f"{country}-text", country))
-        peers.append(Peer(tmp_path / country, *joining, *papers, "--frozen", "nf4" if country == "ES" else "auto"))
+        credentials = ("--identity", tmp_path / f"{country}.key", "--passport", passport)
+        credentials += ("--data", write_private(tmp_path / f"{country}-text", country))
+        peers.append(Peer(tmp_path / country, *joining, *credentials, "--frozen", "nf4" if country == "ES" else "auto"))
         stack.callback(peers[-1].kill)
     assert [peer.end() for peer in peers] == [0, 0, 0], [peer.stderr for peer in peers]
 

@@ -40,7 +40,7 @@ uses = ["shared-base"]
 """
 
 
-def write_papers() -> None:
+def write_credentials() -> None:
     save_model(torch.nn.Linear(8, 8), "untrained.safetensors")
     Path("policy.toml").write_text(POLICY)
     words = ["--adopt", "untrained.safetensors", "--aggregation", "secure_sum", "--inner-steps", 3, "--region=eu=DE"]
@@ -58,7 +58,7 @@ def write_papers() -> None:
 
 def test_a_loop_that_ends_alone_keeps_its_steps_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    write_papers()
+    write_credentials()
     with ExitStack() as stack:
 
         def start(running: Running) -> Running:

@@ -42,13 +42,13 @@ class Consortium:
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._write_papers()
+        self._write_credentials()
         self.invite = entrance_of(self._start("server", "bootstrap", "--charter", "charter.toml", "--json"))["invite"]
         self.peers: dict[str, Peer] = {}
         for name in (AUXILIARY, *COUNTRIES):
             work = _KEEPING if name == AUXILIARY else ("--data", write_text(name))
-            papers = ("--identity", f"{name}-peer.key", "--passport", f"{name}.pass")
-            self.peers[name] = self._start(name, "join", self.invite, *papers, *work)
+            credentials = ("--identity", f"{name}-peer.key", "--passport", f"{name}.pass")
+            self.peers[name] = self._start(name, "join", self.invite, *credentials, *work)
 
     def agree(self, command: str, *words: object) -> dict[str, Any]:
         """One member proposes, and the others type the printed line. Returns the last signer's document."""
@@ -60,7 +60,7 @@ class Consortium:
         assert said["in_force"]
         return said
 
-    def _write_papers(self) -> None:
+    def _write_credentials(self) -> None:
         Path("model.json").write_text(json.dumps(MODEL))
         words: list[object] = ["--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
         words += ["--inner-steps", STEPS, "--batch-size", 2, "--sequence-length", 32]

@@ -8,18 +8,18 @@ import msgspec
 import pytest
 
 from swarm import events
-from tests.processes.conftest import Crew
-from tests.processes.papers import TRAINING, Papers
+from tests.processes.conftest import Fleet
+from tests.processes.papers import TRAINING, Credentials
 from tests.processes.processes import Peer, descendants, digests_of
 
 TWO = ("--device", "cpu", "--devices", 2)
 
 
 @pytest.fixture(scope="module")
-def papers(tmp_path_factory: pytest.TempPathFactory) -> Papers:
+def credentials(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
     """Papers of a run whose batches two devices can share."""
     training = msgspec.structs.replace(TRAINING, batch_size=2)
-    return Papers(tmp_path_factory.mktemp("papers"), training=training)
+    return Credentials(tmp_path_factory.mktemp("papers"), training=training)
 
 
 def rank_of(peer: Peer, number: int) -> int:
@@ -30,14 +30,14 @@ def rank_of(peer: Peer, number: int) -> int:
     )
 
 
-def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_crew: Crew) -> None:
-    crew = shared_crew
+def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_fleet: Fleet) -> None:
+    crew = shared_fleet
     crew.stand_ins = ("cy",)
     crew.start("ada", *TWO, "--split", "parts")
     crew.start("bo", *TWO, "--split", "whole")
     crew.start("cy")
     three = [crew[name] for name in ("ada", "bo", "cy")]
-    everybody = {crew.papers.peers[name].peer_id for name in ("ada", "bo", "cy")}
+    everybody = {crew.credentials.peers[name].peer_id for name in ("ada", "bo", "cy")}
     for peer in three:
         peer.wait_for(events.RoundCommitted, lambda event: event.round > 1 and everybody <= set(event.contributors))
     assert all(len(each) == 1 for each in digests_of(*three).values())
@@ -49,5 +49,5 @@ def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_crew: Crew
     assert crew["ada"].end() == 1
     assert "rank 1 of the trainer's 2 was killed (SIGKILL)" in crew["ada"].stderr
     again = crew.start("ada", *TWO, "--split", "parts")
-    again.wait_for(events.RoundCommitted, lambda event: crew.papers.peers["ada"].peer_id in event.contributors)
+    again.wait_for(events.RoundCommitted, lambda event: crew.credentials.peers["ada"].peer_id in event.contributors)
     assert again.end(signal.SIGINT) == 0, again.stderr

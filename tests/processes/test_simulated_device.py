@@ -11,27 +11,27 @@ from swarm import events
 from swarm.charter.signing import run_id
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
-from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
-from tests.processes.papers import MODEL, TRAINING, Papers
+from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
+from tests.processes.papers import MODEL, TRAINING, Credentials
 from tests.processes.processes import Peer, digests_of
 from tests.simulated_device import KIND, Card, Machine
 
 
 def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: Path) -> None:
-    papers = Papers(tmp_path / "papers")
+    credentials = Credentials(tmp_path / "papers")
     with ExitStack() as stack:
-        bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
+        bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
         stack.callback(bootstrap.kill)
-        invite = encode(Invite(papers.run_id, (bootstrap.start(),)))
+        invite = encode(Invite(credentials.run_id, (bootstrap.start(),)))
         peers: dict[str, Peer] = {}
         machines: dict[str, Machine] = {}
         for name, precision in (("ada", "bf16"), ("bo", "fp16")):
             card = Card(precisions=(precision,))
             machine = machines[precision] = Machine(tmp_path / precision, [card], starts_like_cuda=True)
-            words = (invite, *papers.of(name).words(), "--listen", LOOPBACK)
+            words = (invite, *credentials.of(name).words(), "--listen", LOOPBACK)
             peers[precision] = Peer(tmp_path / name, *words, by="join", environment=machine.environment)
             stack.callback(peers[precision].kill)
-        both = {papers.peers[name].peer_id for name in ("ada", "bo")}
+        both = {credentials.peers[name].peer_id for name in ("ada", "bo")}
         for precision, peer in peers.items():
             peer.wait_for(events.RoundCommitted, lambda event: event.round > 2 and both <= set(event.contributors))
             assert {(each.device, each.precision) for each in peer.happened(events.TrainerSetUp)} == {(KIND, precision)}
@@ -57,16 +57,16 @@ def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: 
 
 
 def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(tmp_path: Path) -> None:
-    papers = Papers(tmp_path / "papers")
-    alone = msgspec.structs.replace(papers.charter.genesis, peers=(papers.peers["ada"].peer_id,))
-    papers.charter = msgspec.structs.replace(papers.charter, genesis=alone)
-    papers.run_id = run_id(papers.charter)
-    papers.sign(papers.charter, papers.charter_path)
+    credentials = Credentials(tmp_path / "papers")
+    alone = msgspec.structs.replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
+    credentials.charter = msgspec.structs.replace(credentials.charter, genesis=alone)
+    credentials.run_id = run_id(credentials.charter)
+    credentials.sign(credentials.charter, credentials.charter_path)
     machine = Machine(tmp_path)
     with ExitStack() as stack:
-        bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
+        bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
         stack.callback(bootstrap.kill)
-        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK)
+        words = (*credentials.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK)
         first = Peer(tmp_path / "ada", *words, environment=machine.environment)
         stack.callback(first.kill)
         first.wait_for(events.RoundCommitted, lambda event: first.id in event.contributors)
@@ -85,20 +85,20 @@ def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(t
 
 
 def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path: Path) -> None:
-    papers = Papers(tmp_path / "papers")
+    credentials = Credentials(tmp_path / "papers")
     machine = Machine(tmp_path, [Card(pinnable_bytes=0)])
     with ExitStack() as stack:
-        bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
+        bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
         stack.callback(bootstrap.kill)
 
         def start(name: str, rung: str) -> Peer:
-            words = (*papers.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--rung", rung)
+            words = (*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--rung", rung)
             peer = Peer(tmp_path / name, *words, environment=machine.environment if rung == "streamed" else None)
             stack.callback(peer.kill)
             return peer
 
         def await_round_of_all(peers: list[Peer], after: int) -> None:
-            three = {papers.peers[name].peer_id for name in papers.members}
+            three = {credentials.peers[name].peer_id for name in credentials.members}
             for peer in peers:
                 peer.wait_for(
                     events.RoundCommitted, lambda made: made.round > after and three <= set(made.contributors)
@@ -126,16 +126,24 @@ def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path
 def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Path) -> None:
     """The game runs before the peer starts, and again later. Rounds go by the clock, and nobody waits for a base."""
     training = msgspec.structs.replace(TRAINING, batch_size=4, waits=False, fragments=2, round_seconds=2.0)
-    papers = Papers(tmp_path / "papers", model=MODEL | {"vocab_size": 4096}, training=training)
+    credentials = Credentials(tmp_path / "papers", model=MODEL | {"vocab_size": 4096}, training=training)
     old = Card(name="Old", memory_bytes=2**32, precisions=("fp16",))
     machine = Machine(tmp_path, [Card(name="New"), old], starts_like_cuda=True)
     with ExitStack() as stack:
-        crew = Crew(papers, Bootstrap(papers, tmp_path / "bootstrap"), tmp_path / "crew", stand_ins=("bo",))
+        crew = Fleet(credentials, Bootstrap(credentials, tmp_path / "bootstrap"), tmp_path / "crew", stand_ins=("bo",))
         stack.callback(crew.bootstrap.kill)
         stack.callback(crew.end)
         crew.start("bo")
         machine.fill(old.memory_bytes, card=1)
-        words = (*papers.of("ada").words(), "--join", crew.bootstrap.start(), "--listen", LOOPBACK, "--split", split)
+        words = (
+            *credentials.of("ada").words(),
+            "--join",
+            crew.bootstrap.start(),
+            "--listen",
+            LOOPBACK,
+            "--split",
+            split,
+        )
         peer = crew.peers["ada"] = Peer(tmp_path / "ada", *words, "--anyway", environment=machine.environment)
         for why in ("all of the accelerator's memory", "does not fit into the memory of New / Old"):
             machine.fill(old.memory_bytes, card=1)

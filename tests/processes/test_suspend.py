@@ -6,20 +6,20 @@ from pathlib import Path
 
 from swarm import events
 from tests.mock_bus import KDE, MockBus
-from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
-from tests.processes.papers import Papers
+from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
+from tests.processes.papers import Credentials
 from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, wait_for
 
 
 def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
-    papers: Papers, bootstrap: Bootstrap, tmp_path: Path, short_folder: Path
+    credentials: Credentials, bootstrap: Bootstrap, tmp_path: Path, short_folder: Path
 ) -> None:
-    crew = Crew(papers, bootstrap, tmp_path, stand_ins=("ada", "bo"))
+    crew = Fleet(credentials, bootstrap, tmp_path, stand_ins=("ada", "bo"))
     with ExitStack() as stack:
         stack.callback(crew.end)
         mock = stack.enter_context(MockBus(short_folder))
         mock.owners[KDE] = ":1.2"
-        words = (*papers.of("cy").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN)
+        words = (*credentials.of("cy").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN)
         peer = crew.peers["cy"] = Peer(tmp_path / "cy", *words, environment=mock.environment)
         crew.muster()
         assert len(mock.inhibitors) == len(mock.locks) == 1

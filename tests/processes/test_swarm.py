@@ -17,7 +17,7 @@ from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.ledger import read_totals
 from tests.long import LONG, long_after
-from tests.processes.conftest import Crew, free_port
+from tests.processes.conftest import Fleet, free_port
 from tests.processes.processes import PARTS, STAND_IN, digests_of, is_alive, wait_for
 
 
@@ -31,7 +31,7 @@ def scraped(port: int) -> dict[str, float]:
     return found
 
 
-def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(crew: Crew) -> None:
+def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(crew: Fleet) -> None:
     three = [crew[name] for name in ("ada", "bo", "cy")]
     together = max(peer.round for peer in three) + 1
     for peer in three:
@@ -55,7 +55,7 @@ def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(crew: Crew) 
         assert not peer.happened(events.FrameRefused)
 
 
-def test_a_peer_says_where_the_time_to_its_first_counted_update_went(crew: Crew) -> None:
+def test_a_peer_says_where_the_time_to_its_first_counted_update_went(crew: Fleet) -> None:
     counted = crew["cy"].wait_for(events.FirstCounted)
     names = ("imports_s", "daemon_s", "charter_s", "directory_s", "state_s", "steps_s", "round_s")
     parts_s = [getattr(counted, name) for name in names]
@@ -65,7 +65,7 @@ def test_a_peer_says_where_the_time_to_its_first_counted_update_went(crew: Crew)
     wait_for("the line in the terminal", lambda: re.search(said, crew["cy"].stdout) is not None)
 
 
-def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Crew) -> None:
+def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Fleet) -> None:
     three = [crew[name] for name in ("ada", "bo", "cy")]
     for peer in three:
         others = [other.state for other in three if other is not peer]
@@ -86,7 +86,7 @@ def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Crew) -> None:
 
 
 @LONG
-def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Crew) -> None:
+def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Fleet) -> None:
     dead = crew.bootstrap.start()
     crew.bootstrap.kill()
     crew.others_go_on()
@@ -112,7 +112,7 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Cre
 
 
 @pytest.mark.parametrize("part", long_after(1, PARTS))
-def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(crew: Crew, part: str) -> None:
+def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(crew: Fleet, part: str) -> None:
     peer = crew["cy"]
     parts = [peer.child(name) for name in PARTS]
     os.kill(peer.child(part), signal.SIGKILL)

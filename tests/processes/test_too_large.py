@@ -7,19 +7,19 @@ import msgspec
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import Papers
+from tests.processes.papers import Credentials
 from tests.processes.processes import Peer
 
 PARAMETERS = 10**11
 """More than any machine here has memory for."""
 
 
-def test_a_newcomer_is_refused_right_after_the_charter(papers: Papers, tmp_path: Path) -> None:
-    model = msgspec.structs.replace(papers.charter.model, parameters=PARAMETERS)
-    charter = msgspec.structs.replace(papers.charter, model=model)
-    large = copy(papers)
+def test_a_newcomer_is_refused_right_after_the_charter(credentials: Credentials, tmp_path: Path) -> None:
+    model = msgspec.structs.replace(credentials.charter.model, parameters=PARAMETERS)
+    charter = msgspec.structs.replace(credentials.charter, model=model)
+    large = copy(credentials)
     large.folder, large.charter = tmp_path, charter
-    large.charter_path = papers.sign(charter, tmp_path / "large.toml")
+    large.charter_path = credentials.sign(charter, tmp_path / "large.toml")
     bootstrap = Bootstrap(large, tmp_path / "bootstrap")
     words = [*large.of("ada").words(), "--listen", LOOPBACK]
     peer = Peer(tmp_path / "ada", "--join", bootstrap.start(), *words)

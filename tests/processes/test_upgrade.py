@@ -26,10 +26,10 @@ from swarm.telemetry.warnings import not_upgraded
 from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
 from tests.extensions import CAN_COMPILE, compile_into
-from tests.lab.screens.swarm import Dashboard, observer_papers
+from tests.lab.screens.swarm import Dashboard, observer_credentials
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
-from tests.processes.papers import Papers
+from tests.processes.papers import Credentials
 from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of, is_alive, wait_for
 
 ROOT = Path(growing.__file__).parents[1]
@@ -70,15 +70,15 @@ def older(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.timeout(900)
 def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
-    papers: Papers, older: Path, tmp_path: Path
+    credentials: Credentials, older: Path, tmp_path: Path
 ) -> None:
     first_release = install(FIRST, older)
     old_stand_in = shlex.join(["python", str(shutil.copy(FIRST_STAND_IN, older / "stand_in.py"))])
-    ids = {name: papers.peers[name].peer_id for name in NAMES}
-    bootstrap, peers = Bootstrap(papers, tmp_path / "bootstrap"), dict[str, Peer]()
+    ids = {name: credentials.peers[name].peer_id for name in NAMES}
+    bootstrap, peers = Bootstrap(credentials, tmp_path / "bootstrap"), dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        words = [*papers.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        words = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
         words += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
         peers[name] = Peer(tmp_path / name, *words, command=command)
         stack.callback(peers[name].kill)
@@ -103,7 +103,7 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
         old = wait_for_updates([peers["ada"], peers["bo"]], [ids["ada"], ids["bo"]])
         wait_for("the old peers' record at the upgraded one", lambda: peers["cy"].round >= old)
         assert ids["cy"] not in peers["ada"].happened(events.RoundCommitted)[-1].peers
-        words = [bootstrap.start(), *observer_papers(papers, tmp_path / "observer").words()]
+        words = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").words()]
         observe(words, COMMAND, f"2 on {growing.FIRST}, 2 on {growing.THIS}", telling=3)
         observe(words, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
 
@@ -123,15 +123,15 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
 @LAB
 @pytest.mark.timeout(900)
 def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_forks_nothing(
-    papers: Papers, older: Path, tmp_path: Path
+    credentials: Credentials, older: Path, tmp_path: Path
 ) -> None:
     """Meanwhile the others have dropped it as a voter, and have discarded the results that it has missed."""
     release_0_8 = install(RELEASE_0_8, older)
-    ids = {name: papers.peers[name].peer_id for name in NAMES}
-    bootstrap, peers = Bootstrap(papers, tmp_path / "bootstrap"), dict[str, Peer]()
+    ids = {name: credentials.peers[name].peer_id for name in NAMES}
+    bootstrap, peers = Bootstrap(credentials, tmp_path / "bootstrap"), dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        words = [*papers.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        words = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
         peers[name] = Peer(tmp_path / name, *words, *(STAND_IN if command is COMMAND else ()), command=command)
         stack.callback(peers[name].kill)
         return peers[name]

@@ -43,13 +43,13 @@ def context(sim: Simulation, number: int) -> Context:
 
 
 def voters(sim: Simulation, number: int) -> set[int]:
-    return {each for each, peer in sim.peers.items() if peer.id in context(sim, number).electorate.voters}
+    return {each for each, peer in sim.peers.items() if peer.id in context(sim, number).voter_set.voters}
 
 
 def counted(sim: Simulation, number: int, round_number: int | None = None) -> set[int]:
     """The peers whose updates a round has counted, by one peer's record; its last one if left out."""
     decided = sim.decided(number, round_number or sim.committed(number))
-    ids = {decided.roster.peers[seat] for seat in decided.counted}
+    ids = {decided.roster.peers[participant] for participant in decided.counted}
     return {each for each, peer in sim.peers.items() if peer.id in ids}
 
 

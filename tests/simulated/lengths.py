@@ -88,7 +88,7 @@ def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers:
     return stated(replace(made, training=training, model=model))
 
 
-class Crew:
+class Fleet:
     """A run of a learner's peers."""
 
     def __init__(
@@ -124,7 +124,7 @@ class Crew:
             update_N[here], unsent_N[there] = unsent_N[there], 0
         return Update(update_N, steps * STEP_TOKENS, step_s=0.1)
 
-    async def seat(self, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
+    async def participant(self, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
         """From now on exactly these peers train."""
         for number in self.steps.keys() - steps.keys():
             self.sim.kill(number)
@@ -159,7 +159,7 @@ class Crew:
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
         for server in range(SERVERS):
             context(sim, server).replica.told_restarts((restarts.encode(signed),))
-        await until(lambda: context(sim, 0).electorate.term > 0)
+        await until(lambda: context(sim, 0).voter_set.term > 0)
         return number
 
 
@@ -219,7 +219,7 @@ def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
 class Story:
     """Plays the run. `crowd` is the largest number of trainers."""
 
-    crew: Crew
+    crew: Fleet
     crowd: int
     say: Callable[[Phase], None] = lambda phase: None
     phases: list[Phase] = field(default_factory=list[Phase])
@@ -272,7 +272,7 @@ class Story:
         for peer in sim.peers.values():
             peer.seen.clear()
         self._shares.clear()
-        await self.crew.seat(steps, behind_nat)
+        await self.crew.participant(steps, behind_nat)
         for _ in range(rounds):
             await self.crew.rounds(1)
             phase.most_counted = max(phase.most_counted, len(counted(sim, 0)))

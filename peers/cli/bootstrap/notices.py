@@ -17,7 +17,7 @@ from swarm.printable import printable
 from swarm.storage.tokens import TokensOnRecord
 
 _LOOK_EVERY_S = 10.0
-_PAUSED_ROUNDS, _LEAST_PAUSE_S = 3, 600.0
+_PAUSED_ROUNDS, _MIN_PAUSE_S = 3, 600.0
 _REPEAT_AFTER_S = 3600.0
 _DECAY_NOTICE_S, _DECAY_NOTICE_SHARE = 86_400.0, 0.9
 _EXPIRY_NOTICE_SHARES = (0.15, 0.02)
@@ -65,7 +65,7 @@ class Notices:
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
             head, still_s = engine.head, monotonic_s() - changed_s
-            limit_s = max(_LEAST_PAUSE_S, _PAUSED_ROUNDS * (head.rules.charter.training.round_seconds or last_s))
+            limit_s = max(_MIN_PAUSE_S, _PAUSED_ROUNDS * (head.rules.charter.training.round_seconds or last_s))
             if head.state_digest != digest:
                 if is_paused:
                     self._tell("resumed", f"the run goes on at round {head.round}, after {in_time(still_s)}")
@@ -73,7 +73,7 @@ class Notices:
             elif still_s >= limit_s and not is_paused and 0 < head.round < (head.rules.last_round or math.inf):
                 is_paused, online = True, engine.announced()
                 trainers = sum(entry.phase in ("training", "ready") for entry in online.values())
-                voters = f"{len(head.electorate.peers & online.keys())} of {len(head.electorate.peers)}"
+                voters = f"{len(head.voter_set.peers & online.keys())} of {len(head.voter_set.peers)}"
                 text = f"the model has not changed for {in_time(still_s)}, at round {head.round}"
                 self._tell("paused", f"{text}. Trainers online: {trainers}. Voters online: {voters}")
 

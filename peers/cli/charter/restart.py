@@ -72,11 +72,11 @@ def new(
     if state is not None:
         mark, last, newest, usual_term = _marks(rules, arguments.existing_file(state, "--state"), round_number)
         banned = {entry.peer for entry in newest.revoked.entries if entry.key == entry.peer}
-        banned |= last.electorate.withdrawn(newest) | (mark.electorate.withdrawn(newest) - last.electorate.peers)
+        banned |= last.voter_set.withdrawn(newest) | (mark.voter_set.withdrawn(newest) - last.voter_set.peers)
         if mark.round < last.round:
             taken_back = rollback_fields(rules, undoes=last.round - mark.round, epoch=last.rules.epoch)
         number, digest = mark.round, mark.digest.hex()
-        known, in_force = dict(mark.electorate.members), mark.rules.charter
+        known, in_force = dict(mark.voter_set.members), mark.rules.charter
     else:
         number, digest, usual_term = round_number or 0, record, 1
     electors = [arguments.elector(text, "--peer") for text in peer]
@@ -182,4 +182,4 @@ def _marks(rules: Charter, state: Path, round_number: int | None) -> "tuple[Chai
         shelf.look(last.rules)
     newest = newest_of(last.rules, shelf.held)
     check_not_expired(newest.charter, unix_s())
-    return found, last, newest, next_term(Run(rules), last.electorate.term)
+    return found, last, newest, next_term(Run(rules), last.voter_set.term)

@@ -10,7 +10,7 @@ from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov,
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, run_id, valid_signers
 
-_MOST_CODES, _FEW_CODES = 40, 10
+_MAX_CODES, _FEW_CODES = 40, 10
 """A region lists all jurisdictions up to the first number; a larger one lists only the second number of them."""
 
 
@@ -153,7 +153,7 @@ def _adopted(charter: Charter) -> list[tuple[str, str]]:
 
 def _codes(codes: Sequence[str]) -> str:
     """A region's jurisdictions; only the first few of a long list."""
-    if len(codes) <= _MOST_CODES:
+    if len(codes) <= _MAX_CODES:
         return countries.listed(codes)
     return f"{', '.join(codes[:_FEW_CODES])} and {len(codes) - _FEW_CODES} more"
 

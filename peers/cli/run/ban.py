@@ -11,7 +11,7 @@ from peers.cli.run.enacting import enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
 from swarm.charter.amendment import check_reason
 from swarm.charter.epochs import Rules
-from swarm.charter.proposal import MOST_DOCUMENTS
+from swarm.charter.proposal import MAX_DOCUMENTS
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
@@ -20,7 +20,7 @@ from swarm.names import skeleton, tidied
 
 SHORTEST = 4
 """Letters of a short id. Screens show the last eight."""
-_MOST_LISTED = 30
+_MAX_LISTED = 30
 
 
 def ban(
@@ -38,8 +38,8 @@ def ban(
     A ban does not undo their updates: `tapestry run rollback` does.
     """
     check_reason(reason)
-    if len(peers) > MOST_DOCUMENTS:
-        raise UsageError(f"at most {MOST_DOCUMENTS} peers at once: name the others in a second command")
+    if len(peers) > MAX_DOCUMENTS:
+        raise UsageError(f"at most {MAX_DOCUMENTS} peers at once: name the others in a second command")
     visit(invite, identity, check_member, partial(ban_peers, peers, reason, anyway=anyway)).show(as_json=as_json)
 
 
@@ -96,10 +96,10 @@ def _named(text: str, known: Mapping[PeerId, str], names: Mapping[PeerId, str], 
         known, key=lambda peer: (-len({*short} & {*peer[-len(short) :], *names.get(peer, "")}), peer)
     )
     error.add_note(
-        "\n".join(f"{peer}  {known.get(peer, 'away')}  {names.get(peer, '')}" for peer in near[:_MOST_LISTED])
+        "\n".join(f"{peer}  {known.get(peer, 'away')}  {names.get(peer, '')}" for peer in near[:_MAX_LISTED])
     )
-    if len(near) > _MOST_LISTED:
-        error.add_note(f"and {len(near) - _MOST_LISTED:,} less similar ones")
+    if len(near) > _MAX_LISTED:
+        error.add_note(f"and {len(near) - _MAX_LISTED:,} less similar ones")
     raise error
 
 

@@ -19,9 +19,9 @@ from swarm.telemetry.warnings import HOW_TO_SCORE, earlier_was_better
 
 USUAL_SHARE = 0.1
 """Of the rounds so far."""
-_LEAST_TURNS = 2
+_MIN_TURNS = 2
 """Every fragment of the model is averaged so often in the usual decay."""
-_MOST_ROUNDS = 10**9
+_MAX_ROUNDS = 10**9
 _LONGEST_WAIT_S = 86_400
 
 
@@ -31,7 +31,7 @@ def finish(
     rounds: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=1, max=_MOST_ROUNDS, help="Rounds of decay; by default about a tenth of those so far."
+            metavar="N", min=1, max=_MAX_ROUNDS, help="Rounds of decay; by default about a tenth of those so far."
         ),
     ] = None,
     now: Annotated[bool, typer.Option("--now", help="End with the next round, without a decay.")] = False,
@@ -104,7 +104,7 @@ def _where_to_get_the_model(at: Visit) -> str:
 def _usual_span(charter: Charter, rounds_so_far: int) -> int:
     """Half of the time that the run has left is the most, since rounds may take longer than `round_seconds`."""
     most = int((charter.run.expires - unix_s()) / _round_s(charter, rounds_so_far) / 2)
-    return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _LEAST_TURNS * charter.training.fragments)))
+    return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _MIN_TURNS * charter.training.fragments)))
 
 
 def _round_s(charter: Charter, rounds_so_far: int) -> float:

@@ -87,7 +87,7 @@ async def cost_of_leaving(at: Visit) -> list[str]:
 
 async def leave_run(at: Visit) -> Outcome:
     steering, key = await steering_of(at), at.key.peer_id
-    rules, voters = steering.rules, steering.end.electorate
+    rules, voters = steering.rules, steering.end.voter_set
     name = next(each.name for each in rules.charter.members if each.key == key)
     if len(rules.voters) == 1:
         raise StateError("you are the only member: `tapestry run finish` ends the run")

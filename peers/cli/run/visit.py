@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from swarm.observer.entrance import Entrance
 
 _NAME_HEX = 8
-_MOST_ASKED = 3
+_MAX_ASKED = 3
 T = TypeVar("T")
 
 InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]
@@ -76,7 +76,7 @@ class Visit:
         known, member = self.entrance.known, self.entrance.member
         there = (peer for peer, told in known.items() if told.dialable and told.phase != "leaving")
         of_members = sorted(peer for peer in there if member(peer) != OPEN_MEMBER)
-        return list(dict.fromkeys((*self.entrance.seeds, *of_members[:_MOST_ASKED])))
+        return list(dict.fromkeys((*self.entrance.seeds, *of_members[:_MAX_ASKED])))
 
     @property
     def servers(self) -> list[PeerId]:

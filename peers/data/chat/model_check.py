@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from peers.data.chat.controls import pattern_of
 from peers.data.chat.rendering import RefusedError
-from peers.data.chat.template import MOST_ANSWERS, ChatTemplate
+from peers.data.chat.template import MAX_ANSWERS, ChatTemplate
 from peers.data.chat.turns import Conversation, Form, Turn, with_reasoning
 from peers.data.formats.remarks import Remark
 from peers.data.shards.vocabulary import read_vocabulary
@@ -63,7 +63,7 @@ class ModelCheck:
             return
         text = "\n".join(turn["content"] for turn in row.turns)
         yield from self(text.removeprefix(first).removesuffix(last) if row.form == "plain" else text)
-        answers = row.answers[:MOST_ANSWERS]
+        answers = row.answers[:MAX_ANSWERS]
         shapes = tuple(
             _Shape(
                 turn["role"],

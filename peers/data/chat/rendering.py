@@ -14,10 +14,10 @@ from typing import Any
 from peers.data.chat.turns import Turn
 from swarm.errors import ModelError
 
-MOST_ADDED_CHARACTERS = 2**20
+MAX_ADDED_CHARACTERS = 2**20
 """A template may write so many, beyond `_GROWTH` times the conversation."""
 _GROWTH = 8
-MOST_RANGE_STEPS = 2**21
+MAX_RANGE_STEPS = 2**21
 """Steps of all `range` loops in one rendering."""
 _MARKS = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _LONGEST_CAUSE = 200
@@ -66,7 +66,7 @@ class Renderer:
         """
         from jinja2.exceptions import SecurityError
 
-        room = MOST_ADDED_CHARACTERS + _GROWTH * (sum(map(_size, turns)) + len(repr(tools)))
+        room = MAX_ADDED_CHARACTERS + _GROWTH * (sum(map(_size, turns)) + len(repr(tools)))
         given = {"messages": list(turns), "tools": list(tools) or None, "documents": None, "range": _Ranges()}
         blocks: list[str] = []
         marked: list[tuple[int, int]] = []
@@ -92,13 +92,13 @@ class _Ranges:
     """Python's `range`, with a limit on all its uses together."""
 
     def __init__(self) -> None:
-        self._left = MOST_RANGE_STEPS
+        self._left = MAX_RANGE_STEPS
 
     def __call__(self, *bounds: int) -> range:
         made = range(*bounds)
         self._left -= len(made) + 1
         if self._left < 0:
-            raise ModelError(f"the chat template loops more than {MOST_RANGE_STEPS:,} times")
+            raise ModelError(f"the chat template loops more than {MAX_RANGE_STEPS:,} times")
         return made
 
 
@@ -109,8 +109,8 @@ def _size(turn: Turn) -> int:
 
 def _times(left: Any, right: Any) -> Any:
     sizes = [len(each) if isinstance(each, Sized) else each for each in (left, right)]
-    if abs(sizes[0] * sizes[1]) > MOST_ADDED_CHARACTERS:
-        raise ModelError(f"the chat template multiplies something beyond {MOST_ADDED_CHARACTERS:,}")
+    if abs(sizes[0] * sizes[1]) > MAX_ADDED_CHARACTERS:
+        raise ModelError(f"the chat template multiplies something beyond {MAX_ADDED_CHARACTERS:,}")
     return operator.mul(left, right)
 
 

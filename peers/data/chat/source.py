@@ -9,7 +9,7 @@ from peers.data.tokenizer import json_object, text_of, token_text
 from swarm.errors import ModelError
 
 TEMPLATE_NAME = "chat_template.jinja"
-MOST_TEMPLATE_CHARACTERS = 2**18
+MAX_TEMPLATE_CHARACTERS = 2**18
 
 
 @dataclass(frozen=True)
@@ -37,8 +37,8 @@ def read_source(folder: Path) -> Source:
         or json_object(folder / "chat_template.json").get("chat_template")
     )
     by_name = _by_name(found, folder)
-    if any(len(text) > MOST_TEMPLATE_CHARACTERS for text in by_name.values()):
-        raise ModelError(f"the chat template in {folder} is longer than {MOST_TEMPLATE_CHARACTERS:,} characters")
+    if any(len(text) > MAX_TEMPLATE_CHARACTERS for text in by_name.values()):
+        raise ModelError(f"the chat template in {folder} is longer than {MAX_TEMPLATE_CHARACTERS:,} characters")
     return Source(by_name.get("default", ""), named, by_name.get("tool_use", ""))
 
 

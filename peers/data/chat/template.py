@@ -31,7 +31,7 @@ _REMEDY = (
     "write the rows as two texts, prompt and completion, which need none, or begin a run with "
     "`tapestry found --adopt MODEL --chat-template FILE_OR_MODEL`"
 )
-MOST_ANSWERS = 500
+MAX_ANSWERS = 500
 """A conversation is cut behind so many: each is rendered with all turns before it."""
 _CHARACTERS_A_TOKEN = 64
 """More than any text has on average. Text beyond so many for each token of the context is not encoded."""
@@ -106,7 +106,7 @@ class ChatTemplate:
         """
         where = conversation.where
         tokens, cause = None, Cause.NO_TOOLS
-        answers = conversation.answers[:MOST_ANSWERS]
+        answers = conversation.answers[:MAX_ANSWERS]
         kept = replace(conversation, turns=conversation.turns[: answers[-1] + 1], answers=answers)
         try:
             has_calls = any("tool_calls" in turn for turn in kept.turns)

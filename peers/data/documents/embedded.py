@@ -9,13 +9,13 @@ from peers.data.formats.remarks import Remark, Remarks
 _EMBEDDED = Remark("pictures and other data in base64 are left out")
 _ALPHABET = string.ascii_letters + string.digits + "+/_-"
 _IS_OF_ALPHABET = bytes(chr(code) in _ALPHABET for code in range(256))
-_LEAST_LINE, _LEAST_BARE = 40, 256
-_MOST_HELD = 2**21
+_MIN_LINE, _MIN_BARE = 40, 256
+_MAX_HELD = 2**21
 _SIGN, _BREAK = "[A-Za-z0-9+/_-]", r"(?:\s[\s>]{0,16}+|\\n)"
 _RUN = re.compile(
-    rf"""(?: (?P<uri> data:[\w/+.;=-]{{0,100}};base64,\ ? (?:{_SIGN}{{0,{_LEAST_LINE}}}+{_BREAK})? ) | (?<!{_SIGN}) )
-    {_SIGN}{{{_LEAST_LINE},}}+ (?:%(?:2[BF]|3D|0A){_SIGN}*+)*+
-    (?: (?:{_BREAK}{_SIGN}{{{_LEAST_LINE},}}+)++  # a shorter last line must not be the next word of the text
+    rf"""(?: (?P<uri> data:[\w/+.;=-]{{0,100}};base64,\ ? (?:{_SIGN}{{0,{_MIN_LINE}}}+{_BREAK})? ) | (?<!{_SIGN}) )
+    {_SIGN}{{{_MIN_LINE},}}+ (?:%(?:2[BF]|3D|0A){_SIGN}*+)*+
+    (?: (?:{_BREAK}{_SIGN}{{{_MIN_LINE},}}+)++  # a shorter last line must not be the next word of the text
         (?:{_BREAK}(?:{_SIGN}{{4}})*+(?:{_SIGN}{{2,3}}(?==)|(?<={_SIGN})(?=[\r\n)\]"'<]|\Z)))? )?
     ={{0,2}}""",
     re.VERBOSE,
@@ -32,14 +32,14 @@ def without_base64(texts: Iterator[str], name: str, remarks: Remarks) -> Iterato
             # Numbers, digests, genes, paths and rules lack this mixture.
             kinds = string.ascii_uppercase, string.ascii_lowercase, string.digits
             upper, lower, digits = (sum(map(run[0][:4096].count, kind)) for kind in kinds)
-            if len(run[0]) < _LEAST_BARE or not (0 < digits < upper and upper / 50 < lower < 2 * upper):
+            if len(run[0]) < _MIN_BARE or not (0 < digits < upper and upper / 50 < lower < 2 * upper):
                 return run[0]
         count += 1
         remarks.count(name, _EMBEDDED, count)
         return ""
 
     for text in texts:
-        may_have = b"\1" * _LEAST_LINE in text.encode("ascii", "replace").translate(_IS_OF_ALPHABET)  # a fast look
+        may_have = b"\1" * _MIN_LINE in text.encode("ascii", "replace").translate(_IS_OF_ALPHABET)  # a fast look
         yield _RUN.sub(replaced, text) if may_have else text
 
 
@@ -48,7 +48,7 @@ def cut_outside_base64(parts: Iterator[str]) -> Iterator[str]:
     held = ""
     for part in parts:
         cut = len(part.rstrip(_ALPHABET + "\r\n=%:;,."))
-        if not cut and len(held) > _MOST_HELD:
+        if not cut and len(held) > _MAX_HELD:
             cut = part.rfind("\n", 0, len(part) // 2) + 1 or len(part) // 2  # both sides stay long enough to be known
         if cut:
             yield held + part[:cut]

@@ -3,10 +3,10 @@
 import io
 from typing import BinaryIO
 
-MOST_BYTES = 2**27
+MAX_BYTES = 2**27
 """Of one document's markup, and of one mail."""
 ENCRYPTED = "it is encrypted: save a copy without protection, or move it out of the folder"
-_ALWAYS_BYTES, _MOST_TIMES = 2**23, 100
+_ALWAYS_BYTES, _MAX_TIMES = 2**23, 100
 
 
 class RefusedError(Exception):
@@ -17,7 +17,7 @@ class Budget:
     """Counts the bytes that a file unpacks to. Pictures are never unpacked."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self.limit = self._left = min(MOST_BYTES, max(_ALWAYS_BYTES, _MOST_TIMES * file.seek(0, io.SEEK_END)))
+        self.limit = self._left = min(MAX_BYTES, max(_ALWAYS_BYTES, _MAX_TIMES * file.seek(0, io.SEEK_END)))
         file.seek(0)
 
     def spend(self, size_bytes: int) -> None:

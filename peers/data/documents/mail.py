@@ -8,46 +8,46 @@ from collections.abc import Iterator
 from email.message import Message
 from typing import cast
 
-from peers.data.documents.limits import MOST_BYTES, RefusedError
+from peers.data.documents.limits import MAX_BYTES, RefusedError
 from peers.data.documents.markup import decoded, html_text
 from peers.data.formats.remarks import Remark
 
 _ATTACHED = Remark("attachments and encrypted parts of mail are left out", "save those with text as files")
 _NEXT_MAIL = re.compile(rb"\n(?=From [^\n]{0,200}\n[!-9;-~]{1,80}:)")
 _QUOTED_FROM = re.compile(rb"\n>(>*From )")
-_MOST_HEADER = 2000
-_MOST_PARTS, _MOST_LINES = 1000, 2**21
+_MAX_HEADER = 2000
+_MAX_PARTS, _MAX_LINES = 1000, 2**21
 
 
 def mails(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """The mails of an mbox. Python's `mailbox` reads only from a path, and a mail of any size."""
     held = bytearray()
     for chunk in chunks:
-        searched = max(0, len(held) - _MOST_HEADER)
+        searched = max(0, len(held) - _MAX_HEADER)
         held += chunk
         while found := _NEXT_MAIL.search(held, searched):
             if mail := bytes(held[: found.end()]).strip():
                 yield _QUOTED_FROM.sub(rb"\n\1", mail)
             del held[: found.end()]
             searched = 0
-        if len(held) > MOST_BYTES:
-            raise RefusedError(f"one of its mails has more than {MOST_BYTES:,} bytes: remove that mail's attachments")
+        if len(held) > MAX_BYTES:
+            raise RefusedError(f"one of its mails has more than {MAX_BYTES:,} bytes: remove that mail's attachments")
     yield _QUOTED_FROM.sub(rb"\n\1", bytes(held))
 
 
 def mail_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
-    if data.count(b"\n") > _MOST_LINES:
-        raise RefusedError(f"a mail has more than {_MOST_LINES:,} lines")
-    parts = iter(range(_MOST_PARTS))
+    if data.count(b"\n") > _MAX_LINES:
+        raise RefusedError(f"a mail has more than {_MAX_LINES:,} lines")
+    parts = iter(range(_MAX_PARTS))
 
     class Part(Message):
         def attach(self, payload: "Message | str") -> None:
             if next(parts, None) is None:
-                raise RefusedError(f"a mail has more than {_MOST_PARTS:,} parts")
+                raise RefusedError(f"a mail has more than {_MAX_PARTS:,} parts")
             super().attach(payload)
 
         def set_raw(self, name: str, value: str) -> None:
-            super().set_raw(name, value[:_MOST_HEADER])  # parsing a header takes quadratic time
+            super().set_raw(name, value[:_MAX_HEADER])  # parsing a header takes quadratic time
 
     message = email.message_from_bytes(data.removeprefix(b"\xef\xbb\xbf").lstrip(), Part)
     if data.strip() and not message.keys():

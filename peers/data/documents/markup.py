@@ -18,9 +18,9 @@ from swarm.written import is_encoding, mark_of, other_than_text
 
 _GUESSED = Remark("texts in an unknown encoding are read as cp1252", "name the right `encoding` in the policy")
 _INSERTED = Remark("files that are embedded in a DOCX are left out", "save it again with Word")
-_MOST_DEPTH = 1000
+_MAX_DEPTH = 1000
 _TAG_BYTES = 16
-_MOST_LIST_BYTES = 2**22
+_MAX_LIST_BYTES = 2**22
 """Of an archive's lists of parts, which are the only trees."""
 _DECLARED = re.compile(rb"""<(?:meta|\?xml)[^<>]*?(?:charset|encoding)\s*=\s*["']?([\w.:-]+)""", re.IGNORECASE)
 _WIDER = {"iso-8859-1": "cp1252", "gb2312": "gb18030", "shift_jis": "cp932", "ks_c_5601-1987": "cp949"}
@@ -50,8 +50,8 @@ class _Html:
         """For each open element."""
 
     def start(self, tag: str, attributes: Mapping[str, str]) -> None:
-        if len(self.hidden) > _MOST_DEPTH:
-            raise RefusedError(f"its elements are nested more than {_MOST_DEPTH:,} deep")
+        if len(self.hidden) > _MAX_DEPTH:
+            raise RefusedError(f"its elements are nested more than {_MAX_DEPTH:,} deep")
         name = tag.rpartition("}")[2]
         is_hidden = "hidden" in attributes or "display:none" in attributes.get("style", "").replace(" ", "")
         self.hidden.append(self.hidden[-1] or is_hidden or name in self._unseen)
@@ -145,8 +145,8 @@ class _Archive:
     def listed(self, name: str, tag: str) -> list[Mapping[str, str]]:
         """The attributes of a part's elements with this tag; none if there is no such part."""
         data = self.read(name) if name in self._zip.NameToInfo else b"<none/>"
-        if len(data) > _MOST_LIST_BYTES:
-            raise RefusedError(f"its list of parts has more than {_MOST_LIST_BYTES:,} bytes")
+        if len(data) > _MAX_LIST_BYTES:
+            raise RefusedError(f"its list of parts has more than {_MAX_LIST_BYTES:,} bytes")
         root = etree.fromstring(data.lstrip(), etree.XMLParser(resolve_entities=False))
         return [each.attrib for each in root.iter(f"{{*}}{tag}")]
 

@@ -12,10 +12,10 @@ from typing import Any
 
 from swarm.errors import DataError
 
-MOST_DEPTH = 100
+MAX_DEPTH = 100
 """Of lists and objects within each other. Chat templates walk them by recursion."""
-TOO_DEEP = f"nested too deeply: the limit is {MOST_DEPTH} levels"
-MOST_PRINTED_VALUES = 2**18
+TOO_DEEP = f"nested too deeply: the limit is {MAX_DEPTH} levels"
+MAX_PRINTED_VALUES = 2**18
 """In a cell in Python's spelling, which is slow to parse."""
 _NESTING = frozenset({dict, list})
 _HALF = re.compile(r"\\u[dD][89a-fA-F]")
@@ -46,7 +46,7 @@ def structure(value: object, where: str) -> Any:
 def checked(value: Any, where: str, source: str = "") -> Any:
     """A value within the limit of depth, or DataError. Half characters that its `source` spells are replaced."""
     level: list[Any] = [value]
-    for _ in range(MOST_DEPTH + 1):
+    for _ in range(MAX_DEPTH + 1):
         if _NESTING.isdisjoint(map(type, level)):
             return _whole(value) if source and _HALF.search(source) else value
         above, level = level, []
@@ -69,8 +69,8 @@ def _printed(text: str, where: str) -> object:
     at, values, is_numpy = 0, 0, False
     while token := _TOKEN.match(text, at):
         at, values = token.end(), values + (not token["closes"])
-        if values > MOST_PRINTED_VALUES:
-            raise DataError(f"{where}: more than {MOST_PRINTED_VALUES:,} values in Python's spelling: write JSON")
+        if values > MAX_PRINTED_VALUES:
+            raise DataError(f"{where}: more than {MAX_PRINTED_VALUES:,} values in Python's spelling: write JSON")
         if token["opens"]:
             is_numpy |= token["gap"] == "\n "
             stack.append((token["opens"], []))

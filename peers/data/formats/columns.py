@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, BinaryIO
 
 from peers.data.formats.cells import TOO_DEEP, checked
-from peers.data.formats.compressed import ALWAYS_BYTES, MOST_TIMES, PackedError, chunks, unpacked
+from peers.data.formats.compressed import ALWAYS_BYTES, MAX_TIMES, PackedError, chunks, unpacked
 from peers.data.formats.fields import Row
 from peers.data.formats.lines import MAX_CHARACTERS
 from swarm.errors import DataError
@@ -32,9 +32,9 @@ def _parquet_batches(source: Any, name: str, wanted: Collection[str]) -> Iterato
             for chunk in map(group.column, range(group.num_columns)):
                 path, size = chunk.path_in_schema, chunk.total_uncompressed_size
                 sizes[column := path if path in names else path.partition(".")[0]] += size
-                if column in needed and size > max(ALWAYS_BYTES, MOST_TIMES * chunk.total_compressed_size):
+                if column in needed and size > max(ALWAYS_BYTES, MAX_TIMES * chunk.total_compressed_size):
                     raise DataError(
-                        f"{name}: a column unpacks to more than {ALWAYS_BYTES:,} bytes and {MOST_TIMES} times its size"
+                        f"{name}: a column unpacks to more than {ALWAYS_BYTES:,} bytes and {MAX_TIMES} times its size"
                     )
             # Images and embeddings are not read only to be counted, and from the hub no other column is.
             others = [each for each in names if each not in needed and ("://" in name or sizes[each] > MAX_CHARACTERS)]

@@ -15,7 +15,7 @@ from swarm.written import other_than_text
 
 _CHUNK_BYTES = 2**20
 _READ_BYTES = 2**16
-MOST_TIMES = 250
+MAX_TIMES = 250
 """A file may unpack to so many times its size. With nothing but zeros, gzip reaches 1,032 times, and zstd far more."""
 ALWAYS_BYTES = 2**28
 """Any file may unpack to so many bytes."""
@@ -52,9 +52,9 @@ def chunks(file: BinaryIO, packed: Packed) -> Iterator[bytes]:
         for piece, packed_bytes in _pieces(file, packed):
             found += piece
             size += len(piece)
-            if size > max(ALWAYS_BYTES, MOST_TIMES * packed_bytes):
+            if size > max(ALWAYS_BYTES, MAX_TIMES * packed_bytes):
                 remedy = "if you trust it, unpack it yourself"
-                raise PackedError(f"it unpacks to more than {MOST_TIMES} times its size, which is no text: {remedy}")
+                raise PackedError(f"it unpacks to more than {MAX_TIMES} times its size, which is no text: {remedy}")
             if len(found) >= _CHUNK_BYTES:
                 yield bytes(found)
                 found.clear()

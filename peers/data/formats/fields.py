@@ -11,7 +11,7 @@ from swarm.errors import DataError
 
 Row = Mapping[str, Any]
 _ABSENT = object()
-_MOST_NAMES = 12
+_MAX_NAMES = 12
 _LONGEST_NAME = 40
 _DEEPEST = 3
 _KINDS: dict[type, str] = {int: "a number", float: "a number", bool: "a truth value", list: "a list", dict: "an object"}
@@ -122,7 +122,7 @@ def no_text_in(row: Row, field: str, where: str, *, is_first: bool = True) -> Da
 
 def names_of(fields: Collection[str]) -> str:
     """The first names of fields. A long one may be content, and is not shown."""
-    names = [name if len(name) <= _LONGEST_NAME else "..." for name in islice(fields, _MOST_NAMES)]
+    names = [name if len(name) <= _LONGEST_NAME else "..." for name in islice(fields, _MAX_NAMES)]
     more = len(fields) - len(names)
     return (", ".join(names) or "none at all") + (f" and {more:,} more" if more else "")
 

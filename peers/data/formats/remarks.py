@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from swarm.printable import printable
 from swarm.sovereignty.files.data_folder import counted
 
-_MOST_NAMED = 20
+_MAX_NAMED = 20
 """Files that one sentence names."""
-_MOST_FIELDS = 40
+_MAX_FIELDS = 40
 """Fields that are counted apart in one file. Keys may be data, and differ in every row."""
 
 
@@ -27,7 +27,7 @@ class Remark(NamedTuple):
 
 def by_file(counts: Counter[str]) -> str:
     """Such as "3 in a.jsonl, 1 in b.jsonl"."""
-    above, most = _common_folder(counts), counts.most_common(_MOST_NAMED)
+    above, most = _common_folder(counts), counts.most_common(_MAX_NAMED)
     places = [f"{count:,} in {name.removeprefix(above)}" for name, count in most]
     if rest := counts.total() - sum(count for _, count in most):
         places.append(f"{rest:,} in {len(counts) - len(most):,} more")
@@ -63,7 +63,7 @@ class Remarks:
         def count_row(found: Iterable[Remark]) -> None:
             seen: set[Remark] = set()
             for remark in found:
-                if len(so_far) >= _MOST_FIELDS and remark.field and remark not in so_far:
+                if len(so_far) >= _MAX_FIELDS and remark.field and remark not in so_far:
                     remark = remark._replace(field="...")
                 if remark not in seen:
                     seen.add(remark)
@@ -113,14 +113,14 @@ class Remarks:
             for name, count in files.items():
                 causes.setdefault(remark[:2], {}).setdefault(name[above:], Counter())[remark.field] = count
         for (what, remedy), files in causes.items():
-            places = list(files.items())[:_MOST_NAMED]
-            if rest := list(files.values())[_MOST_NAMED:]:
+            places = list(files.items())[:_MAX_NAMED]
+            if rest := list(files.values())[_MAX_NAMED:]:
                 places.append((f"{len(rest):,} more", sum(rest, Counter[str]())))
             if "" in places[0][1]:
                 said.append(f"{what}: " + ", ".join(f"{fields['']:,} in {name}" for name, fields in places))
             else:
                 for name, fields in places:
-                    most = fields.most_common(_MOST_FIELDS + 1)
+                    most = fields.most_common(_MAX_FIELDS + 1)
                     counts = (f"{field!r} in {rows:,} {'row' if rows == 1 else 'rows'}" for field, rows in most)
                     said.append(f"{name}: {what}: {', '.join(counts)}")
             said[-1] += f"; {remedy}" if remedy else ""

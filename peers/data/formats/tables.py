@@ -25,9 +25,9 @@ NO_HEADER = "no header row"
 _DELIMITERS = ",;\t|"
 _NOWHERE = "\x1f"
 """Separator for a table with one column, where commas are text."""
-_MOST_ABOVE = 50
+_MAX_ABOVE = 50
 """Lines that are searched for a header."""
-_MOST_WANTED = 4
+_MAX_WANTED = 4
 """Columns that a message lists."""
 _COLUMN = re.compile(r"(?:[^\W\d][\w:-]{0,30}(?:[ .][\w:-]{1,20})?)?")
 """A cell that looks like a column's name. Messages show no other cell."""
@@ -65,7 +65,7 @@ def csv_rows(
             empty += 1
             continue
         above.append(line)
-        if len(above) == _MOST_ABOVE or sum(map(len, above)) > MAX_CHARACTERS:
+        if len(above) == _MAX_ABOVE or sum(map(len, above)) > MAX_CHARACTERS:
             break
     if not above:
         return
@@ -144,7 +144,7 @@ def _header_by(delimiter: str, above: Sequence[str], skipped: int, wanted: Colle
 def _no_header(above: Sequence[str], where: str, wanted: Collection[str]) -> DataError:
     """The refusal with the table's columns. A first row that looks like data is not shown."""
     lack = f"{where}: {NO_HEADER} with a column {' or '.join(map(repr, sorted(wanted)))}"
-    if len(wanted) > _MOST_WANTED:
+    if len(wanted) > _MAX_WANTED:
         lack = f"{where}: {NO_HEADER} with a known column"
     tables = ([row for row in csv.reader(above, delimiter=each) if any(row)] for each in _DELIMITERS)
     first, *rows = max(tables, key=lambda table: len(table[0]) if table else 0) or [[]]

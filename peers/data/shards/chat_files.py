@@ -21,7 +21,7 @@ from peers.data.shards.pieces import TextFile, Told
 from swarm.errors import UsageError
 from swarm.sovereignty.files.formats import format_of
 
-MOST_TOKENS = 2**20
+MAX_TOKENS = 2**20
 """Of one packed conversation. A run cuts it again, at its own context."""
 Row = Conversation | Cause
 """A row's conversation, or the reason why it has none."""
@@ -99,7 +99,7 @@ def encode_rows(
     for place, row in enumerate(rows):
         if isinstance(row, Cause):
             tally.add(row, file=files[place])
-        elif (tokens := template.encode(row, MOST_TOKENS, tally)) is not None:
+        elif (tokens := template.encode(row, MAX_TOKENS, tally)) is not None:
             end = np.flatnonzero(tokens.is_target)[-1] + 1  # what follows the last target teaches nothing
             found[place] = masked(tokens.ids[:end], tokens.is_target[:end])
     return np.concatenate(found), np.cumsum([len(each) for each in found], dtype=np.int64)

@@ -20,7 +20,7 @@ HELD_OUT_SEQUENCES = 64
 """Most held-out sequences of a shard, and most that `PackedSampler.held_out` returns."""
 _TEXT_SHARE, _CONVERSATION_SHARE = 100, 20
 """One sequence, or one conversation, in so many is held out."""
-_MOST_CONVERSATIONS = 256
+_MAX_CONVERSATIONS = 256
 _COMPARED_TOKENS = 2048
 """Plain documents are compared by their beginnings, because `--tokens` or a shard's end may have cut one."""
 
@@ -33,7 +33,7 @@ def held_out(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:
 
 def held_conversations(count: int) -> NDArray[np.bool_]:
     """Evenly spread, since files are often sorted by topic."""
-    is_held_D, held = np.zeros(count, np.bool_), min(_MOST_CONVERSATIONS, count // _CONVERSATION_SHARE)
+    is_held_D, held = np.zeros(count, np.bool_), min(_MAX_CONVERSATIONS, count // _CONVERSATION_SHARE)
     is_held_D[np.arange(1, held + 1) * count // max(1, held) - 1] = True
     return is_held_D
 

@@ -17,7 +17,7 @@ from swarm.node.training.link import TrainerEnd
 
 T = TypeVar("T")
 _LOOK_EVERY_BATCHES = 8
-_MOST_STARTS = 2**15
+_MAX_STARTS = 2**15
 
 
 class Mixture:
@@ -29,7 +29,7 @@ class Mixture:
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
         self._scratch = scratch
         self._batch_size = training.batch_size
-        self.starts = deque[Start | None](maxlen=_MOST_STARTS)
+        self.starts = deque[Start | None](maxlen=_MAX_STARTS)
         """Of the sequences drawn lately, for audits."""
         self._text_in = cache(partial(ProvidedText, training=training, seed=seed, starts=self.starts))
         self._shares = self._offered_shares()

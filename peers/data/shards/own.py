@@ -18,7 +18,7 @@ from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import Corpus, read_manifest
 from peers.data.shards.mark import Mark
 from peers.data.shards.pieces import Told
-from peers.data.shards.writing import Packing, by_dataset, write_papers, write_shards
+from peers.data.shards.writing import Packing, by_dataset, write_credentials, write_shards
 from peers.machine.scratch import empty, hidden_beside
 from peers.terminal.figures import in_bytes
 from swarm.errors import DataError, StateError, UsageError
@@ -94,7 +94,7 @@ def packed_text(
             files = by_dataset([on_disk(file) for file in given.trained])
             packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=given.held_out)
             end = write_shards(scratch, packing, Mark(), progress)
-            write_papers(scratch, packing, end, given.rules, name=name, tokenizer=tokenizer)
+            write_credentials(scratch, packing, end, given.rules, name=name, tokenizer=tokenizer)
             for path in scratch.iterdir():
                 path.chmod(0o600)
             scratch.rename(folder)

@@ -28,7 +28,7 @@ from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus, shard_digest
 from peers.data.shards.mark import Mark, Tally
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
-from peers.data.shards.writing import Packing, by_dataset, open_shard, write_papers, write_shards
+from peers.data.shards.writing import Packing, by_dataset, open_shard, write_credentials, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import empty, hidden_name, locked
 from peers.terminal.figures import counted, in_bytes
@@ -233,7 +233,7 @@ def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Ord
     if not end.shards:
         journal.discard()
     digest = tokenizer_digest_of(tokenizer)
-    corpus = write_papers(journal.corpus, packing, end, rules, name=order.name, tokenizer=digest)
+    corpus = write_credentials(journal.corpus, packing, end, rules, name=order.name, tokenizer=digest)
     notes = [*packing.fates.lines, *end.tally.sentences(packing.encoding.separator)]
     if end.file < len(files):
         later = len(files) - end.file - 1

@@ -31,7 +31,7 @@ _LOOK_EVERY_S = 0.5
 _REMEMBERED = 128
 """Finished shards of portions. A peer holds fewer than these at any time."""
 _AGAIN = 2**32
-_MOST_SHORT = 20
+_MAX_SHORT = 20
 """Shards may be shorter than a sequence so many times in a row."""
 NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
 Start = tuple[ShardId, TokenBytes, int]
@@ -131,7 +131,7 @@ class ProvidedText:
                 turns = ()  # the run has withdrawn them
                 continue
             short += 1
-            if short > _MOST_SHORT:
+            if short > _MAX_SHORT:
                 length = self._training.sequence_length
                 raise DataError(f"the run's shards are too short for sequences of {length:,}{cause}")
             self._drew(turns)

@@ -18,7 +18,7 @@ from peers.terminal.figures import in_bytes
 from swarm.clock import process_s
 from swarm.errors import ModelError, UsageError
 
-LEAST_VOCABULARY, MAX_VOCABULARY = 257, 32_768
+MIN_VOCABULARY, MAX_VOCABULARY = 257, 32_768
 """Tokens of a new tokenizer. The fewest are one for every byte and one that ends a document."""
 _SAMPLE_BYTES = 1500
 """Bytes of sample text for each token of a new tokenizer. More text takes longer, and hardly changes the tokens."""
@@ -28,7 +28,7 @@ _KNOWN_ENDS = (END, "</s>", "<eos>", "<|end_of_text|>", "<|im_end|>")
 _CHUNK_BYTES = 4_096
 _ALL_FILES_UP_TO = 1_024
 """Up to so many files, each gives at least a chunk. Of more files, small ones take turns."""
-_LEAST_DIFFERENT_BYTES, _MOST_DIFFERENT_BYTES = 1_500_000, 6_000_000
+_MIN_DIFFERENT_BYTES, _MAX_DIFFERENT_BYTES = 1_500_000, 6_000_000
 """Between these limits different words may make a quarter of the sample, so that little text trains quickly."""
 
 
@@ -38,8 +38,8 @@ def require_size(size: int | None, given: Path | None) -> None:
         return
     if given is not None:
         raise UsageError("--vocabulary is for a new tokenizer, and --tokenizer brings one: leave one out")
-    if not LEAST_VOCABULARY <= size <= MAX_VOCABULARY:
-        raise UsageError(f"--vocabulary takes {LEAST_VOCABULARY} to {MAX_VOCABULARY:,} tokens, not {size:,}")
+    if not MIN_VOCABULARY <= size <= MAX_VOCABULARY:
+        raise UsageError(f"--vocabulary takes {MIN_VOCABULARY} to {MAX_VOCABULARY:,} tokens, not {size:,}")
 
 
 def copy_vocabulary(given: Path, folder: Path) -> None:
@@ -155,7 +155,7 @@ def within_memory(chunks: Iterator[bytes], progress: Callable[[int], None]) -> l
         size += len(chunk)
         progress(size)
     random.Random(0).shuffle(found)
-    left = min(_MOST_DIFFERENT_BYTES, max(_LEAST_DIFFERENT_BYTES, size // 4))
+    left = min(_MAX_DIFFERENT_BYTES, max(_MIN_DIFFERENT_BYTES, size // 4))
     seen: set[bytes] = set()
     sample: list[str] = []
     for chunk in found:

@@ -158,7 +158,7 @@ def write_shards(
         return shards.synced(last_file, 0, msgspec.structs.replace(tally, unscored=shards.mark_copies()))
 
 
-def write_papers(folder: Path, packing: Packing, end: Mark, rules: Policy, *, name: str, tokenizer: str) -> Corpus:
+def write_credentials(folder: Path, packing: Packing, end: Mark, rules: Policy, *, name: str, tokenizer: str) -> Corpus:
     """Writes manifest and policy beside the finished shards, and returns the manifest.
 
     Args:

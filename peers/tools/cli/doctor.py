@@ -15,7 +15,7 @@ from swarm.charter import files
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import default_state
 
-_MOST_GPU_GB = 1e4
+_MAX_GPU_GB = 1e4
 
 
 def doctor(
@@ -128,10 +128,8 @@ def doctor(
 
 
 def _check_described(gpu_gb: float, memory_gb: float | None, *, is_probed: bool) -> None:
-    if not 0 <= gpu_gb <= _MOST_GPU_GB:
-        raise UsageError(
-            f"--gpu-gb {gpu_gb:g}: give the card's memory in GB, up to {_MOST_GPU_GB:,.0f}, or 0 for a CPU"
-        )
+    if not 0 <= gpu_gb <= _MAX_GPU_GB:
+        raise UsageError(f"--gpu-gb {gpu_gb:g}: give the card's memory in GB, up to {_MAX_GPU_GB:,.0f}, or 0 for a CPU")
     if memory_gb is None:
         raise UsageError("--gpu-gb describes another machine: give its memory as well, with --memory-gb")
     if is_probed:

@@ -38,11 +38,11 @@ HEADERS = {
 }
 _OWN_SITES = ("", "same-origin", "none")
 """Allowed values of `Sec-Fetch-Site`: none (no browser, or an old one), this page, or an address the user typed."""
-LEAST_BETWEEN_S = 0.5
+MIN_BETWEEN_S = 0.5
 """Seconds between two views on a stream."""
 REFRESH_S = 5.0
 """An unchanged view is sent again after so long, since it says when each peer was last heard."""
-MOST_STREAMS = 32
+MAX_STREAMS = 32
 STOP_LIMIT_S = 2
 _TYPES = {
     "page.html": "text/html; charset=utf-8",
@@ -118,8 +118,8 @@ def dashboard(scene: Scene, port: int) -> Guarded:
         return Response(msgspec.json.encode(scene.view), media_type="application/json")
 
     async def stream(request: Request) -> Response:
-        if streams >= MOST_STREAMS:
-            return PlainTextResponse(f"{MOST_STREAMS} pages are open already.\n", status_code=503)
+        if streams >= MAX_STREAMS:
+            return PlainTextResponse(f"{MAX_STREAMS} pages are open already.\n", status_code=503)
         return StreamingResponse(views(), media_type="text/event-stream")
 
     async def views() -> AsyncIterator[bytes]:
@@ -130,7 +130,7 @@ def dashboard(scene: Scene, port: int) -> Guarded:
                 changed = scene.changed.wait_within(REFRESH_S)
                 yield b"event: view\ndata: " + msgspec.json.encode(scene.view) + b"\n\n"
                 await changed
-                await asyncio.sleep(LEAST_BETWEEN_S)
+                await asyncio.sleep(MIN_BETWEEN_S)
         finally:
             streams -= 1
 

@@ -201,8 +201,8 @@ def keys_of(run: Run, steps: Sequence[Step], peer: PeerId) -> tuple[Key, ...]:
         for key in keys:
             roles.setdefault(key, set()).add(role)
     for step in steps:
-        for seat in step.decided.roster.seats:
-            roles.setdefault(seat.peer, set()).add(f"peer of {seat.member}, {seat.region}")
+        for participant in step.decided.roster.participants:
+            roles.setdefault(participant.peer, set()).add(f"peer of {participant.member}, {participant.region}")
     return tuple(Key(id=key, roles=tuple(sorted(roles[key]))) for key in sorted(roles))
 
 

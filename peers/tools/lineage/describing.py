@@ -50,7 +50,7 @@ def fingerprint(statement: Statement) -> str:
 
 def training(lineage: Lineage) -> str:
     """The model's training, in a few sentences."""
-    members = sorted({seat.member for span in lineage.rounds for seat in span.roster})
+    members = sorted({participant.member for span in lineage.rounds for participant in span.roster})
     rejected = sum(span.rejected for span in lineage.rounds)
     text = (
         f"Trained by {len(members)} member{'s' * (len(members) != 1)} ({', '.join(members) or 'none'}) in "
@@ -97,9 +97,12 @@ def as_text(statement: Statement, signer: PeerId) -> str:
     if lineage.rounds:
         lines.append(f"  | {lineage.base.round} rounds of run {lineage.base.run_name} ({lineage.base.run_id})")
         for span in lineage.rounds:
-            seats = ", ".join(f"{seat.member} ({seat.region}) x{seat.weight}, in {seat.rounds}" for seat in span.roster)
+            participants = ", ".join(
+                f"{participant.member} ({participant.region}) x{participant.weight}, in {participant.rounds}"
+                for participant in span.roster
+            )
             rejected = f"; {span.rejected} rejected" if span.rejected else ""
-            lines.append(f"  |   {_rounds(span)}: {seats}{rejected}")
+            lines.append(f"  |   {_rounds(span)}: {participants}{rejected}")
     if lineage.rounds or lineage.kind == "build":
         lines.append(f"Shared Base of round {lineage.base.round} ({lineage.base.state[:_SHOWN_DIGITS]}...)")
     lines += [f"  | {parent.relation}: {_parent(parent)}" for parent in _own_parents(lineage)]
@@ -136,8 +139,8 @@ def _edges(lineage: Lineage) -> Iterator[tuple[str, str] | tuple[str, str, str]]
         for parent in lineage.parents:
             yield parent.name, base, parent.relation
     for span in lineage.rounds:
-        for seat in span.roster:
-            yield f"{seat.member} ({seat.region})", base, _rounds(span)
+        for participant in span.roster:
+            yield f"{participant.member} ({participant.region})", base, _rounds(span)
     # Earlier bases of a build lead to its first stage, never to the Shared Base.
     first = stages[0][0] if stages else _MODEL
     for parent in _own_parents(lineage):

@@ -51,7 +51,7 @@ _CATEGORIES = {
     "other sources of data": ("description of other sources",),
 }
 """The template's categories with their questions. Labels do not say which category a data set belongs to."""
-_LEAST_RANGE_TOKENS = 1_000_000_000
+_MIN_RANGE_TOKENS = 1_000_000_000
 """Upper end of the template's first range. The others end at 10 trillion tokens and above."""
 _HIDDEN = "not shown to the public tier of this statement"
 
@@ -86,8 +86,11 @@ def json_document(statement: Statement, signer: PeerId) -> bytes:
 
 def _general(statement: Statement, signer: PeerId) -> Answers:
     lineage = statement.predicate
-    seats = [seat for span in lineage.rounds for seat in span.roster]
-    members, tokens = sorted({seat.member for seat in seats}), sum(seat.tokens for seat in seats)
+    participants = [participant for span in lineage.rounds for participant in span.roster]
+    members, tokens = (
+        sorted({participant.member for participant in participants}),
+        sum(participant.tokens for participant in participants),
+    )
     parents = [f"{parent.relation}: {parent.name}" for parent in lineage.parents]
     languages = ", ".join(sorted({source.language for source in lineage.data if source.language})) or NOT_KNOWN
     size = (
@@ -113,7 +116,10 @@ def _general(statement: Statement, signer: PeerId) -> Answers:
         ("date when the data was first used for training", NOT_KNOWN),
         ("members that contributed updates", ", ".join(members) or "none"),
         ("languages of the data", _HIDDEN if lineage.tier is Tier.PUBLIC else languages),
-        ("regions that contributed", ", ".join(sorted({seat.region for seat in seats})) or NOT_KNOWN),
+        (
+            "regions that contributed",
+            ", ".join(sorted({participant.region for participant in participants})) or NOT_KNOWN,
+        ),
         ("other relevant characteristics of the data", NOT_KNOWN),
     ]
 
@@ -175,7 +181,7 @@ def _range(lineage: Lineage, tokens: int) -> str:
     if lineage.parents or lineage.stages:
         return f"{NOT_KNOWN}: what the model descends from, or a later stage, has data of its own"
     # Repetitions count, so the sum is only an upper bound of the data's size.
-    return "less than 1 billion tokens" if tokens < _LEAST_RANGE_TOKENS else f"{NOT_KNOWN}: repetitions are included"
+    return "less than 1 billion tokens" if tokens < _MIN_RANGE_TOKENS else f"{NOT_KNOWN}: repetitions are included"
 
 
 def _cell(text: str) -> str:

@@ -78,7 +78,7 @@ def check_parents(run: Run, steps: Iterable[Step], parents: Iterable[Parent]) ->
 
 # --- spans ------------------------------------------------------------------------------------------------------------
 
-_Seat = tuple[PeerId, str, str, int]
+_Participant = tuple[PeerId, str, str, int]
 """Peer, member, region, weight."""
 
 
@@ -92,12 +92,16 @@ def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
     if run.charter.training.due == "seconds" and rounds:
         sums = _sums(rounds)
         return (_span(rounds, [(*key, sums[key][0]) for key in sorted(sums)]),)
-    found: list[tuple[list[Decided], list[_Seat]]] = []
+    found: list[tuple[list[Decided], list[_Participant]]] = []
     for each in rounds:
-        pairs = zip(each.roster.seats, each.roster.weights, strict=True)
-        seats = [(seat.peer, seat.member, seat.region, weight) for seat, weight in pairs]
-        if not found or (found[-1][1] != seats and not each.value.is_empty):  # nobody has a weight in an empty round
-            found.append(([], seats))
+        pairs = zip(each.roster.participants, each.roster.weights, strict=True)
+        participants = [
+            (participant.peer, participant.member, participant.region, weight) for participant, weight in pairs
+        ]
+        if not found or (
+            found[-1][1] != participants and not each.value.is_empty
+        ):  # nobody has a weight in an empty round
+            found.append(([], participants))
         found[-1][0].append(each)
     return tuple(_span(*each) for each in found)
 
@@ -107,15 +111,17 @@ def _sums(rounds: Sequence[Decided]) -> dict[tuple[PeerId, str, str], tuple[int,
     sums: dict[tuple[PeerId, str, str], tuple[int, int, int]] = {}
     for each in rounds:
         for number in each.counted:
-            seat = each.roster.seats[number]
-            weight, count, tokens = sums.get(key := (seat.peer, seat.member, seat.region), (0, 0, 0))
-            sums[key] = weight + each.roster.weights[number], count + 1, tokens + seat.tokens
+            participant = each.roster.participants[number]
+            weight, count, tokens = sums.get(
+                key := (participant.peer, participant.member, participant.region), (0, 0, 0)
+            )
+            sums[key] = weight + each.roster.weights[number], count + 1, tokens + participant.tokens
     return sums
 
 
-def _span(rounds: Sequence[Decided], seats: Iterable[_Seat]) -> Span:
+def _span(rounds: Sequence[Decided], participants: Iterable[_Participant]) -> Span:
     sums, roster = _sums(rounds), list[Counted]()
-    for peer, member, region, weight in seats:
+    for peer, member, region, weight in participants:
         _, count, tokens = sums.get((peer, member, region), (0, 0, 0))
         roster.append(Counted(peer=peer, member=member, region=region, weight=weight, rounds=count, tokens=tokens))
     rejected = sum(each.value.is_rejected for each in rounds)

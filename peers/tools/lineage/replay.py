@@ -106,7 +106,7 @@ async def _outer_step(run: Run, store: DiskStore, held: Head | _Checkpoint, step
     made = await replay_round(run, held, decided, results)
     if made is None:
         raise LineageError(f"the means of round {after.round} do not lead to the state that its quorum signed")
-    return replace(made, electorate=after.electorate, rules=after.rules)
+    return replace(made, voter_set=after.voter_set, rules=after.rules)
 
 
 def _chunk_stores(run: Run, state: Path) -> ChunkStores:

@@ -77,7 +77,7 @@ class _History:
     def recency(self) -> tuple[int, int, float]:
         """Orders folders from stale to current. After a rollback, the later term counts even with fewer rounds."""
         last_start_s = self.trail.sessions[-1].at if self.trail.sessions else 0.0
-        return self.end.electorate.term, self.end.round, last_start_s
+        return self.end.voter_set.term, self.end.round, last_start_s
 
 
 def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collection[PeerId] = ()) -> Withdrawal:
@@ -173,8 +173,8 @@ def _read_history(run: Run, state: Path) -> _History:
     for position, decided in kept_chain(run, record_reader(state)):
         end = position
         rounds.append(as_round(decided))
-        for seat in decided.roster.seats:
-            peers_by_member[seat.member].add(seat.peer)
+        for participant in decided.roster.participants:
+            peers_by_member[participant.member].add(participant.peer)
     return _History(read_trail(state), rounds, end, dict(peers_by_member))
 
 
@@ -235,7 +235,7 @@ def _plan_restart(run: Run, state: Path, round_number: int, history: _History, t
         raise StateError(f"the record of round {round_number} in {state} is damaged")
     voters = _restart_voters(position, history, trainers)
     words = [RESTART_FILE, "--charter", state / CHARTER_NAME, "--state", state, "--round", str(round_number)]
-    known_then = dict(position.electorate.members)
+    known_then = dict(position.voter_set.members)
     for peer, member in voters.items():
         # `charter restart new` looks members up in the record of that round, which lacks later peers.
         words += ["--peer", f"{member}={peer}" if member and known_then.get(peer) != member else peer]
@@ -249,7 +249,7 @@ def _restart_voters(position: ChainPosition, history: _History, trainers: Collec
     They are those of the newest record, because the voters of an old round may be gone for good. So may some of the
     member's own `trainers`, and therefore the peer with the most current folder votes in place of all of them.
     """
-    newest, current = history.end.electorate, history.trail.peer
+    newest, current = history.end.voter_set, history.trail.peer
     member_of = dict(newest.members)
     peers = newest.peers - newest.withdrawn(history.end.rules)
     # Where members vote, this one must do so too, although its peer gave up its vote when it was stopped.
@@ -263,4 +263,4 @@ def _restart_voters(position: ChainPosition, history: _History, trainers: Collec
     if charter.admits_volunteers:
         allowed.add(OPEN_MEMBER)
     voters = {peer: member_of.get(peer, "") for peer in sorted(peers) if member_of.get(peer, "") in allowed}
-    return voters or dict.fromkeys(sorted(position.electorate.peers), "")
+    return voters or dict.fromkeys(sorted(position.voter_set.peers), "")

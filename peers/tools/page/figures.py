@@ -19,9 +19,9 @@ from swarm.net import wire
 from swarm.node.lifecycle.paths import DEFAULT_DISK_GB
 from swarm.printable import printable
 
-MOST_POINTS = 400
-MOST_ROLLBACKS = 20
-MOST_PEERS = 20_000
+MAX_POINTS = 400
+MAX_ROLLBACKS = 20
+MAX_PEERS = 20_000
 """Keys are free, so the list of peers has an end."""
 
 State = Literal["waiting", "training", "paused", "finished", "expired"]
@@ -178,16 +178,16 @@ def figures_of(
         better=next(better, None),
         alarm=curve.jump,
         stall=curve.stall,
-        curve=thinned(sums.points, MOST_POINTS),
+        curve=thinned(sums.points, MAX_POINTS),
         rollbacks=tuple(
             Rollback(each.round, each.tokens, each.lost_rounds, each.lost_tokens, thinned(each.lost_points, 24))
-            for each in sums.rollbacks[-MOST_ROLLBACKS:]
+            for each in sums.rollbacks[-MAX_ROLLBACKS:]
         ),
         peers=len(peers),
         training=sum(each.is_training for each in peers),
         countries=_countries(peers),
         is_audited=charter.weights.audited,
-        credit=tuple(peers[:MOST_PEERS]),
+        credit=tuple(peers[:MAX_PEERS]),
     )
 
 

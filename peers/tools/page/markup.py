@@ -25,7 +25,7 @@ _LOG_FROM = 2.5
 _LOG_STEPS = (1, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
 _HIGHEST = 2.0
 """The axis ends at so many times the first loss: a ruined model must not flatten the rest of the curve."""
-_LEAST_LOSS = 1e-3
+_MIN_LOSS = 1e-3
 _MARGIN = 0.06
 INDEX, FIGURES, CREDIT, CREDIT_FIGURES = "index.html", "page.json", "credit.html", "credit.json"
 TOP_PEERS, _TOP_COUNTRIES, _LISTED_ROLLBACKS = 12, 13, 3
@@ -57,7 +57,7 @@ class _Axes:
 
     def __init__(self, figures: Figures) -> None:
         points = [*figures.curve, *(point for each in figures.rollbacks for point in each.lost_curve)]
-        losses = [max(point.loss, _LEAST_LOSS) for point in points]
+        losses = [max(point.loss, _MIN_LOSS) for point in points]
         self.tokens = max(1, figures.tokens, *(point.tokens for point in points))
         low, high = min(losses), min(max(losses), _HIGHEST * losses[0])
         self.is_log = high > _LOG_FROM * low
@@ -81,7 +81,7 @@ class _Axes:
         return "M" + "L".join(f"{self.x(point.tokens):g} {self.y(point.loss):g}" for point in points)
 
     def _scaled(self, loss: float) -> float:
-        return math.log(max(loss, _LEAST_LOSS)) if self.is_log else loss
+        return math.log(max(loss, _MIN_LOSS)) if self.is_log else loss
 
 
 def _ticks(low: float, high: float, most: float) -> list[float]:

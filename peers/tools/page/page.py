@@ -25,7 +25,7 @@ from swarm.storage.name_book import Names
 _AT_ONCE = 200
 """Records that are read between two reports of progress."""
 _SAVE_EVERY_S = 60.0
-_PAUSED_ROUNDS, _LEAST_PAUSE_S, _UNTIMED_PAUSE_S = 3, 60.0, 1800.0
+_PAUSED_ROUNDS, _MIN_PAUSE_S, _UNTIMED_PAUSE_S = 3, 60.0, 1800.0
 _SHOWN_S = 60
 """The page names the minute of its making."""
 
@@ -105,6 +105,6 @@ class Page:
         if not now.trained_round:
             return "waiting"
         # Records have no time, so the age of the file stands in.
-        pause_s = max(_PAUSED_ROUNDS * charter.training.round_seconds or _UNTIMED_PAUSE_S, _LEAST_PAUSE_S)
+        pause_s = max(_PAUSED_ROUNDS * charter.training.round_seconds or _UNTIMED_PAUSE_S, _MIN_PAUSE_S)
         saved_s = self._records.saved_s(now.trained_round)
         return "training" if heard.has_trainers and saved_s is not None and now_s - saved_s < pause_s else "paused"

@@ -43,7 +43,7 @@ _OTHER_DONORS = 2
 _VISIT_S = 6 * 3600.0
 """A visitor's passport lasts a day."""
 _AGAIN_S = 30.0
-_LEAST_LOOK_S = 10.0
+_MIN_LOOK_S = 10.0
 
 
 class Mirror:
@@ -111,7 +111,7 @@ class Mirror:
         """Raises NetworkError if nobody answers."""
         run, known = entrance.run.genesis, entrance.known
         if monotonic_s() >= self._look_at_s:
-            self._look_at_s = monotonic_s() + max(_LEAST_LOOK_S, run.charter.training.round_seconds)
+            self._look_at_s = monotonic_s() + max(_MIN_LOOK_S, run.charter.training.round_seconds)
             known.clear()
             with suppress(TimeoutError, OSError):
                 await entrance.look()

@@ -21,7 +21,7 @@ from swarm.errors import UsageError
 MAX_HEAD_BYTES = 16 * 1024
 HEAD_LIMIT_S = 10.0
 ANSWER_LIMIT_S = 120.0
-MOST_CONNECTIONS = 256
+MAX_CONNECTIONS = 256
 """One more closes the oldest, so that slow clients cannot lock others out."""
 _PIECE_BYTES = 64 * 1024
 _TYPES = {"html": "text/html; charset=utf-8", "json": "application/json"}
@@ -75,7 +75,7 @@ class Server:
                 writer.transport.abort()
 
     async def _attend(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._open) >= MOST_CONNECTIONS:
+        if len(self._open) >= MAX_CONNECTIONS:
             oldest = next(iter(self._open))
             del self._open[oldest]
             oldest.transport.abort()

@@ -119,19 +119,23 @@ class Records:
 
     def _round(self, decided: Decided, record: Record) -> Round:
         roster, charter = decided.roster, self.run.charter
-        seats = () if decided.value.keeps_base else roster.seats
+        participants = () if decided.value.keeps_base else roster.participants
         claims = {
-            place: seat.tokens for place, seat in enumerate(seats) if seat.contributes and roster.earned[seat.peer]
+            place: participant.tokens
+            for place, participant in enumerate(participants)
+            if participant.contributes and roster.earned[participant.peer]
         }
         tokens = counted(charter, list(claims.values()))
         # Equal weights say nothing about work, so the claims divide such a round.
         weights = {place: roster.weights[place] for place in claims} if charter.weights.policy == "tokens" else claims
         whole, shares = sum(weights.values()), list[Share]()
         for place in decided.trained:
-            seat = roster.seats[place]
-            country = seat.passport.payload.jurisdiction if seat.passport else ""
-            credit = min(roster.earned[seat.peer], tokens * weights[place] // whole) if place in claims else 0
-            shares.append(Share(seat.peer, credit, seat.member, country, roster.standing[seat.peer]))
+            participant = roster.participants[place]
+            country = participant.passport.payload.jurisdiction if participant.passport else ""
+            credit = min(roster.earned[participant.peer], tokens * weights[place] // whole) if place in claims else 0
+            shares.append(
+                Share(participant.peer, credit, participant.member, country, roster.standing[participant.peer])
+            )
         restart = read_restart(record.restarts[-1], self.run) if record.restarts else None
         return Round(decided.value.round, decided.digest, tokens, loss_in(roster), tuple(shares), restart)
 

@@ -25,10 +25,10 @@ from swarm.telemetry.warnings import ALARM
 
 DRAWN_EVERY_S = 5.0
 """Longest time between two drawings: the view shows how long ago each peer was heard."""
-LEAST_BETWEEN_S = 0.25
-_MOST_NAMED = 2
+MIN_BETWEEN_S = 0.25
+_MAX_NAMED = 2
 """More countries' names would push the figures out of a terminal."""
-_MOST_CODES = 8
+_MAX_CODES = 8
 """A region with more jurisdictions shows only their number."""
 _STYLES = {
     "training": "green",
@@ -104,7 +104,7 @@ class WatchApp(App[None]):
             changed = scene.changed.wait_within(DRAWN_EVERY_S)
             self.draw(scene.view)
             await changed
-            await asyncio.sleep(LEAST_BETWEEN_S)
+            await asyncio.sleep(MIN_BETWEEN_S)
 
     def draw(self, view: Overview) -> None:
         """Shows one view."""
@@ -178,9 +178,9 @@ def peer_cells(row: PeerRow, name: str) -> list[Text]:
 def region_cells(row: RegionRow) -> list[Text]:
     """A row of the table of regions."""
     codes = row.jurisdictions
-    listed = ", ".join(codes) if len(codes) <= _MOST_CODES else f"{len(codes)} jurisdictions"
+    listed = ", ".join(codes) if len(codes) <= _MAX_CODES else f"{len(codes)} jurisdictions"
     where = f"{row.name} ({listed})" if codes else row.name
-    if 0 < len(codes) <= _MOST_NAMED:
+    if 0 < len(codes) <= _MAX_NAMED:
         where = f"{row.name}: {countries.listed(codes)}"
     numbers = [f"{row.live} of {row.peers}", f"{row.tokens_per_s:,.0f}", figure(row.loss)]
     return [Text(where), *map(_right, [*numbers, bytes_of(row.inside_bytes), bytes_of(row.across_bytes)])]

@@ -12,7 +12,7 @@ from swarm.telemetry.facts import Facts, record_of
 from swarm.telemetry.seen import Remark
 from swarm.telemetry.view import UNPLACED, View, view
 
-_MOST_FAILING = 8
+_MAX_FAILING = 8
 
 
 class Overview(View, frozen=True, kw_only=True):
@@ -31,7 +31,7 @@ def overview(facts: Facts, figures: Figures | None, now_s: float) -> Overview:
     if figures and curve and not any(record_of(facts, number) for number in facts.rounds if number > figures.round):
         alarm = Remark(subject="held-out loss", at=now_s, text=_alarm(figures))
         facts = replace(facts, remarks=facts.remarks | {alarm.subject: alarm})
-    failing = [each.peer for each in credit if each.has_failed and each.is_training][:_MOST_FAILING]
+    failing = [each.peer for each in credit if each.has_failed and each.is_training][:_MAX_FAILING]
     remarks = (Remark(subject=f"audits {peer}", at=now_s, text=warnings.failed_audits(peer)) for peer in failing)
     facts = replace(facts, remarks=facts.remarks | {each.subject: each for each in remarks})
     seen = view(facts, now_s)

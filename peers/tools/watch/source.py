@@ -46,7 +46,7 @@ _LOOKS = 3
 LOOK_EVERY_S, _AGAIN_S = 0.5, 30.0
 _RECORDS_AT_ONCE = 64
 """Of one folder, before the logs are read again."""
-_MOST_LOGS = 256
+_MAX_LOGS = 256
 _DEPTHS = ("", "*/", "*/*/", "*/*/*/")
 """Depths of the search for logs: a state folder, a folder of them, a pilot's output, and a folder of those."""
 
@@ -69,7 +69,7 @@ class Logs:
     async def read(self) -> bool:
         """Hands on new events. Returns whether there are more. Raises StateError if the disk refuses."""
         below = (path for depth in _DEPTHS for path in self._path.glob(f"{depth}{LOG_NAME}"))
-        found = [self._path] if self._path.is_file() else sorted(below)[:_MOST_LOGS]
+        found = [self._path] if self._path.is_file() else sorted(below)[:_MAX_LOGS]
         for path in found:
             if path not in self._logs:
                 self._logs[path] = Tail(path), PeerEvents(self._take)

@@ -19,7 +19,7 @@ from torch import Tensor
 from peers.training.lean.rounding import to_whole
 
 _LONGEST_BLOCK, _SHORTEST_BLOCK = 256, 32
-_LEAST_SCALE = 1e-36
+_MIN_SCALE = 1e-36
 """Above float32's subnormal numbers, which are slow, and zero on some devices."""
 _UNDER_RATIO = 1e-8
 _TYPES = {"ratio": torch.int8, "root": torch.uint8, "momentum": torch.int8}
@@ -56,7 +56,7 @@ class Moment(NamedTuple):
         most, is_signed = torch.iinfo(self.codes_BK.dtype).max, self.codes_BK.is_signed()
         sizes_BK = values_BK.abs()
         scales_B1 = sizes_BK.amax(1, keepdim=True).div_(most**2)
-        codes_BK = to_whole(sizes_BK.div_(scales_B1.clamp(min=_LEAST_SCALE)).sqrt_(), noise_BK)
+        codes_BK = to_whole(sizes_BK.div_(scales_B1.clamp(min=_MIN_SCALE)).sqrt_(), noise_BK)
         # A root of zero would make the next step as large as a first one.
         codes_BK.clamp_(0 if is_signed else 1, most)
         self.codes_BK.copy_(codes_BK.copysign_(values_BK) if is_signed else codes_BK)

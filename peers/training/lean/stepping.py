@@ -21,7 +21,7 @@ from swarm.vector import corrected
 
 CPU_ELEMENTS = 2**16
 """Of a piece on a processor: its float32 copies stay in the cache."""
-MOST_ELEMENTS = 2**23
+MAX_ELEMENTS = 2**23
 """Of a piece on an accelerator: a kernel then takes much longer than its launch."""
 SCRATCH_BYTES = 48
 """For each element of a piece: its float32 copies, the noise, and the pieces on their way."""
@@ -34,7 +34,7 @@ PLAIN_TERMS = 64
 def piece_elements(device: Device) -> int:
     if device.kind == "cpu":
         return CPU_ELEMENTS
-    return min(MOST_ELEMENTS, int(_SHARE_OF_MEMORY * device.memory_bytes / SCRATCH_BYTES))
+    return min(MAX_ELEMENTS, int(_SHARE_OF_MEMORY * device.memory_bytes / SCRATCH_BYTES))
 
 
 class TensorWork(NamedTuple):

@@ -20,7 +20,7 @@ _AGAIN_AFTER_S = 600.0
 """Seconds to the next try after the disk has refused."""
 _FIRST_SHARE = 0.1
 """A trainer's first save waits for this part of the pause: a state of a few steps is not worth its bytes."""
-LEAST_FREE = 2.0
+MIN_FREE = 2.0
 """The disk must have room for so many times the state's size: votes and results come first."""
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from peers.machine.accelerator import States
 from peers.training.inner_optimizer import make_states
-from peers.training.state.files import LEAN_MARK, LEAST_FREE, NAME, About, UnusableError, forget
+from peers.training.state.files import LEAN_MARK, MIN_FREE, NAME, About, UnusableError, forget
 from peers.training.state.forms import is_lean_state
 from peers.training.state.whole import StateKeeper, encoded, load_whole
 from swarm import growing
@@ -70,8 +70,8 @@ class InnerState(StateKeeper):
         try:
             for half_written in self._folder.glob(f"{NAME}.*.new"):
                 half_written.unlink()
-            if shutil.disk_usage(self._folder).free < LEAST_FREE * size_bytes:
-                raise StateError(f"the disk has no room for {LEAST_FREE:g} times {size_bytes:,} bytes")
+            if shutil.disk_usage(self._folder).free < MIN_FREE * size_bytes:
+                raise StateError(f"the disk has no room for {MIN_FREE:g} times {size_bytes:,} bytes")
             replace_file(self._whole, encoded(tensors, about), mode=0o600)
             shutil.rmtree(self._parts, ignore_errors=True)
         except (StateError, OSError) as error:

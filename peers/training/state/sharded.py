@@ -24,7 +24,7 @@ from peers.machine.device import cause_of
 from peers.training.inner_optimizer import make_states
 from peers.training.lean.rounding import Noise
 from peers.training.sharding import local
-from peers.training.state.files import LEAST_FREE, PARTS, About, UnusableError, forget
+from peers.training.state.files import MIN_FREE, PARTS, About, UnusableError, forget
 from peers.training.state.forms import fill, sources_of
 from peers.training.state.whole import StateKeeper, load_whole
 from swarm.clock import process_s
@@ -106,8 +106,8 @@ class InnerParts(StateKeeper):
         if self._ranks.is_first:
             shutil.rmtree(new, ignore_errors=True)
             size_bytes = self._ranks.count * sum(local(each).nbytes for each in tensors.values())
-            if shutil.disk_usage(self._folder).free < LEAST_FREE * size_bytes:
-                cause = f"the disk has no room for {LEAST_FREE:g} times {size_bytes:,} bytes"
+            if shutil.disk_usage(self._folder).free < MIN_FREE * size_bytes:
+                cause = f"the disk has no room for {MIN_FREE:g} times {size_bytes:,} bytes"
         try:
             if self._ranks.any(is_so=bool(cause)):
                 raise StateError(cause)

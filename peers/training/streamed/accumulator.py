@@ -17,7 +17,7 @@ from torch import Tensor
 
 from peers.machine.accelerator import Device, Precision
 from peers.machine.device import set_compute_device
-from peers.training.accumulation import MOST_TOKENS, Accumulator, Loss
+from peers.training.accumulation import MAX_TOKENS, Accumulator, Loss
 from peers.training.attempts import require
 from peers.training.copies import Copies, Upload
 from peers.training.streamed.parts import Parts, parts_of, try_chain
@@ -140,9 +140,7 @@ class StreamedAccumulator(Accumulator):
             NoMemoryError: not even a few tokens fit. The same model may be given again.
         """
         self._rows, self._length = shape
-        super().__init__(
-            model, loss, device, min(self._rows, max(1, MOST_TOKENS // self._length)), on_change, precision
-        )
+        super().__init__(model, loss, device, min(self._rows, max(1, MAX_TOKENS // self._length)), on_change, precision)
         self._computes_twice = True
         self._largest = self.setting
         self._host_bytes = host_bytes

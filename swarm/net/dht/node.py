@@ -53,13 +53,13 @@ _ANSWER_LIMIT_S = 3.0
 _MAX_LIFETIME_S = 600.0
 _MAX_SUBKEY_BYTES = 80
 _MAX_PEER_ID_BYTES = 64
-_MOST_REFUSED = 64
+_MAX_REFUSED = 64
 """Bad entries checked in one answer: each check costs time."""
 _DICTIONARY = 0x50
 """hivemind's msgpack type number for dictionaries."""
 _HELD_UP_S = 5.0
 """An entry may outlast its announcement by this, since storing takes time."""
-_MOST_BYTES = 3_900_000
+_MAX_BYTES = 3_900_000
 """Entries in an answer. p2pd carries at most 4 MiB, neighbours included."""
 _BYTES_AROUND = 16
 """Additional bytes of each entry in an answer, for its expiry time and lengths."""
@@ -84,7 +84,7 @@ class _Validator(RecordValidatorBase):
     def __init__(self, key: DHTID, accept: Accept) -> None:
         self._key = key.to_bytes()
         self._accept = accept
-        self._room = Room(_MOST_BYTES, unix_s)
+        self._room = Room(_MAX_BYTES, unix_s)
 
     def validate(self, record: DHTRecord) -> bool:
         if record.key != self._key or len(record.subkey) > _MAX_SUBKEY_BYTES:
@@ -308,7 +308,7 @@ class _Protocol(DHTProtocol):
         with dictionary.freeze():
             for subkey, (value, expires_s) in list(dictionary.items()):
                 packed = self.serializer.dumps(subkey)
-                if refused >= _MOST_REFUSED or not self._validate_record(key_bytes, packed, value, expires_s):
+                if refused >= _MAX_REFUSED or not self._validate_record(key_bytes, packed, value, expires_s):
                     refused += 1
                     del dictionary[subkey]
         return True

@@ -18,7 +18,7 @@ LEASE_S = 3600
 """The mapping of a killed node ends after this time."""
 _RENEW_S = 300.0
 """Far below the lease, because a router that restarts forgets its mappings."""
-_LEAST_RENEW_S = 5.0
+_MIN_RENEW_S = 5.0
 _ADD_LIMIT_S = 8.0
 _REMOVE_LIMIT_S = 1.0
 
@@ -51,7 +51,7 @@ class Forwarding:
     async def _renew(self, said: str) -> NoReturn:
         while True:
             lease_s = LEASE_S if self.mapping is None else self.mapping.lease_s
-            await asyncio.sleep(max(_LEAST_RENEW_S, min(_RENEW_S, lease_s / 2)))
+            await asyncio.sleep(max(_MIN_RENEW_S, min(_RENEW_S, lease_s / 2)))
             if (outcome := await self._add()) != said:
                 self._say(said := outcome)
 

@@ -17,7 +17,7 @@ _SEARCH = (
     b"ST: urn:schemas-upnp-org:device:InternetGatewayDevice:1\r\n\r\n"
 )
 _SERVICE = re.compile(r"urn:schemas-upnp-org:service:WAN(IP|PPP)Connection:[12]")
-_MOST_SERVICES = 4
+_MAX_SERVICES = 4
 _ENVELOPE = (
     '<?xml version="1.0"?><s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" '
     's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>{}</s:Body></s:Envelope>'
@@ -67,7 +67,7 @@ class Upnp:
         description = await self._request(location[1])
         listed = description.iterfind(".//{*}service")
         services = [each for each in listed if _SERVICE.fullmatch(_text(each, "serviceType"))]
-        for service in services[:_MOST_SERVICES]:
+        for service in services[:_MAX_SERVICES]:
             with suppress(RouterError, ValueError):
                 self._service = _text(service, "serviceType")
                 self._control_url = urljoin(_text(description, "URLBase") or location[1], _text(service, "controlURL"))

@@ -41,7 +41,7 @@ _SO_MAX_PACING_RATE = 47
 _CAN_BE_PACED = sys.platform == "linux"
 _MAX_PACED_BYTES_PER_S = 2**31 - 1
 _REST_BYTES = 32 * 1024
-_LEAST_REST_S, _LONGEST_REST_S = 0.008, 0.035
+_MIN_REST_S, _LONGEST_REST_S = 0.008, 0.035
 """On a slow link a long read pauses until the kernel has received `_REST_BYTES`, or for `_LONGEST_REST_S` at most.
 Without pauses, acknowledgements take 2 % of a link that is busy both ways, and waking this process for every packet
 costs more. After 40 ms the kernel acknowledges by its own clock. `_REST_BYTES` fits into any receive window. A pause
@@ -169,7 +169,7 @@ class Pipe(asyncio.BufferedProtocol):
         self._start += have
         if have < len(target):
             self._start = self._stop = 0
-            if self._is_long(target) and _REST_BYTES * self._s_per_byte < _LEAST_REST_S:
+            if self._is_long(target) and _REST_BYTES * self._s_per_byte < _MIN_REST_S:
                 await self._read_in_thread(target[have:])
                 return
             self._target = target[have:]
@@ -296,7 +296,7 @@ class Pipe(asyncio.BufferedProtocol):
         if now_s > self._began_s:
             self._s_per_byte = (now_s - self._began_s) / self._came_bytes
         rest_s = min(_LONGEST_REST_S, min(_REST_BYTES, len(self._target)) * self._s_per_byte)
-        if self._target and rest_s >= _LEAST_REST_S:
+        if self._target and rest_s >= _MIN_REST_S:
             self._transport.pause_reading()
             self._rest = asyncio.get_running_loop().call_later(rest_s, self._wake)
 

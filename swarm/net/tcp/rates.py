@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 _SAMPLE_S = 0.1
-_LEAST_SAMPLES = 5
+_MIN_SAMPLES = 5
 _WINDOW_BYTES = 4_000_000
 """The fewest bytes of a window in each direction, however long that takes. The kernel counts in batches, so the best
 window shows a little more than the link carried, on every link by the same part."""
@@ -149,7 +149,7 @@ def is_loss_limited(connection: socket.socket) -> bool:
 
 def _is_long_enough(window: "deque[Sample]", begin: int) -> bool:
     """Whether a window that begins with this sample would be long enough."""
-    if len(window) - begin <= _LEAST_SAMPLES:
+    if len(window) - begin <= _MIN_SAMPLES:
         return False
     return min(window[-1].up - window[begin].up, window[-1].down - window[begin].down) >= _WINDOW_BYTES
 

@@ -26,7 +26,7 @@ from swarm.vector.grid import Vector, squares
 SEQUENCES = 32
 """Controls for each peer in an audit. It gets as many claimed sequences, if its update has so many."""
 PASSING_T, _LUCK = 3.0, 1.5
-_FAILING_SHARE, _LEAST_EXPECTED_T = 0.2, 6.0
+_FAILING_SHARE, _MIN_EXPECTED_T = 0.2, 6.0
 """A peer fails with less than this share of the t that the other peers let expect, if that is at least so high."""
 KEPT_FINDINGS = 16
 _DECAY_COSINE = 0.7
@@ -109,4 +109,4 @@ def _pass(found: Sequence[Finding]) -> bool:
 
 def _fail(found: Sequence[Finding]) -> bool:
     whole = sum(each.expected_t**2 for each in found)
-    return whole > _LEAST_EXPECTED_T**2 and sum(each.t * each.expected_t for each in found) < _FAILING_SHARE * whole
+    return whole > _MIN_EXPECTED_T**2 and sum(each.t * each.expected_t for each in found) < _FAILING_SHARE * whole

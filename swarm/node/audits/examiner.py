@@ -22,13 +22,13 @@ from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import LEAST_AUDITED, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
+from swarm.chain.seat import MIN_AUDITED, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.node.audits.evidence import KEPT_FINDINGS, SEQUENCES, Finding, findings, only_decay, t_statistics, verdict
-from swarm.node.audits.trainer_side import MOST_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
+from swarm.node.audits.trainer_side import MAX_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
 from swarm.reduce.open_sums import KeepPart
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
@@ -37,7 +37,7 @@ from swarm.vector.turns import in_thread
 
 SHARE = 0.025
 """Of the trainers' time and of their bytes, audits take at most this."""
-_MOST_SLOWDOWN = 8
+_MAX_SLOWDOWN = 8
 """An auditor that states a longer time must not use up the audits of hours."""
 _AGAIN_ROUNDS, _FAILED_ROUNDS = 6, 18
 """A peer is due again so many rounds after a verdict."""
@@ -47,7 +47,7 @@ _IN_A_ROW = 3
 """A peer that gives no claim so often is a newcomer again. One that sends only weight decay so often has failed."""
 _STATING_ALL = 2
 """Examiners that repeat all verdicts in each join. Further ones state only their news."""
-_MOST_CASES = 4 * wire.MAX_PEERS
+_MAX_CASES = 4 * wire.MAX_PEERS
 
 
 class Text(Protocol):
@@ -91,7 +91,9 @@ class _Sample(NamedTuple):
 
     def whole(self) -> dict[PeerId, tuple[bytes, ...]]:
         came = (
-            (self.roster.peers[seat], parts) for seat, parts in self.parts.items() if len(parts) == len(self.chunks)
+            (self.roster.peers[participant], parts)
+            for participant, parts in self.parts.items()
+            if len(parts) == len(self.chunks)
         )
         return {peer: tuple(parts[chunk] for chunk in self.chunks) for peer, parts in came}
 
@@ -120,10 +122,14 @@ class Examiner:
         ctx = self._ctx
         if not (ctx.run.charter.weights.audited and self._has_text()):
             return None
-        seats = () if (last := self._follow()) is None else last.seats
-        before = [seat for seat in seats if seat.verdicts is not None and seat.peer < ctx.me]
-        stated = newest_verdicts(seat.verdicts for seat in before) if len(before) >= _STATING_ALL else {}
-        keys = map(verdict_key, sorted({*(seat.peer for seat in seats), *ctx.peer.announced()}))
+        participants = () if (last := self._follow()) is None else last.participants
+        before = [
+            participant
+            for participant in participants
+            if participant.verdicts is not None and participant.peer < ctx.me
+        ]
+        stated = newest_verdicts(participant.verdicts for participant in before) if len(before) >= _STATING_ALL else {}
+        keys = map(verdict_key, sorted({*(participant.peer for participant in participants), *ctx.peer.announced()}))
         return pack_verdicts({key: one for key in keys if (one := self._verdicts.get(key)) and one != stated.get(key)})
 
     def _has_text(self) -> bool:
@@ -143,11 +149,13 @@ class Examiner:
         for number in range(max(seen, ctx.head.round - ctx.run.kept_rounds) + 1, ctx.round):
             if (decided := self._committed(number)) is not None:
                 self._last = decided.roster
-                for key, stated in newest_verdicts(seat.verdicts for seat in decided.roster.seats).items():
+                for key, stated in newest_verdicts(
+                    participant.verdicts for participant in decided.roster.participants
+                ).items():
                     self._verdicts[key] = max(stated, self._verdicts.pop(key, stated))
-        while len(self._verdicts) > _MOST_CASES:
+        while len(self._verdicts) > _MAX_CASES:
             del self._verdicts[next(iter(self._verdicts))]
-        if len(self._cases) > _MOST_CASES:
+        if len(self._cases) > _MAX_CASES:
             self._cases.clear()
         return self._last
 
@@ -163,21 +171,33 @@ class Examiner:
     def keeper(self, roster: Roster, plan: ReducePlan) -> KeepPart | None:
         ctx, own = self._ctx, roster.index[self._ctx.me]
         group = plan.neighbours(own)
-        givers = [seat for seat in sorted(group) if roster.seats[seat].contributes and roster.seats[seat].tokens]
+        givers = [
+            participant
+            for participant in sorted(group)
+            if roster.participants[participant].contributes and roster.participants[participant].tokens
+        ]
         # One examiner sees all findings of a group, so verdicts come sooner than if several shared the work.
-        examiners = (seat for seat in sorted(group) if roster.seats[seat].verdicts is not None and plan.owned(seat))
-        if len(givers) < LEAST_AUDITED or next(examiners, None) != own:
+        examiners = (
+            participant
+            for participant in sorted(group)
+            if roster.participants[participant].verdicts is not None and plan.owned(participant)
+        )
+        if len(givers) < MIN_AUDITED or next(examiners, None) != own:
             return None
         chunks = self._random.sample(owned := plan.owned(own), min(len(owned), most_chunks(ctx.run)))
         self._random.shuffle(givers)
-        givers.sort(key=lambda seat: self._cases[roster.peers[seat]].due_round)
-        parts = {seat: dict[int, bytes]() for seat in givers[: 2 * _AT_ONCE * wire.MAX_AUDITED_PEERS]}
-        tokens = {roster.peers[seat]: count for seat in givers if (count := roster.earned[roster.peers[seat]])}
+        givers.sort(key=lambda participant: self._cases[roster.peers[participant]].due_round)
+        parts = {participant: dict[int, bytes]() for participant in givers[: 2 * _AT_ONCE * wire.MAX_AUDITED_PEERS]}
+        tokens = {
+            roster.peers[participant]: count
+            for participant in givers
+            if (count := roster.earned[roster.peers[participant]])
+        }
         self._sample = _Sample(roster, tokens, tuple(sorted(chunks)), parts)
 
-        def keep(chunk: int, seat: int, data: Buffer) -> None:
-            if seat in parts and chunk in chunks:
-                parts[seat][chunk] = bytes(data)
+        def keep(chunk: int, participant: int, data: Buffer) -> None:
+            if participant in parts and chunk in chunks:
+                parts[participant][chunk] = bytes(data)
 
         return keep
 
@@ -257,7 +277,7 @@ class Examiner:
             rosters = [one.roster for one in map(self._committed, claimed_rounds(ctx.run, roster.round)) if one]
             texts, tokens = dict[PeerId, list[tuple[str, bytes]]](), list[int]()
             for peer, claim in zip(peers, claims, strict=True):
-                claimed = [one.seats[one.index[peer]].tokens for one in rosters if one.is_giver(peer)]
+                claimed = [one.participants[one.index[peer]].tokens for one in rosters if one.is_contributor(peer)]
                 with suppress(OSError):  # this machine lacks a shard
                     seed = self._random.random()
                     if text := await in_thread(self._sequences, claim, claimed, Random(seed)):
@@ -294,7 +314,7 @@ class Examiner:
             listed |= {(read.corpus, read.shard, at // length): (read, at, end) for at in read.starts if at < end}
         if not (places := list(listed.values())):
             return []
-        count = max(len(places), sum(min(MOST_CLAIMED, tokens // length) for tokens in claimed))
+        count = max(len(places), sum(min(MAX_CLAIMED, tokens // length) for tokens in claimed))
         drawn, found = random.sample(range(count), min(count, SEQUENCES)), list[tuple[str, bytes]]()
         for row, number in enumerate((drawn * SEQUENCES)[:SEQUENCES] + drawn):
             read, at, end = places[number % len(places)]
@@ -310,7 +330,7 @@ class Examiner:
         caller, gate, order = ctx.peer.caller, ctx.peer.gate, self._random.sample(range(len(rows)), len(rows))
         opened = wire.OpenAudit(self._random.getrandbits(60), sample.roster.round, sample.chunks, len(texts), len(rows))
         roster, training = sample.roster, ctx.run.charter.training
-        pace = roster.seats[roster.index[auditor]].tokens_per_s / training.sequence_length
+        pace = roster.participants[roster.index[auditor]].tokens_per_s / training.sequence_length
         rounds = _AUDITOR_ROUNDS * max(1, len(rows) * training.sequence_length / sample.tokens[auditor])
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             async with asyncio.timeout(TRANSFER_LIMIT_S + rounds * training.round_seconds):
@@ -330,7 +350,7 @@ class Examiner:
             if list(map(len, answer.rows)) == [len(texts)] * len(rows) and np.all(np.abs(answer.rows) <= 1):
                 statistics = t_statistics(np.array(answer.rows)[np.argsort(order)], [*map(len, texts.values())])
                 # Single sequences pass more slowly than a compiled batch, by a factor that depends on the device.
-                slowdown = min(_MOST_SLOWDOWN, max(1, answer.seconds * pace / len(rows)))
+                slowdown = min(_MAX_SLOWDOWN, max(1, answer.seconds * pace / len(rows)))
                 self._allowed -= (slowdown - 1) * len(rows) / wire.MAX_AUDITED_SEQUENCES
                 shown = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
                 ctx.sink(events.Audited(round=roster.round, auditor=auditor, t=shown, seconds=answer.seconds))

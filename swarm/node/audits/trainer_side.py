@@ -26,17 +26,17 @@ from swarm.storage.disk import read_file, replace_file
 from swarm.vector.grid import Vector
 from swarm.vector.turns import in_thread
 
-MOST_CLAIMED = 16_384
+MAX_CLAIMED = 16_384
 """Sequences of one round."""
 AUDITED_ELEMENTS = 2**22
 TRANSFER_LIMIT_S = 120.0
-_MOST_ROUNDS = 8
+_MAX_ROUNDS = 8
 Request = wire.GetClaim | wire.OpenAudit | wire.GetCosines
 
 
 def claimed_rounds(run: Run, round_number: int) -> range:
     """The last rounds whose steps are in a round's update: a fragment collects those since its last turn."""
-    return range(max(0, round_number - min(_MOST_ROUNDS, run.fragments.count)) + 1, round_number + 1)
+    return range(max(0, round_number - min(_MAX_ROUNDS, run.fragments.count)) + 1, round_number + 1)
 
 
 def most_chunks(run: Run) -> int:
@@ -84,10 +84,10 @@ class AuditFiles:
         self._scratch = scratch
 
     def keep_claim(self, round_number: int, claim: wire.Claim) -> None:
-        self._write(f"claim-{round_number % (2 * _MOST_ROUNDS)}", (round_number, claim))
+        self._write(f"claim-{round_number % (2 * _MAX_ROUNDS)}", (round_number, claim))
 
     def claim(self, round_number: int) -> wire.Claim:
-        kept = self._read(f"claim-{round_number % (2 * _MOST_ROUNDS)}", tuple[int, wire.Claim])
+        kept = self._read(f"claim-{round_number % (2 * _MAX_ROUNDS)}", tuple[int, wire.Claim])
         return kept[1] if kept and kept[0] == round_number else wire.Claim()
 
     def give(self, audit: Audit) -> None:

@@ -25,7 +25,7 @@ from swarm.telemetry import warnings
 
 MAX_ERROR_S = 15.0
 """Half of an announcement's life."""
-MOST_ASKED = 8
+MAX_ASKED = 8
 CHECK_EVERY_S = 60.0
 _ASK_LIMIT_S = 2.0
 
@@ -64,7 +64,7 @@ class ClockCheck:
     async def check(self, caller: Caller, peers: Sequence[PeerId]) -> int:
         """Asks a few of `peers` at once and ignores slow ones. Returns how many answered."""
         self._checks += 1
-        few = few_of([peer for peer in peers if peer != caller.peer_id], MOST_ASKED, f"clock/{self._checks}")
+        few = few_of([peer for peer in peers if peer != caller.peer_id], MAX_ASKED, f"clock/{self._checks}")
         answers = await asyncio.gather(*(self._ahead_of(caller, peer) for peer in few))
         ahead_s = [answer for answer in answers if answer is not None]
         if ahead_s:

@@ -141,7 +141,7 @@ class Contacts:
 
     def _entry_points(self, met: Iterable[PeerId]) -> set[PeerId]:
         ctx = self.engine.ctx
-        voters = () if ctx is None else ctx.electorate.peers
+        voters = () if ctx is None else ctx.voter_set.peers
         return {*map(peer_of, self.joins), *voters, *met}
 
     async def _dial(self, peer: PeerId, addresses: Sequence[str]) -> None:

@@ -26,7 +26,7 @@ from swarm.round.context import Context
 from swarm.storage.name_book import NameBook, read_name
 
 _FIRST_PEERS, _KEEPERS = 2, 4
-_LEAST_REST_S = 0.5
+_MIN_REST_S = 0.5
 _ASK_LIMIT_S = 10.0
 _ROUNDS_BACK = 4
 """Records that are read in one turn, if the head has moved further."""
@@ -34,8 +34,15 @@ _ROUNDS_BACK = 4
 
 def keepers_of(run: Run, roster: Roster | None) -> list[PeerId]:
     """The peers that keep names after a round with this roster. Members' auxiliary peers come before volunteers'."""
-    seats = [seat for seat in (roster.seats if roster else ()) if seat.is_auxiliary and seat.dialable]
-    auxiliary = [seat.peer for seat in sorted(seats, key=lambda seat: seat.member == OPEN_MEMBER)]
+    participants = [
+        participant
+        for participant in (roster.participants if roster else ())
+        if participant.is_auxiliary and participant.dialable
+    ]
+    auxiliary = [
+        participant.peer
+        for participant in sorted(participants, key=lambda participant: participant.member == OPEN_MEMBER)
+    ]
     return list(dict.fromkeys([*run.genesis.charter.genesis.peers[:_FIRST_PEERS], *auxiliary]))[:_KEEPERS]
 
 
@@ -81,7 +88,7 @@ class Naming:
             keepers = (keeper for keeper in keepers_of(self._run, self._roster) if keeper not in outdated)
             due = [keeper for keeper in keepers if self._is_due(keeper, has_counted)]
             await asyncio.gather(*(self._tell(caller, keeper) for keeper in due))
-            await asyncio.sleep(max(_LEAST_REST_S, rest_s(self._run)))
+            await asyncio.sleep(max(_MIN_REST_S, rest_s(self._run)))
 
     def _read_records(self, ctx: Context) -> bool:
         """Shows the book the new records. Returns whether one of them has counted this peer."""
@@ -90,7 +97,7 @@ class Naming:
             with suppress(ProtocolError, StateError):  # the rounds report a damaged record
                 if (decided := ctx.replica.archive.committed(number)) is not None:
                     self._roster = decided.roster
-                    counted = [decided.roster.peers[seat] for seat in decided.trained]
+                    counted = [decided.roster.peers[participant] for participant in decided.trained]
                     self._book.count(counted)
                     has_counted |= self._me in counted
         self._seen = head

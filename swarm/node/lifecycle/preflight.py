@@ -51,9 +51,9 @@ from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.store import DiskStore
 
 _ASK_LIMIT_S = 5.0
-_MOST_TRIED = 2
+_MAX_TRIED = 2
 """Nodes that the link is tried with. The best figure counts, since the other node's link may be the slow one."""
-_TRIALS_BYTES = 4 * _MOST_TRIED * sum(LOADS_BYTES)
+_TRIALS_BYTES = 4 * _MAX_TRIED * sum(LOADS_BYTES)
 """Two trials with each of them, both ways."""
 _ENOUGH_BPS = 20e6
 """If the first trial reaches this rate both ways, no second one follows."""
@@ -102,9 +102,9 @@ class Preflight:
         clocks = ClockCheck(unix_s, wrong.append)
         await clocks.check(caller, peers)
         settings = NodeConfig(join=self._config.join, state=self._config.state, run_id=self._config.run_id)
-        papers = Credentials(settings, self._state, self._identity, quiet)
+        credentials = Credentials(settings, self._state, self._identity, quiet)
         with clocks.blamed():
-            _, charter = await papers.charter(door, entries)
+            _, charter = await credentials.charter(door, entries)
             run = await governed(Run(charter), await ask_documents(caller, entries), DiskStore(self._state))
             check_goes_on(run)
         dht = await network.join_dht(lambda: run, peers, is_dialable=False)
@@ -182,7 +182,7 @@ async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.
 async def _link(caller: Caller, peers: Sequence[PeerId]) -> Carried:
     """The best rates that this machine's link has reached each way; zeros if no peer could try it."""
     best = Carried(0.0, 0.0)
-    tried = list(peers[:_MOST_TRIED])
+    tried = list(peers[:_MAX_TRIED])
     for number, peer in enumerate(tried * 2):
         # One stall of either machine looks like a link that is too slow for the run, and would turn the peer away.
         if number >= len(tried) and not 0 < min(best.up_bps, best.down_bps) < MEASURED_DEADLINES.slowest_bps:

@@ -137,11 +137,11 @@ class Node:
         """Goes from a running daemon to a verified state."""
         await self._reach_swarm(network.transport)
         self._startup.reached()
-        papers = Credentials(self._config, self._state, self._identity, self._say)
+        credentials = Credentials(self._config, self._state, self._identity, self._say)
         door = strangers_door(network.transport, self._ledger)
         # Before the papers: a wrong clock may be why they are refused.
         await self._clocks.check(Caller(door), [peer_of(address) for address in self._entries])
-        charter_bytes, charter = await papers.charter(door, self._entries)
+        charter_bytes, charter = await credentials.charter(door, self._entries)
         require_label(self._config.policy, charter)
         run = Run(charter)
         documents = await ask_documents(Caller(door), self._entries, self._say)
@@ -149,8 +149,8 @@ class Node:
         self._config = provided.labelled(self._config, self._run_at_start.charter)
         self._config = session.placed(self._config, charter, self._sink)
         provided.begin(self._config, charter)
-        papers.config = self._config  # the charter may have added the data that this peer trains on
-        passport = papers.passport(self._run_at_start, outlasts_run=self._hosting is not None)
+        credentials.config = self._config  # the charter may have added the data that this peer trains on
+        passport = credentials.passport(self._run_at_start, outlasts_run=self._hosting is not None)
         config, link = self._config, None
         if config.has_trainer:
             shared = SharedVectors.lay_out(
@@ -161,7 +161,7 @@ class Node:
                 config.control_fd, shared, charter_bytes.decode(), charter.model.schema_digest, self._reports, private
             )
         path, parameters = str(self._state / "charter.toml"), charter.model.parameters
-        self._sink(events.CharterReady(path=path, run_id=run.id, parameters=parameters, trust=papers.trust))
+        self._sink(events.CharterReady(path=path, run_id=run.id, parameters=parameters, trust=credentials.trust))
         store = session.open_store(self._config, None if link is None else link.shared.bases)
         engine = await self._engine(network, run, passport, charter_bytes, store)
         self._reports.engine = engine

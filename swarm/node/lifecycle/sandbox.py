@@ -51,12 +51,12 @@ def resolver_settings(link: Path = Path(_RESOLVER)) -> str:
 def rules(settings: NodeConfig, temporary: Path) -> landlock.Rules:
     """The access that a node with these settings needs."""
     named = (settings.identity, settings.passport, settings.charter, settings.restart)
-    papers = [path for path in named if path is not None]
+    credentials = [path for path in named if path is not None]
     if settings.charter is not None:
-        papers.append(str(Path(settings.charter).with_suffix("")) + ".state0.safetensors")
+        credentials.append(str(Path(settings.charter).with_suffix("")) + ".state0.safetensors")
     return landlock.Rules(
         run=places.python(),
-        read=(*_SETTINGS, resolver_settings(), *papers),
+        read=(*_SETTINGS, resolver_settings(), *credentials),
         write=(settings.state, str(temporary), _SEMAPHORES),
         use=_DEVICES,
         sockets=(_HIVEMIND_SOCKETS,),
@@ -69,10 +69,10 @@ def readable_to_sinks(settings: NodeConfig) -> tuple[str, ...]:
     All of /etc is among them, since files there are replaced as networks change. If this peer's papers lie in /etc,
     single files are.
     """
-    papers = (settings.identity, settings.passport, settings.charter, settings.restart)
+    credentials = (settings.identity, settings.passport, settings.charter, settings.restart)
     certificates = ssl.get_default_verify_paths()
     named = filter(None, (certificates.cafile, certificates.capath))
-    own = (Path(settings.state), *(Path(path) for path in papers if path is not None))
+    own = (Path(settings.state), *(Path(path) for path in credentials if path is not None))
     system = (*places.settings(), *_OF_A_NETWORK, *named) if places.overlap(own, ("/etc",)) else ("/etc",)
     return (*places.python(), *system, "/run/systemd/resolve", resolver_settings())
 

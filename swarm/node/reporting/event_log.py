@@ -1,7 +1,7 @@
 """Writes a node's events as JSON lines: in the state folder to stay, and on stdout for the program that started it.
 
 A full disk or a power cut can cut a line short. Such a line is closed before the next one, so that only it is lost.
-A log that has grown to `MOST_BYTES` is rotated: `swarm.events.tail` has the files, and reads them.
+A log that has grown to `MAX_BYTES` is rotated: `swarm.events.tail` has the files, and reads them.
 """
 
 import sys
@@ -15,7 +15,7 @@ from swarm.errors import disk_errors
 from swarm.events.tail import LOG_NAME, older
 from swarm.sovereignty.statements import ends_inside_a_line
 
-MOST_BYTES = 16_000_000
+MAX_BYTES = 16_000_000
 
 
 def print_event(at: float, event: events.AnyEvent) -> None:
@@ -41,7 +41,7 @@ class EventLog:
         line = events.encode_line(at, event)
         self._tell(at, event)
         with disk_errors(self._path, "write"):
-            if self._file.tell() >= MOST_BYTES:
+            if self._file.tell() >= MAX_BYTES:
                 with suppress(FileNotFoundError):  # a user may delete the log
                     self._path.replace(older(self._path))
                 full, self._file = self._file, self._path.open("ab+", buffering=0)

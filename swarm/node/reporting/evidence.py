@@ -29,7 +29,7 @@ from swarm.sovereignty.receipts import MAX_AT_ONCE, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
 from swarm.sovereignty.witness import Witnesses, fork_between
 
-MOST_SHOWN = 16
+MAX_SHOWN = 16
 """Peers that are shown a head each round, others the next time: a fork has to fool all of them for ever."""
 CALL_LIMIT_S = 10.0
 LAST_CALL_LIMIT_S = 0.4
@@ -68,7 +68,7 @@ class Evidence:
     def round_ended(self, round_number: int, peers: Collection[PeerId]) -> None:
         """Notes that a head is due; `peers` can be asked to keep it."""
         self._round = round_number
-        self._peers = tuple(few_of(sorted(set(peers) - {self._me}), MOST_SHOWN, f"{self._me}/{round_number}"))
+        self._peers = tuple(few_of(sorted(set(peers) - {self._me}), MAX_SHOWN, f"{self._me}/{round_number}"))
         self._is_due.set()
 
     async def run(self, caller: Caller) -> None:

@@ -28,8 +28,8 @@ from swarm.telemetry.seen import Logged, Recipient
 
 EVERY_S = 0.5
 """An observer that asks more often is told to wait."""
-MOST_ANSWERS_PER_S = 32
-MOST_RECORDS = 64
+MAX_ANSWERS_PER_S = 32
+MAX_RECORDS = 64
 MAX_RECORDS_BYTES = 4 * wire.KIB * wire.KIB
 """Limit for the records in one answer; a single longer record is still sent."""
 MAX_SUMMARY_BYTES = 64 * wire.KIB
@@ -158,7 +158,7 @@ class Observatory:
             )
         await stream.send(wire.Observed(sealed, head, growing.THIS), permit)
         if request.first:
-            for number in range(request.first, min(head, request.first + MOST_RECORDS - 1) + 1):
+            for number in range(request.first, min(head, request.first + MAX_RECORDS - 1) + 1):
                 record = self.load_record(number)
                 if record is None or (sent_bytes and sent_bytes + len(record) > MAX_RECORDS_BYTES):
                     break
@@ -172,7 +172,7 @@ class Observatory:
         if int(now_s) != self._second:
             self._second, self._answered = int(now_s), 0
         last_s = self._asked_s.get(peer)
-        if self._answered >= MOST_ANSWERS_PER_S or (last_s is not None and now_s - last_s < EVERY_S):
+        if self._answered >= MAX_ANSWERS_PER_S or (last_s is not None and now_s - last_s < EVERY_S):
             return False
         self._answered += 1
         self._asked_s[peer] = now_s

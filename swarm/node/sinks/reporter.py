@@ -1,6 +1,6 @@
 """Sends one metrics service the figures of this peer's rounds. A service never holds up a round.
 
-While the service does not answer, at most `MOST_WAITING` lines wait; the oldest go first. Attempts come at growing
+While the service does not answer, at most `MAX_WAITING` lines wait; the oldest go first. Attempts come at growing
 intervals. A service that refuses is not asked again. Each change is reported once, as a note. A service that takes
 silence for a crash gets an empty request every `SILENCE_S` of a long round.
 """
@@ -16,8 +16,8 @@ from swarm.net.tasks import set_within
 from swarm.net.web import AuditedWeb, WebLostError, WebRefusedError
 from swarm.telemetry.figures import Figures
 
-MOST_WAITING = 1000
-MOST_AT_ONCE = 100
+MAX_WAITING = 1000
+MAX_AT_ONCE = 100
 FIRST_PAUSE_S = 5.0
 LONGEST_PAUSE_S = 600.0
 SILENCE_S = 30.0
@@ -78,7 +78,7 @@ class Reporter:
         self._client = client
         self._web = web
         self._say = say
-        self._waiting: deque[Figures] = deque(maxlen=MOST_WAITING)
+        self._waiting: deque[Figures] = deque(maxlen=MAX_WAITING)
         self._is_due = asyncio.Event()
         self._is_refused = False
         self._is_lost = False
@@ -126,7 +126,7 @@ class Reporter:
 
     async def _send_some(self) -> bool:
         """Sends the oldest lines. Returns whether they arrived."""
-        lines = [self._waiting[number] for number in range(min(MOST_AT_ONCE, len(self._waiting)))]
+        lines = [self._waiting[number] for number in range(min(MAX_AT_ONCE, len(self._waiting)))]
         try:
             await self._client.tell(self._web, lines)
         except WebLostError as error:

@@ -106,12 +106,16 @@ class StepBudget:
     def plan(self, training: Training, head: Head, last: Roster | None, due_in_s: float) -> None:
         """Begins the round after a head, whose record has the roster `last`."""
         is_unseated = last is not None and last.has_updates and self._me not in last.index
-        self._is_outside = is_unseated and self._me not in head.electorate.peers
+        self._is_outside = is_unseated and self._me not in head.voter_set.peers
         if last is not None and not last.has_updates and self._began_s is not None:
             return  # the same steps go on
         if training.waits or self._began_s is None:
             self._began_s = monotonic_s()
-        paces = () if last is None else [seat.tokens_per_s for seat in last.seats if seat.contributes]
+        paces = (
+            ()
+            if last is None
+            else [participant.tokens_per_s for participant in last.participants if participant.contributes]
+        )
         self._seconds = planned_s(training.target_tokens, paces)
         if self._seconds is not None:
             pace = swarm_pace(paces)

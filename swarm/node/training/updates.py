@@ -51,12 +51,12 @@ from swarm.storage.residual import Residual
 from swarm.vector import turns
 from swarm.vector.grid import Readable
 
-MOST_MISSED = 3
+MAX_MISSED = 3
 
 
 def most_missed(run: Run) -> int:
     """Rounds in a row that may be committed before a peer's uncounted steps are dropped: three for each fragment."""
-    return MOST_MISSED * run.fragments.count
+    return MAX_MISSED * run.fragments.count
 
 
 class UpdateTracker:
@@ -106,8 +106,10 @@ class UpdateTracker:
         self._carried[self._fragment(head.round + 1)] += self._carried_before
         self._carried_before = 0
         self._budget.plan(self.run.charter.training, head, last, due_in_s)
-        if last is not None and self._me in last.index and (tokens := last.seats[last.index[self._me]].tokens):
-            most_tokens = max((seat.tokens for seat in last.seats if seat.contributes), default=0)
+        if last is not None and self._me in last.index and (tokens := last.participants[last.index[self._me]].tokens):
+            most_tokens = max(
+                (participant.tokens for participant in last.participants if participant.contributes), default=0
+            )
             self._scale = self.run.update_scale(tokens, most_tokens)
 
     async def next_offer(self, head: Head) -> Offer:
@@ -211,7 +213,7 @@ class UpdateTracker:
             if not await self._take_residual_out(round_number, offer):
                 self._end_island(round_number, tokens)
                 return
-        elif offer is not None and decided is not None and decided.roster.is_giver(self._me):
+        elif offer is not None and decided is not None and decided.roster.is_contributor(self._me):
             await self._settle(offer, decided, reduction)
             self._end_island(round_number, tokens)
             return
@@ -233,7 +235,7 @@ class UpdateTracker:
     def _has_counted_earlier(self, offer: Offer | None, decided: Decided) -> bool:
         """Whether a round counted an update that an earlier process of this peer had given."""
         is_other = offer is None or decided.roster.ballot not in offer.ballots
-        if not (self._rounds == 1 and is_other and decided.roster.is_giver(self._me)):
+        if not (self._rounds == 1 and is_other and decided.roster.is_contributor(self._me)):
             return False
         return decided.roster.index[self._me] in decided.averaged
 

@@ -49,7 +49,9 @@ def circles_of(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> 
     """
     rule = run.secure
     assert rule is not None
-    contributing = frozenset(number for number, seat in enumerate(roster.seats) if seat.contributes)
+    contributing = frozenset(
+        number for number, participant in enumerate(roster.participants) if participant.contributes
+    )
     found = [group & contributing for group in plan.summing_groups]
     if rule.across_regions:
         found = [frozenset[int]().union(*found)]
@@ -63,7 +65,7 @@ def circles_of(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> 
             + ("nowhere" if rule.across_regions else "in no region")
         )
     for circle in enough:
-        weight = sum(roster.weights[seat] for seat in circle)
+        weight = sum(roster.weights[participant] for participant in circle)
         if not run.secure_codes.fits(weight):
             raise ProtocolError(
                 f"weights of {weight} together at {rule.bits} bits do not fit into the 16 bits of a secure sum"
@@ -72,13 +74,15 @@ def circles_of(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> 
     return Circles(group, tuple(sorted(enough, key=min)), rule.across_regions)
 
 
-def members_in(roster: Roster, seats: Iterable[int]) -> int:
+def members_in(roster: Roster, participants: Iterable[int]) -> int:
     """Number of distinct members at these seats."""
-    return len({roster.seats[seat].member for seat in seats})
+    return len({roster.participants[participant].member for participant in participants})
 
 
 def _may_cross(roster: Roster, circle: frozenset[int], circles: list[frozenset[int]], least: int) -> bool:
     """Whether enough members of a circle's region give for its sum to cross a border."""
-    region = roster.seats[min(circle)].region
-    givers = [seat for each in circles for seat in each if roster.seats[seat].region == region]
+    region = roster.participants[min(circle)].region
+    givers = [
+        participant for each in circles for participant in each if roster.participants[participant].region == region
+    ]
     return members_in(roster, givers) >= least

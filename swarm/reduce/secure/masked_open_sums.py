@@ -28,52 +28,52 @@ class MaskedOpenSums(OpenSums):
 
     def __init__(self, run: Run, roster: Roster, stage: Stage, parts: MaskedParts) -> None:
         super().__init__(run, roster)
-        self._givers = stage.circles.givers
+        self._contributors = stage.circles.givers
         self._stage = stage
         self._parts = parts
         self._sums: dict[int, Words] = {}
         self._in_sum: dict[int, set[int]] = {}
 
-    def add_part(self, chunk: int, seat: int, data: Buffer) -> None:
-        self._add(chunk, {seat}, data)
+    def add_part(self, chunk: int, participant: int, data: Buffer) -> None:
+        self._add(chunk, {participant}, data)
 
-    def add_sum(self, seats: Set[int], passed: wire.Sum) -> None:
+    def add_sum(self, participants: Set[int], passed: wire.Sum) -> None:
         if self._stage.circles.is_across:
-            self._add(passed.chunk, seats, passed.data)
+            self._add(passed.chunk, participants, passed.data)
         else:
-            super().add_sum(seats, passed)
+            super().add_sum(participants, passed)
 
-    def add_own(self, chunk: int, seat: int, x_n: Vector) -> None:
+    def add_own(self, chunk: int, participant: int, x_n: Vector) -> None:
         open_sum = self._open_sum(chunk)
-        if seat not in open_sum.settled:
-            self._put(chunk, {seat}, self._parts.masked(chunk))
+        if participant not in open_sum.settled:
+            self._put(chunk, {participant}, self._parts.masked(chunk))
 
     def aside(self, passed: wire.Sum) -> wire.Sum:
         raise ProtocolError("a secure sum from an heir: no owner is replaced there")
 
-    def waits_for(self, chunk: int, seats: Set[int]) -> Set[int]:
-        missing = super().waits_for(chunk, seats)
-        return missing | (self._stage.unknown & seats) if self._opens(seats) else missing
+    def waits_for(self, chunk: int, participants: Set[int]) -> Set[int]:
+        missing = super().waits_for(chunk, participants)
+        return missing | (self._stage.unknown & participants) if self._opens(participants) else missing
 
-    def may_close(self, seats: Set[int]) -> bool:
+    def may_close(self, participants: Set[int]) -> bool:
         """Whether a sum over `seats` with all its parts may be closed: not while a self-mask is missing."""
-        return not (self._opens(seats) and self._stage.unknown)
+        return not (self._opens(participants) and self._stage.unknown)
 
-    def unmask(self, chunk: int, seats: Set[int]) -> bool:
+    def unmask(self, chunk: int, participants: Set[int]) -> bool:
         """Removes the masks from the circle's sum, if the owner for `seats` may see it.
 
         Ends the attempt and returns False if parts are missing or the result is no sum of updates.
         """
-        if not self._stage.circle or not self._opens(seats):
+        if not self._stage.circle or not self._opens(participants):
             return True
         counted = frozenset(self._in_sum.pop(chunk, ()))
         if counted != self._stage.circle:
-            absent = [self._roster.peers[seat] for seat in sorted(self._stage.circle - counted)]
+            absent = [self._roster.peers[participant] for participant in sorted(self._stage.circle - counted)]
             reason = f"chunk {chunk} was closed without the parts of {', '.join(absent)}"
             on_loop(self._stage.fail, Code.INCOMPLETE, reason)
             return False
         sum_n = self._sums.pop(chunk)
-        weight = sum(self._roster.weights[seat] for seat in counted)
+        weight = sum(self._roster.weights[participant] for participant in counted)
         codes = self._run.secure_codes
         masks.unmask(sum_n, self._stage.self_keys(chunk))
         if not codes.is_sum(sum_n, weight):
@@ -102,24 +102,24 @@ class MaskedOpenSums(OpenSums):
         self._in_sum.pop(chunk, None)
         super().discard(chunk)
 
-    def _opens(self, seats: Set[int]) -> bool:
+    def _opens(self, participants: Set[int]) -> bool:
         """Whether the owner of a chunk for these seats removes the masks."""
-        return self._stage.circle <= seats
+        return self._stage.circle <= participants
 
-    def _add(self, chunk: int, seats: Set[int], data: Buffer) -> None:
+    def _add(self, chunk: int, participants: Set[int], data: Buffer) -> None:
         length = self._run.grid.length(chunk)
         check_size(data, WORD.itemsize * length)
         open_sum = self._open_sum(chunk)
-        if not seats <= self._stage.circle:
+        if not participants <= self._stage.circle:
             raise ProtocolError("a masked part of a peer that is in no circle with this one")
-        if not seats & open_sum.settled:
-            self._put(chunk, seats, np.frombuffer(data, WORD))
+        if not participants & open_sum.settled:
+            self._put(chunk, participants, np.frombuffer(data, WORD))
 
-    def _put(self, chunk: int, seats: Set[int], words_n: Words) -> None:
+    def _put(self, chunk: int, participants: Set[int], words_n: Words) -> None:
         sum_n = self._sums.get(chunk)
         if sum_n is None:
             self._sums[chunk] = words_n.astype(np.uint16)
         else:
             masks.add(sum_n, words_n)
-        self._in_sum.setdefault(chunk, set()).update(seats)
-        self._open_sum(chunk).settled |= seats
+        self._in_sum.setdefault(chunk, set()).update(participants)
+        self._open_sum(chunk).settled |= participants

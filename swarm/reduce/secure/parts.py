@@ -40,7 +40,9 @@ class MaskedParts(Delivery):
         with suppress(StateError):  # `settle_chunk` computes it again
             self._rounded.put(chunk, lost_n)
         keys = self.stage.pair_keys(chunk)
-        masked_n = mask(codes_n, self._weight, seat=self.stage.seat, pairs=keys, own=self.stage.own_key(chunk))
+        masked_n = mask(
+            codes_n, self._weight, participant=self.stage.participant, pairs=keys, own=self.stage.own_key(chunk)
+        )
         return masked_n.astype(WORD, copy=False)
 
     def settle_chunk(self, chunk: int, left: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:

@@ -46,14 +46,14 @@ class Receipt:
 class Word:
     """A giver has all its receipts."""
 
-    seat: int
+    participant: int
 
 
 @dataclass(frozen=True)
 class Seed:
     """A giver's self-mask."""
 
-    seat: int
+    participant: int
     seed: bytes
 
 
@@ -92,7 +92,7 @@ Todo = SayAllKept | Reveal | End
 class Phases:
     """The state of one peer. `seat` is None for a peer that gives nothing, but owns chunks."""
 
-    seat: int | None
+    participant: int | None
     givers: frozenset[int]
     due: frozenset[int]
     """Owners that have yet to send this peer their receipt."""
@@ -115,20 +115,20 @@ def after(phases: Phases, happened: Happened) -> tuple[Phases, tuple[Todo, ...]]
     match happened:
         case Receipt(owner):
             return _due(replace(phases, due=phases.due - {owner}))
-        case Word(seat):
-            return _due(replace(phases, words=phases.words | {seat}))
-        case Seed(seat, seed):
-            if phases.seeds.get(seat, seed) != seed:
+        case Word(participant):
+            return _due(replace(phases, words=phases.words | {participant}))
+        case Seed(participant, seed):
+            if phases.seeds.get(participant, seed) != seed:
                 return _end(phases, Code.BAD_MASK)
-            return replace(phases, seeds=phases.seeds | {seat: seed}), ()
+            return replace(phases, seeds=phases.seeds | {participant: seed}), ()
         case Failure(code):
             return _end(phases, code)
 
 
 def _due(phases: Phases) -> tuple[Phases, tuple[Todo, ...]]:
     todo: list[Todo] = []
-    if phases.seat is not None and not phases.due and not phases.has_said:
-        phases = replace(phases, has_said=True, words=phases.words | {phases.seat})
+    if phases.participant is not None and not phases.due and not phases.has_said:
+        phases = replace(phases, has_said=True, words=phases.words | {phases.participant})
         todo.append(SayAllKept())
     if phases.has_said and phases.words >= phases.givers and not phases.is_revealed:
         phases = replace(phases, is_revealed=True)

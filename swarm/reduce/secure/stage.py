@@ -58,7 +58,7 @@ class Stage:
     run: Run
     roster: Roster
     plan: ReducePlan
-    seat: int
+    participant: int
     circles: Circles
     ranges_K: Vector
     secrets: Secrets | None
@@ -69,7 +69,7 @@ class Stage:
     sink: events.Sink
 
     def __post_init__(self) -> None:
-        self.circle = self.circles.summed_by(self.plan.neighbours(self.seat))
+        self.circle = self.circles.summed_by(self.plan.neighbours(self.participant))
         self.on_change: Callable[[], None] = lambda: None
         """Called when a self-mask has come."""
         self.on_end: Callable[[str], None] = lambda reason: None
@@ -84,21 +84,21 @@ class Stage:
         self._held: dict[int, tuple[blake3.blake3, int]] = {}
         """By seat, a digest of all parts from it, and the number of chunks still to come."""
         self._revealing: asyncio.Task[None] | None = None
-        seat, circles, near = self.seat, self.circles, self.plan.neighbours(self.seat)
+        participant, circles, near = self.participant, self.circles, self.plan.neighbours(self.participant)
         chunks = range(self.run.grid.chunks)
-        due = {self.plan.upstream(seat, chunk, frozenset()) for chunk in chunks if seat in circles.givers}
+        due = {self.plan.upstream(participant, chunk, frozenset()) for chunk in chunks if participant in circles.givers}
         self._phases = phases.Phases(
-            seat=seat if seat in circles.givers else None,
+            participant=participant if participant in circles.givers else None,
             givers=circles.givers,
             due=frozenset(above for above in due if above is not None and (circles.is_across or above in near)),
         )
 
     def start(self) -> None:
         """Derives the secrets of all pairs, and takes the first actions."""
-        if self.secrets is not None and self._phases.seat is not None:
-            for other in sorted(self.circle - {self.seat}):
+        if self.secrets is not None and self._phases.participant is not None:
+            for other in sorted(self.circle - {self.participant}):
                 try:
-                    self._pairs[other] = pair_secret(self.secrets.private, self.roster.seats[other].mask_key)
+                    self._pairs[other] = pair_secret(self.secrets.private, self.roster.participants[other].mask_key)
                 except ProtocolError:
                     self.fail(Code.BAD_KEY, f"the mask key of {self.roster.peers[other]} gives no secret")
                     return
@@ -115,7 +115,7 @@ class Stage:
     @property
     def gives(self) -> bool:
         """Whether the others count on this peer's parts."""
-        return self._phases.seat is not None
+        return self._phases.participant is not None
 
     @property
     def is_over(self) -> bool:
@@ -133,7 +133,10 @@ class Stage:
 
     def self_keys(self, chunk: int) -> Mapping[int, bytes]:
         """The keys of a chunk's known self-masks in the circle, by seat."""
-        return {seat: chunk_key(seed, self.circles.group, "self", chunk) for seat, seed in self._phases.seeds.items()}
+        return {
+            participant: chunk_key(seed, self.circles.group, "self", chunk)
+            for participant, seed in self._phases.seeds.items()
+        }
 
     @property
     def unknown(self) -> frozenset[int]:
@@ -150,39 +153,39 @@ class Stage:
         digest.update(chunk.to_bytes(8, "little"))
         digest.update(data)
 
-    def note_held(self, seat: int, chunk: int, data: Buffer, outbox: "asyncio.Queue[Statement]") -> None:
+    def note_held(self, participant: int, chunk: int, data: Buffer, outbox: "asyncio.Queue[Statement]") -> None:
         """Notes a part or sum that came from a seat. After the seat's last one, sends the receipt for all of them."""
-        if not self._is_masked_between(seat):
+        if not self._is_masked_between(participant):
             return
-        digest, left = self._held.get(seat) or (blake3.blake3(), self._chunks_from(seat))
+        digest, left = self._held.get(participant) or (blake3.blake3(), self._chunks_from(participant))
         digest.update(chunk.to_bytes(8, "little"))
         digest.update(data)
-        self._held[seat] = digest, left - 1
+        self._held[participant] = digest, left - 1
         if left == 1 and not self.is_over:
-            sender = self.roster.peers[seat]
+            sender = self.roster.peers[participant]
             receipt = wire.PartsKept(self.run.id, self.circles.group, sender, digest.digest())
             on_loop(outbox.put_nowait, wire.KeptIs(self.seal(receipt)))
 
-    def _is_masked_between(self, seat: int) -> bool:
+    def _is_masked_between(self, participant: int) -> bool:
         """Whether parts and sums between this peer and a seat are masked; otherwise they are plain means."""
-        return self.circles.is_across or seat in self.plan.neighbours(self.seat)
+        return self.circles.is_across or participant in self.plan.neighbours(self.participant)
 
-    def _chunks_from(self, seat: int) -> int:
+    def _chunks_from(self, participant: int) -> int:
         chunks = range(self.run.grid.chunks)
-        return sum(self.plan.upstream(seat, chunk, frozenset()) == self.seat for chunk in chunks)
+        return sum(self.plan.upstream(participant, chunk, frozenset()) == self.participant for chunk in chunks)
 
-    def outbox(self, seat: int) -> "asyncio.Queue[Statement]":
+    def outbox(self, participant: int) -> "asyncio.Queue[Statement]":
         """The queue of a lane to or from a seat: all statements so far, and then each new one."""
         outbox: asyncio.Queue[Statement] = asyncio.Queue()
-        self._outboxes[outbox] = seat
+        self._outboxes[outbox] = participant
         for author, statement in self._said:
-            self._put(outbox, seat, author, statement)
+            self._put(outbox, participant, author, statement)
         return outbox
 
     def drop(self, outbox: "asyncio.Queue[Statement]") -> None:
         self._outboxes.pop(outbox, None)
 
-    def hear(self, seat: int, statement: Statement) -> None:
+    def hear(self, participant: int, statement: Statement) -> None:
         """Takes a statement that came on the lane of a seat.
 
         Raises:
@@ -190,7 +193,7 @@ class Stage:
         """
         match statement:
             case wire.KeptIs(sealed):
-                self._hear_receipt(seat, sealed)
+                self._hear_receipt(participant, sealed)
             case wire.AllKeptIs(sealed):
                 said = wire.unseal(sealed, wire.AllKept)
                 author = self._author(sealed, said.run_id)
@@ -207,18 +210,18 @@ class Stage:
                     self._do(phases.after(self._phases, phases.Seed(author, revealed.seed)))
                     self.on_change()
 
-    def _hear_receipt(self, seat: int, sealed: wire.Sealed) -> None:
+    def _hear_receipt(self, participant: int, sealed: wire.Sealed) -> None:
         receipt = wire.unseal(sealed, wire.PartsKept)
         author = self._author(sealed, receipt.run_id, anybody=True)
-        if (author, receipt.sender) != (seat, self.roster.peers[self.seat]):
+        if (author, receipt.sender) != (participant, self.roster.peers[self.participant]):
             raise ProtocolError("a receipt of or for somebody else")
-        if not self._is_of_group(seat, receipt.group):
+        if not self._is_of_group(participant, receipt.group):
             return
-        sent = self._sent.get(seat)
+        sent = self._sent.get(participant)
         if sent is None or sent.digest() != receipt.digest:
-            self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[seat]} signed for other parts than it was sent")
+            self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[participant]} signed for other parts than it was sent")
             return
-        self._do(phases.after(self._phases, phases.Receipt(seat)))
+        self._do(phases.after(self._phases, phases.Receipt(participant)))
 
     def _author(self, sealed: wire.Sealed, run_id: str, *, anybody: bool = False) -> int:
         author = self.roster.index.get(sealed.author)
@@ -251,7 +254,7 @@ class Stage:
             match each:
                 case phases.SayAllKept():
                     word = wire.AllKept(self.run.id, self.circles.group)
-                    self._say(self.seat, wire.AllKeptIs(self.seal(word)))
+                    self._say(self.participant, wire.AllKeptIs(self.seal(word)))
                 case phases.Reveal():
                     self._revealing = asyncio.create_task(self._reveal())
                 case phases.End(code, is_spent):
@@ -274,17 +277,17 @@ class Stage:
         if self.is_over:
             return
         seed = self.secrets.seed
-        self._say(self.seat, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.circles.group, seed))))
-        self._do(phases.after(self._phases, phases.Seed(self.seat, seed)))
+        self._say(self.participant, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.circles.group, seed))))
+        self._do(phases.after(self._phases, phases.Seed(self.participant, seed)))
         self.on_change()
 
     def _say(self, author: int, statement: Statement) -> None:
         self._said.append((author, statement))
-        for outbox, seat in list(self._outboxes.items()):
-            self._put(outbox, seat, author, statement)
+        for outbox, participant in list(self._outboxes.items()):
+            self._put(outbox, participant, author, statement)
 
-    def _put(self, outbox: "asyncio.Queue[Statement]", seat: int, author: int, statement: Statement) -> None:
+    def _put(self, outbox: "asyncio.Queue[Statement]", participant: int, author: int, statement: Statement) -> None:
         """Queues a statement, but not for its author. Self-masks go only to peers that sum the same parts."""
-        is_near = self.circles.is_across or seat in self.plan.neighbours(author)
-        if seat != author and (is_near or not isinstance(statement, wire.SelfMaskIs)):
+        is_near = self.circles.is_across or participant in self.plan.neighbours(author)
+        if participant != author and (is_near or not isinstance(statement, wire.SelfMaskIs)):
             outbox.put_nowait(statement)

@@ -33,18 +33,18 @@ class MaskedLane(AuditedStream):
     An owner signs only for parts that it has added to a sum. A part has been added when the owner reads the next frame.
     """
 
-    def __init__(self, stream: AuditedStream, stage: Stage, seat: int, heard: Callable[[PeerId], None]) -> None:
+    def __init__(self, stream: AuditedStream, stage: Stage, participant: int, heard: Callable[[PeerId], None]) -> None:
         """`heard` is called with the other end's peer id whenever a statement comes."""
         super().__init__(stream._stream, stream._ledger, stream._standing, stream._reads, stream._throttle)
         self.patience_s = stream.patience_s
         self._stage = stage
-        self._seat = seat
+        self._participant = participant
         self._heard = heard
         self._unsigned: wire.Part | wire.Sum | None = None
         """The last masked part or sum, which has no receipt yet."""
 
     def __enter__(self) -> "MaskedLane":
-        self._outbox = self._stage.outbox(self._seat)
+        self._outbox = self._stage.outbox(self._participant)
         self._telling = asyncio.create_task(self._tell())
         return self
 
@@ -53,12 +53,12 @@ class MaskedLane(AuditedStream):
 
     async def send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
         if isinstance(frame, _MASKED):
-            await compute(len(frame.data), self._stage.note_sent, self._seat, frame.chunk, frame.data)
+            await compute(len(frame.data), self._stage.note_sent, self._participant, frame.chunk, frame.data)
         await super().send(frame, permit)
 
     async def receive(self, expected: Any, max_bytes: int) -> Any:
         if (held := self._unsigned) is not None:
-            await compute(len(held.data), self._stage.note_held, self._seat, held.chunk, held.data, self._outbox)
+            await compute(len(held.data), self._stage.note_held, self._participant, held.chunk, held.data, self._outbox)
             self._unsigned = None
         while True:
             frame = await super().receive(expected | Statement, max_bytes)
@@ -66,7 +66,7 @@ class MaskedLane(AuditedStream):
                 self._unsigned = frame if isinstance(frame, _MASKED) else None
                 return frame
             self._heard(self.remote)
-            self._stage.hear(self._seat, frame)
+            self._stage.hear(self._participant, frame)
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
         """Does nothing: rates are planned for parts and results that share a link, but here results come last."""
@@ -112,16 +112,16 @@ class MaskedOwner(Owner):
         """Fails the secure sum at the chunk's last deadline only, because self-masks come after all parts."""
         if self._scope(chunk)[0] <= level and not self._is_whole(chunk):
             after_s = self._attempt.closes_after_s(level)
-            peers = ", ".join(self._attempt.roster.peers[seat] for seat in sorted(self._missing(chunk)))
+            peers = ", ".join(self._attempt.roster.peers[participant] for participant in sorted(self._missing(chunk)))
             self._stage.fail(Code.TOO_LATE, f"after {after_s:.1f} s parts or self-masks are missing: {peers}")
 
     def _is_whole(self, chunk: int) -> bool:
         """A sum closes only when all self-masks are known, this peer's own included."""
         is_whole = not self._stage.is_over and super()._is_whole(chunk)
-        return is_whole and self._masked.may_close(self._scope(chunk)[1].seats)
+        return is_whole and self._masked.may_close(self._scope(chunk)[1].participants)
 
     def _finish(self, chunk: int) -> None:
-        if self._masked.unmask(chunk, self._scope(chunk)[1].seats):
+        if self._masked.unmask(chunk, self._scope(chunk)[1].participants):
             super()._finish(chunk)
 
     def _pass_up(self, chunk: int) -> None:
@@ -137,7 +137,7 @@ class MaskedSums(Sums):
     def __init__(
         self, run: Run, roster: Roster, contribution: Contribution | None, stage: Stage, store: ChunkStore
     ) -> None:
-        parts = MaskedParts(run, contribution, stage, roster.weights[stage.seat], store)
+        parts = MaskedParts(run, contribution, stage, roster.weights[stage.participant], store)
         self._masked = MaskedOpenSums(run, roster, stage, parts)
         super().__init__(parts, self._masked)
         self.stage = stage
@@ -154,8 +154,8 @@ class MaskedSums(Sums):
         if self.stage.gives and self.delivery.contribution is None:
             self.stage.fail(Code.INCOMPLETE, "this peer's own gate lets nothing out")
 
-    def lane(self, stream: AuditedStream, seat: int) -> MaskedLane:
-        return MaskedLane(stream, self.stage, seat, self._attempt.heard)
+    def lane(self, stream: AuditedStream, participant: int) -> MaskedLane:
+        return MaskedLane(stream, self.stage, participant, self._attempt.heard)
 
     def go_on_without(self, lost: str) -> bool:
         self.stage.fail(Code.MEMBER_LOST, lost)

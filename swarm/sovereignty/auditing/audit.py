@@ -29,9 +29,9 @@ _FRAMING_BYTES = 4 + 16
 _SEGMENT_BYTES = 1448
 """Content of a full packet of 1,500 bytes."""
 _HEADER_BYTES = 14 + 20 + 32
-_MOST_NAMED = 5
+_MAX_NAMED = 5
 """Faults that are written out; more of them are counted."""
-_MOST_LISTED = 20
+_MAX_LISTED = 20
 """Recipients that a text lists; the document has them all."""
 Recognise = Callable[[Entry], Kind | None]
 """Gives today's kind of an entry of kind `corpus`, or None if it cannot tell."""
@@ -158,8 +158,8 @@ class Audit:
 def listed(counts: Mapping[str, int]) -> list[str]:
     """A line for each count that is not 0, the largest first."""
     rows = [(name, count) for name, count in Counter(counts).most_common() if count]
-    lines = [f"{count:>16,}  {name}" for name, count in rows[:_MOST_LISTED]]
-    return [*lines, f"and {len(rows) - _MOST_LISTED} more, see --json"] if len(rows) > _MOST_LISTED else lines
+    lines = [f"{count:>16,}  {name}" for name, count in rows[:_MAX_LISTED]]
+    return [*lines, f"and {len(rows) - _MAX_LISTED} more, see --json"] if len(rows) > _MAX_LISTED else lines
 
 
 def audit(
@@ -203,9 +203,9 @@ def audit(
         notes.append("no witness holds a head of this peer")
     if own and own[-1].head.size < replay.entries:
         notes.append(f"entries from {own[-1].head.size} on are under no head of its own yet")
-    named = [fault.text for fault in faults[:_MOST_NAMED]]
-    if len(faults) > _MOST_NAMED:
-        named.append(f"and {len(faults) - _MOST_NAMED} more")
+    named = [fault.text for fault in faults[:_MAX_NAMED]]
+    if len(faults) > _MAX_NAMED:
+        named.append(f"and {len(faults) - _MAX_NAMED} more")
     verdict = "refuted" if faults else "witnessed" if held else "self-consistent, unwitnessed"
     return Audit(
         ledger=str(ledger),

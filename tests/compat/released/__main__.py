@@ -20,7 +20,7 @@ from swarm.chain.run import KEPT_ROUNDS
 from swarm.round.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, Stored
-from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.processes import Peer, tapestry
 
 LIMIT_S = 600.0
@@ -79,7 +79,7 @@ def main() -> None:
         folder = Path(name, "fixture")
         folder.mkdir()
         with contextlib.chdir(folder):
-            write_papers()
+            write_credentials()
             train(Stored(folder))
             take_home()
         pack(folder, Path(name, archive.name))
@@ -105,7 +105,7 @@ def run(*words: object) -> str:
     return done.stdout
 
 
-def write_papers() -> None:
+def write_credentials() -> None:
     """Keys, charter, passports, labelled text, and two documents that come into force later."""
     Path("keys").mkdir()
     ids = {name: run("keys", "new", f"keys/{name}.key").strip() for name in (*MEMBERS, "founder", *PEERS, WITNESS)}
@@ -159,7 +159,7 @@ def write_lines(path: Path, line: str, numbers: range) -> None:
 def train(run_of: Stored) -> None:
     """A few rounds of three peers, one of which is killed; under the amendment since the middle."""
     bootstrap = Bootstrap(run_of, run_of.folder / WITNESS)
-    crew = Crew(run_of, bootstrap, run_of.folder)
+    crew = Fleet(run_of, bootstrap, run_of.folder)
     try:
         crew.start("state1", "--archive")
         crew.muster()

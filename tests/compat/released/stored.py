@@ -20,7 +20,7 @@ from typing import Any
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.identity.key import Identity
-from tests.processes.papers import PeerPapers
+from tests.processes.papers import PeerCredentials
 
 RELEASES = Path(__file__).parent
 FIRST = "145fccb"
@@ -47,7 +47,7 @@ def unpack(commit: str, into: Path) -> Path:
 
 
 class Stored:
-    """The unpacked files of a release. They serve `tests.processes.conftest.Crew` as the papers of its peers."""
+    """The unpacked files of a release. They serve `tests.processes.conftest.Fleet` as the papers of its peers."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -58,11 +58,11 @@ class Stored:
         self.members = list(self.peers)
         """Peers that a crew starts."""
 
-    def of(self, state: str) -> PeerPapers:
+    def of(self, state: str) -> PeerCredentials:
         """The files with which the peer of a state folder is started."""
         keys, name = self.folder / "keys", PEERS[state]
         data = self.folder / state.replace("state", "data")
-        return PeerPapers(self.peers[state].peer_id, keys / f"{name}.key", keys / f"{name}.pass", data)
+        return PeerCredentials(self.peers[state].peer_id, keys / f"{name}.key", keys / f"{name}.pass", data)
 
     def expected(self, what: str) -> dict[str, Any]:
         """The document that a command of the release printed."""

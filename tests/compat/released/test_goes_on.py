@@ -18,7 +18,7 @@ from swarm import events
 from swarm.sovereignty.auditing.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
 from tests.long import LONG, lab_after
-from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.on_files import IN_FILES, vector_files
 from tests.processes.processes import in_process, wait_for
 
@@ -31,10 +31,10 @@ def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @contextmanager
-def crew_of(left: Stored, states: Path) -> Iterator[Crew]:
+def fleet_of(left: Stored, states: Path) -> Iterator[Fleet]:
     """The bootstrap node of a release's run, and its peers on the state folders in `states`; none runs yet."""
     bootstrap = Bootstrap(left, left.folder / WITNESS)
-    crew = Crew(left, bootstrap, states)
+    crew = Fleet(left, bootstrap, states)
     try:
         yield crew
     finally:
@@ -48,10 +48,10 @@ def copied(stored: Stored, into: Path) -> Stored:
 
 
 @pytest.fixture(scope="module")
-def crew(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Crew]:
+def crew(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     """The peers of a release's run, which have just committed a round together."""
     left = copied(stored, tmp_path_factory.mktemp("goes-on"))
-    with crew_of(left, left.folder) as crew:
+    with fleet_of(left, left.folder) as crew:
         crew.start("state1", "--archive")
         crew.start("state3", *IN_FILES)
         yield crew.muster()
@@ -65,14 +65,14 @@ def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tm
     assert in_process("exit", "restore", *words).returncode == 0
     (back / "state").rename(back / "state1")
     last = max(stored.committed("state1"))
-    with crew_of(copied(stored, tmp_path), back) as crew:
+    with fleet_of(copied(stored, tmp_path), back) as crew:
         peer = crew.start("state1")
         assert peer.wait_for(events.StateReady).round == last
         assert peer.wait_for(events.RoundCommitted).round == last + 1
         assert peer.end(signal.SIGINT) == 0
 
 
-def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Crew, stored: Stored) -> None:
+def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Fleet, stored: Stored) -> None:
     """No peer loses a round, and all reach one chain, whichever of them starts first."""
     committed = stored.committed("state1")
     last = max(committed)
@@ -91,7 +91,7 @@ def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Crew, stored: Stored)
     assert vector_files(crew["state3"])
 
 
-def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) -> None:
+def test_the_ledger_goes_on_under_the_heads_of_then(crew: Fleet, stored: Stored) -> None:
     state, witness = crew.folder / "state1", crew.folder / "state2"
     entries = stored.expected("audit")["entries"]
     wait_for(
@@ -108,7 +108,7 @@ def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) 
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp_path: Path) -> None:
+def test_a_build_is_put_on_the_newer_shared_base(crew: Fleet, stored: Stored, tmp_path: Path) -> None:
     """The record of a build names its owner's data by absolute paths. Here the data lies elsewhere."""
     crew["state1"].end(signal.SIGINT)
     record = crew.folder / "build" / "build.json"

@@ -15,7 +15,11 @@ def test_a_newcomer_counts_what_a_peer_counted_round_by_round(stored: Stored) ->
     along = TokensOnRecord(charter, lambda number: read.append(number) or store.load_record(number))
     totals, updates = [0], 0
     for number, decided in enumerate(rounds, 1):
-        given = [seat.tokens for seat in decided.roster.seats if seat.contributes and not decided.value.is_rejected]
+        given = [
+            participant.tokens
+            for participant in decided.roster.participants
+            if participant.contributes and not decided.value.is_rejected
+        ]
         totals.append(totals[-1] + sum(given))
         updates += len(given)
         newcomer = TokensOnRecord(charter, store.load_record)

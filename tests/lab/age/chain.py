@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from benchmarks.home import charters
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import Electorate, roster_for
+from swarm.chain.electorate import VoterSet, roster_for
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Record, Value, packed, value_digest
 from swarm.chain.roster import Roster, read_join
@@ -72,19 +72,21 @@ class OldRun:
         keys = {key.peer_id: key for key in self.keys}
         first = {key.peer_id: self._join(number) for number, key in enumerate(self.keys)}
         joined = [(sealed, read_join(sealed, run)[1]) for sealed in (wire.seal(keys[p], j) for p, j in first.items())]
-        seats = tuple(sorted((seat for _, seat in joined), key=lambda seat: seat.peer))
+        participants = tuple(
+            sorted((participant for _, participant in joined), key=lambda participant: participant.peer)
+        )
         for number in range(1, max(stops) + 1):
-            ballot = mark.electorate.ballot(run.id, number, 1)
+            ballot = mark.voter_set.ballot(run.id, number, 1)
             listed = wire.Roster(run.id, number, ballot, tuple(sealed for sealed, _ in joined))
             if not keeps_joins:
-                listed = roster_for(run, mark.electorate, number, ballot, joined)
+                listed = roster_for(run, mark.voter_set, number, ballot, joined)
             joins = tuple(
                 wire.seal(keys[peer], replace(first[peer], round=number, ballot=ballot, base_digest=mark.state_digest))
                 for peer in (sealed.author for sealed in listed.joins)
             )
-            roster = Roster(number, ballot, seats, (0,) * PEERS)
+            roster = Roster(number, ballot, participants, (0,) * PEERS)
             chunks = run.of_round(number).grid.chunks
-            everyone = roster.bitmap(place for place, seat in enumerate(seats) if seat.contributes)
+            everyone = roster.bitmap(place for place, participant in enumerate(participants) if participant.contributes)
             made_up = blake3.blake3(number.to_bytes(8)).digest(32 * (chunks + 1))
             value = Value(
                 run_id=run.id,
@@ -97,13 +99,13 @@ class OldRun:
                 chunk_digests=tuple(made_up[at : at + 32] for at in range(0, 32 * chunks, 32)),
                 contributors=(everyone,) * chunks,
                 state_digest=self._state if number in stops else made_up[-32:],
-                service=service_after(mark.electorate.service, roster, [everyone]),
+                service=service_after(mark.voter_set.service, roster, [everyone]),
             )
             encoded = packed(value)
             vote = wire.Vote(run.id, number, ballot, value_digest(encoded))
-            voters: list[Identity] = [keys[peer] for peer in sorted(mark.electorate.voters)]
+            voters: list[Identity] = [keys[peer] for peer in sorted(mark.voter_set.voters)]
             yield wire.encode(Record(encoded, tuple(wire.seal(key, vote) for key in voters)))
-            after = Electorate.after(run, roster, mark.electorate, value.service)
+            after = VoterSet.after(run, roster, mark.voter_set, value.service)
             mark = ChainPosition(number, vote.value_digest, after, value.state_digest, mark.rules)
 
     def _join(self, number: int) -> wire.Join:

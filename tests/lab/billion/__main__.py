@@ -40,7 +40,7 @@ BARS_GB = {"bootstrap": 2, "join": 10}
 ROUNDS = 2
 _LIMIT_S = 900.0
 """For each stage."""
-_LEAST_FREE_BYTES = 10**9
+_MIN_FREE_BYTES = 10**9
 """With less free memory or disk the lab ends itself. Otherwise the kernel would kill some process."""
 _LARGE_BYTES = 5 * 10**8
 _VOCABULARY = 32_000
@@ -160,7 +160,7 @@ class Lab:
     def _wait(self, is_there: Callable[[], bool]) -> None:
         def look() -> bool:
             free_bytes = min(available_memory_bytes(), shutil.disk_usage(self._folder).free)
-            assert free_bytes > _LEAST_FREE_BYTES, "this machine runs out of memory or disk: try fewer --parameters"
+            assert free_bytes > _MIN_FREE_BYTES, "this machine runs out of memory or disk: try fewer --parameters"
             for peer in self._peers:
                 assert peer.is_running, peer.stdout[-3000:] + peer.stderr[-3000:]
             return is_there()

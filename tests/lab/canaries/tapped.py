@@ -17,7 +17,7 @@ from peers.privacy.extraction import Canary, new_canaries
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from tests.lab.canaries import sniff, tap
-from tests.processes.papers import MODEL, Papers
+from tests.processes.papers import MODEL, Credentials
 from tests.processes.processes import Peer, Running, tapestry, wait_for
 
 _PORT = 31337
@@ -38,22 +38,29 @@ class Tapped:
     def __init__(self, built: Lab, folder: Path, canaries: tuple[Canary, ...]) -> None:
         self.folder = folder
         self._lab = built
-        self._papers = Papers(
+        self._credentials = Credentials(
             folder / "papers", model={**MODEL, "hidden_size": 64, "max_position_embeddings": 128}, training=TRAINING
         )
         self._site = folder / "site-packages"  # a folder of that name is open to a node behind its walls
         self._site.mkdir()
         shutil.copy(tap.__file__, self._site / "sitecustomize.py")
         for number, name in enumerate(NAMES):
-            data = self._papers.of(name).data
+            data = self._credentials.of(name).data
             self._plant(data / "text.txt", [each.text for each in canaries[number :: len(NAMES)]])
             if name == _WITH_ROWS:
                 _as_rows(data)
         self.listeners = [self._listen(host) for host in range(len(TOPOLOGY.hosts))]
-        node = Identity.load(self._papers.bootstrap_key).peer_id
+        node = Identity.load(self._credentials.bootstrap_key).peer_id
         self._join = f"/ip4/{host_outer(0)}/tcp/{_PORT}/p2p/{node}"
         self.bootstrap = Running(
-            *("bootstrap", "--json", "--charter", self._papers.charter_path, "--identity", self._papers.bootstrap_key),
+            *(
+                "bootstrap",
+                "--json",
+                "--charter",
+                self._credentials.charter_path,
+                "--identity",
+                self._credentials.bootstrap_key,
+            ),
             *("--state", folder / "bootstrap", "--listen", _LISTEN),
             command=self._command(0, sys.executable, "-m", "peers"),
         )
@@ -67,7 +74,7 @@ class Tapped:
         if leak:
             variables += [f"TAPESTRY_TEST_LEAK={leak}", f"TAPESTRY_TEST_LEAK_TO={host_network(host)[1]}"]
         command = self._command(host, "env", *variables, sys.executable, "-m", "peers")
-        words = [*self._papers.of(name).words(), "--join", self._join, "--listen", _LISTEN]
+        words = [*self._credentials.of(name).words(), "--join", self._join, "--listen", _LISTEN]
         self.peers[name] = Peer(self.folder / name, *words, command=command)
         return self.peers[name]
 

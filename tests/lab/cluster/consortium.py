@@ -234,7 +234,11 @@ def fragments() -> dict[str, Any]:
         archive, given, counted = Archive(chain.Run(charter), DiskStore(first.state)), 0, 0
         for event in first.happened(events.RoundCommitted):
             decided = archive.committed(event.round)
-            trained = {number for number, seat in enumerate(decided.roster.seats) if seat.contributes and seat.tokens}
+            trained = {
+                number
+                for number, participant in enumerate(decided.roster.participants)
+                if participant.contributes and participant.tokens
+            }
             for bitmap in decided.value.contributors:
                 given += len(trained)
                 counted += len(trained.intersection(decided.roster.contributors(bitmap)))

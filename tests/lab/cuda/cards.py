@@ -14,7 +14,7 @@ from tests.lab.cuda.meter import Kernel
 
 OF_PEAK = {"products": 0.9, "attention": 0.75, "elementwise": 1.0}
 OF_BANDWIDTH = 0.85
-LEAST_KERNEL_S = 3e-6
+MIN_KERNEL_S = 3e-6
 CACHE_SPEEDUP = 3
 """In the optimistic figures, for a kernel whose operands fit the L2 cache."""
 
@@ -36,7 +36,7 @@ class Card(NamedTuple):
     def seconds(self, kernel: Kernel, cache_speedup: float) -> float:
         bytes_per_s = OF_BANDWIDTH * self.bytes_per_s * (cache_speedup if kernel.moved_bytes < self.cache_bytes else 1)
         computing_s = kernel.operations / (OF_PEAK[kernel.kind] * self.operations_per_s)
-        return max(computing_s, kernel.moved_bytes / bytes_per_s, LEAST_KERNEL_S)
+        return max(computing_s, kernel.moved_bytes / bytes_per_s, MIN_KERNEL_S)
 
 
 RTX_4090 = Card("RTX 4090", 23.5, 64, 165.2e12, 1008e9, 72e6)

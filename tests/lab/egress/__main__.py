@@ -30,7 +30,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from swarm.sovereignty.auditing.audit import on_wire_bytes
-from tests.processes.papers import MODEL, Papers
+from tests.processes.papers import MODEL, Credentials
 from tests.processes.processes import Peer, Running, command_line, descendants, wait_for
 
 LIMIT = 0.05
@@ -122,18 +122,18 @@ def _row(name: str, idle_from: Reading, begin: Reading, end: Reading) -> Row:
 
 
 def _start(built: Lab, folder: Path, running: list[Running]) -> dict[str, Peer]:
-    papers = Papers(folder / "papers", model=_MODEL, training=_TRAINING, chunk_elements=262_144)
+    credentials = Credentials(folder / "papers", model=_MODEL, training=_TRAINING, chunk_elements=262_144)
     bootstrap = Running(
-        *("bootstrap", "--json", "--charter", papers.charter_path, "--identity", papers.bootstrap_key),
+        *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
         *("--state", folder / "bootstrap", "--listen", _LISTEN),
         command=_inside(built, 0, sys.executable, "-m", "peers"),
     )
     running.append(bootstrap)
     wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-    join = f"/ip4/{host_outer(0)}/tcp/{_PORT}/p2p/{Identity.load(papers.bootstrap_key).peer_id}"
+    join = f"/ip4/{host_outer(0)}/tcp/{_PORT}/p2p/{Identity.load(credentials.bootstrap_key).peer_id}"
     peers: dict[str, Peer] = {}
     for host, name in enumerate(_NAMES, 1):
-        words = [*papers.of(name).words(), "--join", join, "--listen", _LISTEN]
+        words = [*credentials.of(name).words(), "--join", join, "--listen", _LISTEN]
         command = _inside(built, host, sys.executable, "-m", "peers")
         peers[name] = Peer(folder / name, *words, command=command)
         running.append(peers[name])

@@ -18,7 +18,7 @@ from swarm.clock import process_s
 from tests.lab.gpu.checks import CHECKS, Check
 
 TOTAL_S = 600.0
-_MOST_TEXT = 2000
+_MAX_TEXT = 2000
 
 
 def main() -> None:
@@ -57,7 +57,7 @@ def _run(check: Check, device: str, limit_s: float) -> dict[str, Any]:
     seconds = round(process_s() - began_s, 1)
     if done.returncode != 0:
         said = done.stderr.strip().splitlines() or [f"ended with {done.returncode}"]
-        return {"passed": False, "cause": said[-1][:_MOST_TEXT], "seconds": seconds}
+        return {"passed": False, "cause": said[-1][:_MAX_TEXT], "seconds": seconds}
     return {"passed": True, "seconds": seconds, **json.loads(done.stdout.splitlines()[-1])}
 
 

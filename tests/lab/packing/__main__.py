@@ -28,7 +28,7 @@ from tests.summary import write_summary
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUICK, NEW = "a quick BPE", "new"
-LEAST_SPEED, MOST_BYTES = 0.8, 2 * 10**9
+MIN_SPEED, MAX_BYTES = 0.8, 2 * 10**9
 _METHODS = ("encode_batch", "encode_batch_fast")
 _TAPESTRY = (sys.executable, "-m", "peers", "corpus", "pack")
 # The kernel's peak of a child begins at the size of its parent, so a small process starts the command.
@@ -129,8 +129,8 @@ def main() -> int:
     options = f" --scale {given.scale}" * (given.scale != 1) + f" --first {given.first}" * bool(given.first)
     command = parser.prog + options if options else "make lab NAME=packing"
     write_summary(given.out, machine, command, {"tokenizers": metadata.version("tokenizers"), "rows": rows})
-    is_slow = any(row["speed"]["encode_batch"]["wall_s"] < LEAST_SPEED for row in rows if row["speed"])
-    return int(is_slow or any(row["peak_bytes"] >= MOST_BYTES for row in rows))
+    is_slow = any(row["speed"]["encode_batch"]["wall_s"] < MIN_SPEED for row in rows if row["speed"])
+    return int(is_slow or any(row["peak_bytes"] >= MAX_BYTES for row in rows))
 
 
 if __name__ == "__main__":

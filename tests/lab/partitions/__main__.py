@@ -25,8 +25,8 @@ from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from swarm import events
 from swarm.errors import TapestryError
 from tests.lab.partitions.cable import Cable
-from tests.lab.partitions.split_swarm import Swarm, members_papers, volunteers_papers
-from tests.processes.papers import Papers
+from tests.lab.partitions.split_swarm import Swarm, members_credentials, volunteers_credentials
+from tests.processes.papers import Credentials
 from tests.processes.processes import Peer, wait_for
 
 WEST, EAST = ("ada", "bo"), ("cy", "dee", "eve")
@@ -148,20 +148,20 @@ def _first_after(peer: Peer, round_number: int) -> int:
     return min(number for number in (*caught_up, *committed) if number > round_number)
 
 
-Play = tuple[Callable[[Path, tuple[str, ...]], Papers], tuple[str, ...], Callable[[Swarm, Cable], None]]
+Play = tuple[Callable[[Path, tuple[str, ...]], Credentials], tuple[str, ...], Callable[[Swarm, Cable], None]]
 PLAYS: dict[str, Play] = {
-    "majority": (members_papers, EAST, majority),
-    "nobody": (members_papers, EVEN_EAST, nobody),
-    "available": (volunteers_papers, EAST, available),
+    "majority": (members_credentials, EAST, majority),
+    "nobody": (members_credentials, EVEN_EAST, nobody),
+    "available": (volunteers_credentials, EAST, available),
 }
 
 
 def play(name: str, folder: Path) -> None:
     """Plays one split and its healing. Raises AssertionError if a check fails."""
-    papers_of, east, then = PLAYS[name]
-    papers = papers_of(folder / "papers", (*WEST, *east))
+    credentials_of, east, then = PLAYS[name]
+    credentials = credentials_of(folder / "papers", (*WEST, *east))
     with Cable() as cable:
-        swarm = Swarm(papers, cable, folder, WEST, east)
+        swarm = Swarm(credentials, cable, folder, WEST, east)
         try:
             swarm.wait_for_rounds(ROUNDS_BEFORE, *swarm.names)
             number = swarm.front(*swarm.names)

@@ -14,7 +14,7 @@ from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.identity.key import Identity
 from tests.lab.partitions.cable import HOSTS, Cable
-from tests.processes.papers import Papers
+from tests.processes.papers import Credentials
 from tests.processes.processes import Peer, Running, wait_for
 
 PORT = 4801
@@ -23,42 +23,44 @@ TRAINING = manifest.Training(inner_steps=600, batch_size=4, sequence_length=32)
 BACK_LIMIT_S = 180.0
 
 
-def members_papers(folder: Path, names: Sequence[str]) -> Papers:
+def members_credentials(folder: Path, names: Sequence[str]) -> Credentials:
     """The integration tests' run, with these electors and no witness."""
-    papers = Papers(folder, training=TRAINING)
-    for name in set(names) - papers.peers.keys():
-        papers.peers[name] = Identity.generate()
-    genesis = manifest.Genesis(peers=tuple(papers.peers[name].peer_id for name in names))
-    return _signed(papers, msgspec.structs.replace(papers.charter, genesis=genesis))
+    credentials = Credentials(folder, training=TRAINING)
+    for name in set(names) - credentials.peers.keys():
+        credentials.peers[name] = Identity.generate()
+    genesis = manifest.Genesis(peers=tuple(credentials.peers[name].peer_id for name in names))
+    return _signed(credentials, msgspec.structs.replace(credentials.charter, genesis=genesis))
 
 
-def volunteers_papers(folder: Path, names: Sequence[str]) -> Papers:
+def volunteers_credentials(folder: Path, names: Sequence[str]) -> Credentials:
     """An open run without members, which goes on with the peers that are there."""
-    papers = members_papers(folder, names)
+    credentials = members_credentials(folder, names)
     charter = msgspec.structs.replace(
-        papers.charter,
+        credentials.charter,
         members=(),
         admission=manifest.Admission(kind="open"),
         quorum=manifest.Quorum(kind="available"),
         weights=manifest.Weights(cap_percent=100),
     )
-    return _signed(papers, charter)
+    return _signed(credentials, charter)
 
 
-def _signed(papers: Papers, charter: manifest.Charter) -> Papers:
-    papers.charter, papers.run_id = charter, run_id(charter)
-    papers.sign(charter, papers.charter_path)
-    return papers
+def _signed(credentials: Credentials, charter: manifest.Charter) -> Credentials:
+    credentials.charter, credentials.run_id = charter, run_id(charter)
+    credentials.sign(charter, credentials.charter_path)
+    return credentials
 
 
 class Swarm:
     """The process trees."""
 
-    def __init__(self, papers: Papers, cable: Cable, folder: Path, west: Sequence[str], east: Sequence[str]) -> None:
+    def __init__(
+        self, credentials: Credentials, cable: Cable, folder: Path, west: Sequence[str], east: Sequence[str]
+    ) -> None:
         self.west, self.east = tuple(west), tuple(east)
         listen = f"/ip4/{HOSTS['east']}/tcp"
         self.bootstrap = Running(
-            *("bootstrap", "--json", "--charter", papers.charter_path, "--identity", papers.bootstrap_key),
+            *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
             *("--state", folder / "bootstrap", "--listen", f"{listen}/{PORT}"),
             command=cable.command("east"),
         )
@@ -67,7 +69,7 @@ class Swarm:
         self.peers: dict[str, Peer] = {}
         for name in self.names:
             side = "west" if name in self.west else "east"
-            words = [*_words(papers, name), "--join", join, "--listen", f"/ip4/{HOSTS[side]}/tcp/0"]
+            words = [*_words(credentials, name), "--join", join, "--listen", f"/ip4/{HOSTS[side]}/tcp/0"]
             self.peers[name] = Peer(folder / name, *words, command=cable.command(side))
 
     @property
@@ -120,6 +122,6 @@ class Swarm:
         return True
 
 
-def _words(papers: Papers, name: str) -> list[object]:
-    of = papers.of(name) if papers.charter.members else papers.volunteer(name)
+def _words(credentials: Credentials, name: str) -> list[object]:
+    of = credentials.of(name) if credentials.charter.members else credentials.volunteer(name)
     return of.words()

@@ -25,7 +25,7 @@ from tests.lab.screens.checks import CONTRAST
 
 ROUNDS = 4
 LIMIT_S = 1800.0
-LEAST_GAIN = 0.01
+MIN_GAIN = 0.01
 """Bits per byte that an own model saves in its own languages, on the average."""
 SHOTS = (("wide", 1280, False), ("wide-dark", 1280, True), ("390", 390, False), ("390-dark", 390, True))
 HEIGHT = 900
@@ -92,7 +92,7 @@ def check(document: dict[str, Any], folder: Path) -> None:
             own["bits_per_byte"][language]["shared"] - own["bits_per_byte"][language]["sovereign"][region]
             for language in model["own"]
         ]
-        assert fmean(saved) > LEAST_GAIN, (region, saved)
+        assert fmean(saved) > MIN_GAIN, (region, saved)
         lineage = model["lineage"]
         assert lineage["records"] == lineage["means"] == lineage["round"] == ROUNDS, region
         assert lineage["is_base"] and lineage["state"] in document["base_digests"].values(), region

@@ -25,7 +25,7 @@ from peers.models.model import build, load_vector
 from peers.models.scoring import bits_per_byte
 from tests.lab.race.course import DURATION_S, LENGTH, PEERS, STEP_S, Course
 from tests.lab.race.ours import Ours
-from tests.lab.race.peer import SCORED_AT_S, Log, Seat, train
+from tests.lab.race.peer import SCORED_AT_S, Log, Participant, train
 from tests.lab.race.theirs import Setting, Theirs
 
 HELD_OUT_BYTES = 16_384
@@ -63,9 +63,11 @@ class _Heat:
         self._pids: list[int] = []
         first = partial(_first, folder / "first")
         for rank in range(PEERS):
-            seat = Seat(course=course, rank=rank, address=str(host_outer(rank)), folder=folder, first=first)
+            participant = Participant(
+                course=course, rank=rank, address=str(host_outer(rank)), folder=folder, first=first
+            )
             near, far = _FORK.Pipe()
-            process = _FORK.Process(target=_peer, args=(seat, setting, self._lab.namespace_of(rank), far))
+            process = _FORK.Process(target=_peer, args=(participant, setting, self._lab.namespace_of(rank), far))
             process.start()
             far.close()
             assert process.pid is not None
@@ -113,19 +115,19 @@ class _Heat:
         return self._lab.cpu_s() + sum(process_group.cpu_s(process_group.members(pid)) for pid in self._pids)
 
 
-def _peer(seat: Seat, setting: Setting | None, host: Path, pipe: Connection) -> None:
+def _peer(participant: Participant, setting: Setting | None, host: Path, pipe: Connection) -> None:
     os.setpgid(0, 0)
     namespace.enter_path(host)
-    with (seat.folder / f"peer-{seat.rank}.log").open("w") as screen:
+    with (participant.folder / f"peer-{participant.rank}.log").open("w") as screen:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(screen.fileno(), stream.fileno())
     try:
-        model = build(seat.course.charter.model.config_json)
-        contestant = Ours(seat, model) if setting is None else Theirs(setting, seat, model)
+        model = build(participant.course.charter.model.config_json)
+        contestant = Ours(participant, model) if setting is None else Theirs(setting, participant, model)
         pipe.send(None)
         if pipe.poll(_LIMIT_S):
             pipe.recv()
-            pipe.send(train(seat, model, contestant))
+            pipe.send(train(participant, model, contestant))
             pipe.poll(_LIMIT_S)  # other peers may still need this one
     except Exception as error:  # noqa: BLE001
         sys.excepthook(type(error), error, error.__traceback__)

@@ -11,7 +11,7 @@ from peers.training.learning_rate import set_rate
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.vector.grid import Vector
-from tests.lab.race.peer import Seat
+from tests.lab.race.peer import Participant
 
 _PORT = 31337
 
@@ -19,16 +19,16 @@ _PORT = 31337
 class Ours:
     """The first peer has the founder's node key, so no fifth machine helps."""
 
-    def __init__(self, seat: Seat, model: nn.Module) -> None:
-        papers, listen = seat.course.folder, f"/ip4/{seat.address}/tcp/{_PORT}"
-        key, passport = papers / "bootstrap.key", papers / "bootstrap.passport"
+    def __init__(self, participant: Participant, model: nn.Module) -> None:
+        credentials, listen = participant.course.folder, f"/ip4/{participant.address}/tcp/{_PORT}"
+        key, passport = credentials / "bootstrap.key", credentials / "bootstrap.passport"
         own: dict[str, Any] = {"identity": key, "passport": passport}
-        if seat.rank:
-            own = {"bootstrap": seat.first(""), "jurisdiction": "DE"}
-        state = seat.folder / f"state-{seat.rank}"
-        self._run = swarm.join(charter=papers / "charter.toml", state=state, listen=[listen], **own)
-        if not seat.rank:
-            seat.first(f"{listen}/p2p/{Identity.load(key).peer_id}")
+        if participant.rank:
+            own = {"bootstrap": participant.first(""), "jurisdiction": "DE"}
+        state = participant.folder / f"state-{participant.rank}"
+        self._run = swarm.join(charter=credentials / "charter.toml", state=state, listen=[listen], **own)
+        if not participant.rank:
+            participant.first(f"{listen}/p2p/{Identity.load(key).peer_id}")
         self._training = self._run.charter.training
         self._optimizer = self._run.wrap(model, inner_optimizer(model, self._training))
         self._round, self._base_N = self._optimizer.round, self._optimizer.base_N

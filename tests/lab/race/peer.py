@@ -21,7 +21,7 @@ _OPTIMIZER_S = 0.1 * STEP_S
 
 
 @dataclass(frozen=True, kw_only=True)
-class Seat:
+class Participant:
     course: Course
     rank: int
     address: str
@@ -54,10 +54,10 @@ class Log:
     figures: dict[str, Any] = field(default_factory=dict)
 
 
-def train(seat: Seat, model: nn.Module, contestant: Contestant) -> Log:
-    text = torch.frombuffer(bytearray(seat.course.train[seat.rank]), dtype=torch.uint8)
+def train(participant: Participant, model: nn.Module, contestant: Contestant) -> Log:
+    text = torch.frombuffer(bytearray(participant.course.train[participant.rank]), dtype=torch.uint8)
     windows = text.unfold(0, LENGTH + 1, LENGTH).long()
-    order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(seat.rank))
+    order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(participant.rank))
     log, start_s = Log(), process_s()
     began_s = 0.0
 
@@ -67,7 +67,7 @@ def train(seat: Seat, model: nn.Module, contestant: Contestant) -> Log:
     while len(log.weights) < len(SCORED_AT_S):
         loss = causal_loss(model, windows[order[log.steps * BATCH :][:BATCH]])
         loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), seat.course.charter.training.recipe.max_grad_norm)
+        nn.utils.clip_grad_norm_(model.parameters(), participant.course.charter.training.recipe.max_grad_norm)
         spare_s = began_s + STEP_S - _OPTIMIZER_S - now_s()
         log.overruns += spare_s < 0
         time.sleep(max(0.0, spare_s))

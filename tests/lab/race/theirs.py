@@ -28,10 +28,10 @@ from peers.training.learning_rate import share_by_tokens
 from swarm.vector.grid import Vector
 from tests.lab.race.course import BATCH, DURATION_S, PEERS, STEP_S
 from tests.lab.race.free_dht import FreeDHT
-from tests.lab.race.peer import Seat
+from tests.lab.race.peer import Participant
 
 _NEVER = 10**9
-_LEAST_OF_8_BITS = 4096
+_MIN_OF_8_BITS = 4096
 """Smaller tensors travel in float16: a code book of 1 KB would outweigh them."""
 _TIMEOUT_S = 30.0
 _REFRESH = dict.fromkeys(("min_refresh_period", "max_refresh_period", "default_refresh_period"), STEP_S)
@@ -57,18 +57,18 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Theirs:
-    def __init__(self, setting: Setting, seat: Seat, model: nn.Module) -> None:
+    def __init__(self, setting: Setting, participant: Participant, model: nn.Module) -> None:
         warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
-        self._setting, self._charter, self._model = setting, seat.course.charter, model
+        self._setting, self._charter, self._model = setting, participant.course.charter, model
         recipe = replace(self._charter.training.recipe, muon_momentum=setting.muon_momentum)
         self._training = replace(self._charter.training, recipe=recipe)
         self._groups = _Groups()
         logging.getLogger("hivemind.optim").addHandler(self._groups)
-        others = [seat.first("")] if seat.rank else []
-        listen = [f"/ip4/{seat.address}/tcp/0"]
-        dht = FreeDHT(seat.folder, initial_peers=others, host_maddrs=listen)
-        if not seat.rank:
-            seat.first(str(dht.get_visible_maddrs()[0]))
+        others = [participant.first("")] if participant.rank else []
+        listen = [f"/ip4/{participant.address}/tcp/0"]
+        dht = FreeDHT(participant.folder, initial_peers=others, host_maddrs=listen)
+        if not participant.rank:
+            participant.first(str(dht.get_visible_maddrs()[0]))
         groups = inner_optimizer(model, self._training).param_groups
         self._optimizer = hivemind.Optimizer(
             dht=dht,
@@ -116,7 +116,7 @@ def _options(setting: Setting) -> dict[str, Any]:
     codec = half = compression.Float16Compression()
     if setting.codec != "float16":
         of_8_bits = {"uniform8": compression.Uniform8BitQuantization, "blockwise8": compression.BlockwiseQuantization}
-        codec = compression.SizeAdaptiveCompression(_LEAST_OF_8_BITS, half, of_8_bits[setting.codec]())
+        codec = compression.SizeAdaptiveCompression(_MIN_OF_8_BITS, half, of_8_bits[setting.codec]())
     if setting.averages == "weights":
         return {
             "use_local_updates": True,

@@ -16,14 +16,14 @@ from peers.tools.watch.source import Source
 from swarm.clock import unix_s
 from swarm.sandbox import levels
 from tests.lab.screens import checks, chromium, page, strangers
-from tests.lab.screens.swarm import Dashboard, ObserverPapers, observer_papers, small_swarm
+from tests.lab.screens.swarm import Dashboard, ObserverCredentials, observer_credentials, small_swarm
 from tests.unit.telemetry.story import PEERS, spent, story, write_logs
 
 ROUNDS = 24
 """Seen before the pictures are taken."""
 UNKNOWN = "\N{EN DASH}"
 """Shown by the page for a figure that no peer tells."""
-MOST_BYTES = 200_000
+MAX_BYTES = 200_000
 NARROW = 390
 SHOTS = (
     ("light", 1280, 900, False),
@@ -61,8 +61,8 @@ def main() -> int:
         print(f"screens: {chromium.MISSING}", file=sys.stderr)
         return 1
     with tempfile.TemporaryDirectory() as temporary, small_swarm(Path(temporary)) as (crew, address):
-        papers = observer_papers(crew.papers, Path(temporary) / "observer")
-        shown = Dashboard(address, *papers.words())
+        credentials = observer_credentials(crew.credentials, Path(temporary) / "observer")
+        shown = Dashboard(address, *credentials.words())
         try:
             with chromium.Browser(executable) as browser:
                 for name, width, height, dark in SHOTS:
@@ -74,7 +74,7 @@ def main() -> int:
             strangers.check(executable, shown.url)
         finally:
             shown.close()
-        drawn = asyncio.run(_terminal(address, papers))
+        drawn = asyncio.run(_terminal(address, credentials))
         # Textual names web fonts; a picture of ours loads nothing, and falls back to the reader's own.
         (out / "watch.svg").write_text(re.sub(r"@font-face \{.*?\}", "", drawn, flags=re.DOTALL))
     with tempfile.TemporaryDirectory() as temporary:
@@ -109,7 +109,7 @@ def _look(browser: chromium.Browser, url: str, width: int, height: int, *, dark:
 
 def _keep(picture: bytes, path: Path) -> None:
     chromium.save(picture, path)
-    assert path.stat().st_size < MOST_BYTES, f"{path} is larger than {MOST_BYTES} bytes"
+    assert path.stat().st_size < MAX_BYTES, f"{path} is larger than {MAX_BYTES} bytes"
 
 
 def _known_figures(browser: chromium.Browser, logs: Path) -> None:
@@ -129,9 +129,9 @@ def _known_figures(browser: chromium.Browser, logs: Path) -> None:
         shown.close()
 
 
-async def _terminal(address: str, papers: ObserverPapers) -> str:
+async def _terminal(address: str, credentials: ObserverCredentials) -> str:
     """The terminal view as textual draws it, as SVG."""
-    source = Source(address, None, run_id=None, passport=papers.passport, identity=papers.identity)
+    source = Source(address, None, run_id=None, passport=credentials.passport, identity=credentials.identity)
     app = WatchApp(source)
     async with app.run_test(size=(140, 38)) as pilot:
         until_s = unix_s() + 120

@@ -11,7 +11,7 @@ TILES = """Object.fromEntries([...document.querySelectorAll('#tiles > div')].map
   [tile.querySelector('dt').textContent, tile.querySelector('dd').textContent]))"""
 UNNAMED = "[...document.querySelectorAll('svg[role=img]')].filter((each) => !each.querySelector('title')).length"
 """Charts without a title."""
-LEAST_CONTRAST = 4.5
+MIN_CONTRAST = 4.5
 """WCAG 2.1 AA for text."""
 CONTRAST = """(() => {
   const parse = (text) => text.match(/[\\d.]+/g).map(Number);
@@ -37,7 +37,7 @@ CONTRAST = """(() => {
     if (ratio < LEAST) found.push(`${node.tagName} ${node.textContent.slice(0, 30)} ${ratio.toFixed(2)}`);
   }
   return found;
-})()""".replace("LEAST", str(LEAST_CONTRAST))
+})()""".replace("LEAST", str(MIN_CONTRAST))
 """Texts with too little contrast to their background, half-transparent layers included."""
 
 

@@ -22,7 +22,7 @@ from tests.unit.peers.page.made_up import HOSTILE, figures
 WIDE, PHONE = 1100, 360
 WINDOWS = ((WIDE, False), (WIDE, True), (PHONE, False), (PHONE, True))
 """Widths, and whether the scheme is dark."""
-MOST_BYTES = 80_000
+MAX_BYTES = 80_000
 TOKENS = 600_000
 STATE = "document.querySelector('#state').textContent"
 NAMES = "[...document.querySelectorAll('#credit tbody bdi')].map((each) => each.textContent)"
@@ -99,7 +99,7 @@ def check_real_run(executable: str, folder: Path, out: Path, tokens: int) -> Non
             assert browser.read("document.querySelector('path.line').getTotalLength()") > 100
             if (width, dark) == (WIDE, False):
                 chromium.save(browser.picture(whole=True), out / "page.png")
-        assert (out / "page.png").stat().st_size < MOST_BYTES
+        assert (out / "page.png").stat().st_size < MAX_BYTES
         run.steer()
         for url in (run.url, (folder / "site/index.html").as_uri()):
             look(browser, url, WIDE, dark=False)

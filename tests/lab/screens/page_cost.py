@@ -21,7 +21,7 @@ from swarm.storage.store import DiskStore
 from tests.simulation import CREATED_S, peer_identity
 from tests.unit.state.test_short_seats import RUN, Table
 
-SEATS, PEERS, ROUNDS, RECORDS = 1000, 5000, 26_000, 10
+PARTICIPANTS, PEERS, ROUNDS, RECORDS = 1000, 5000, 26_000, 10
 _COPIES = 11
 
 
@@ -34,16 +34,16 @@ def cpu_s(work: Callable[[], object]) -> float:
 def measure(folder: Path) -> dict[str, object]:
     store, mark, records = DiskStore(folder), ChainPosition.genesis(RUN), list[bytes]()
     for _ in range(2 * RECORDS):  # more than `read_roster` remembers
-        records.append(Table(SEATS, mark).record())
+        records.append(Table(PARTICIPANTS, mark).record())
         mark = ChainPosition.after(RUN, mark.verify(RUN, records[-1]))
     for number, record in enumerate(records[:RECORDS], 1):
         asyncio.run(store.save_record(number, record))
     sums = Sums(RUN.id)
     record_s = cpu_s(lambda: sums.extend(Records(RUN, folder), RECORDS)) / RECORDS
-    assert (sums.now.round, len(sums.now.credit)) == (RECORDS, SEATS)
+    assert (sums.now.round, len(sums.now.credit)) == (RECORDS, PARTICIPANTS)
 
     keys = [peer_identity(number) for number in range(PEERS)]
-    sums.now.credit |= {key.peer_id: Credit(10**6, 9, 1, "open", "") for key in keys[SEATS:]}
+    sums.now.credit |= {key.peer_id: Credit(10**6, 9, 1, "open", "") for key in keys[PARTICIPANTS:]}
     sums.points = [Point(number, number * 10**6, 3 + 9 / (number + 1)) for number in range(ROUNDS)]
     sums.copies = [sums.now.copy() for _ in range(_COPIES)]
     sums.save(folder / "sums")
@@ -58,7 +58,7 @@ def measure(folder: Path) -> dict[str, object]:
     start_s, idle_s = cpu_s(refresh), cpu_s(refresh)
     asyncio.run(store.save_record(RECORDS + 1, records[RECORDS]))
     return {
-        "seats": SEATS,
+        "seats": PARTICIPANTS,
         "peers": PEERS,
         "rounds": ROUNDS,
         "sums_bytes": (folder / "sums").stat().st_size,

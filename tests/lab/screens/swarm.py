@@ -14,17 +14,17 @@ from swarm.clock import unix_s
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.telemetry.view import View
-from tests.processes import papers
-from tests.processes.conftest import Bootstrap, Crew
-from tests.processes.papers import Papers
+from tests.processes import credentials
+from tests.processes.conftest import Bootstrap, Fleet
+from tests.processes.papers import Credentials
 from tests.processes.processes import COMMAND, Running, wait_for
 
-MODEL = papers.MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2}
+MODEL = credentials.MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2}
 TRAINING = Training(inner_steps=24, batch_size=4, sequence_length=64)
 
 
 @dataclass(frozen=True)
-class ObserverPapers:
+class ObserverCredentials:
     """The files for `--identity` and `--passport`."""
 
     identity: Path
@@ -34,11 +34,11 @@ class ObserverPapers:
         return ["--identity", self.identity, "--passport", self.passport]
 
 
-def observer_papers(given: Papers, folder: Path) -> ObserverPapers:
+def observer_credentials(given: Credentials, folder: Path) -> ObserverCredentials:
     """A key and an observer's passport of one of the members."""
     folder.mkdir(parents=True, exist_ok=True)
     key = Identity.generate()
-    made = ObserverPapers(folder / "observer.key", folder / "observer.passport")
+    made = ObserverCredentials(folder / "observer.key", folder / "observer.passport")
     key.save(made.identity)
     member, expires_s = given.members["ada"], given.charter.run.expires
     signed = passports.issue(member, given.charter, key.peer_id, "DE", expires_s, unix_s(), "observer")
@@ -47,14 +47,14 @@ def observer_papers(given: Papers, folder: Path) -> ObserverPapers:
 
 
 @contextmanager
-def small_swarm(folder: Path, archive: Sequence[str] = ()) -> Iterator[tuple[Crew, str]]:
+def small_swarm(folder: Path, archive: Sequence[str] = ()) -> Iterator[tuple[Fleet, str]]:
     """Three peers that train, and the address to join or watch them at; a round takes about a second.
 
     `archive` names the peers that keep all means from the beginning.
     """
-    made = Papers(folder / "papers", model=MODEL, training=TRAINING)
+    made = Credentials(folder / "papers", model=MODEL, training=TRAINING)
     bootstrap = Bootstrap(made, folder / "bootstrap")
-    crew = Crew(made, bootstrap, folder / "crew")
+    crew = Fleet(made, bootstrap, folder / "crew")
     try:
         for name in archive:
             crew.start(name, "--archive")

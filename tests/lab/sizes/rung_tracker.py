@@ -49,7 +49,7 @@ def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
     tokens_BL = np.ones((_MICRO_BATCHES, charter.training.sequence_length + 1), np.int64)
     with (
         FakeTensorMode(allow_non_fake_inputs=True),
-        patch.object(stepping, "CPU_ELEMENTS", stepping.MOST_ELEMENTS),
+        patch.object(stepping, "CPU_ELEMENTS", stepping.MAX_ELEMENTS),
         patch.object(FakeTensor, "__bool__", lambda _: True),  # the step asks whether its gradient is finite
     ):
         step = InnerStep(model, charter.training, card, options)

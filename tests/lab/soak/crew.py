@@ -16,7 +16,7 @@ from peers.training.config import TrainerConfig
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.lattice import Restrictions
 from tests.lab.soak.family import NODE, STDERR, TRAINER
-from tests.lab.soak.papers import Papers
+from tests.lab.soak.papers import Credentials
 from tests.lab.soak.schedule import PARTS
 from tests.lab.soak.template import Ended, Ready, Start, Started, Template
 from tests.processes.conftest import LOOPBACK, Bootstrap
@@ -27,14 +27,14 @@ _COMM = dict(zip(PARTS, (NODE, TRAINER, "p2pd"), strict=True))
 _STDERR_SHOWN = 600
 
 
-class Crew:
+class Fleet:
     """All peers that were ever started, by name."""
 
-    def __init__(self, folder: Path, papers: Papers, draw: random.Random) -> None:
-        self.papers = papers
+    def __init__(self, folder: Path, credentials: Credentials, draw: random.Random) -> None:
+        self.credentials = credentials
         self.folder = folder / "peers"
         self._draw = draw
-        self.bootstrap = Bootstrap(papers, folder / "bootstrap")
+        self.bootstrap = Bootstrap(credentials, folder / "bootstrap")
         self._template = Template(folder / "tmp")
         self._joins: list[str] = []
         self.pids: dict[str, int] = {}
@@ -69,7 +69,7 @@ class Crew:
 
     def start(self, name: str, restart: Path | None = None) -> None:
         """Starts a peer, or starts it again on its state folder; with the founders' restart, if given."""
-        papers, state = self.papers, self.folder / name
+        credentials, state = self.credentials, self.folder / name
         packed, handed = self.folder / f"{name}.packed", self.folder / f"{name}.list"
         for folder in (packed, handed):
             folder.mkdir(parents=True, exist_ok=True)
@@ -77,8 +77,8 @@ class Crew:
             join=tuple(self._joins),
             state=str(state),
             listen=(LOOPBACK,),
-            identity=str(papers.key_path(name)),
-            passport=str(papers.passport_path(name)),
+            identity=str(credentials.key_path(name)),
+            passport=str(credentials.passport_path(name)),
             restrictions=Restrictions(),
             restart=None if restart is None else str(restart),
         )
@@ -86,7 +86,7 @@ class Crew:
             parent_pid=0,
             control_fd=-1,
             shared_fd=-1,
-            data=str(hand_over(papers.given(name), handed)),
+            data=str(hand_over(credentials.given(name), handed)),
             packed=str(packed),
             options=Choices(seed=self._draw.getrandbits(31)),
             export=str(state / "shared-base"),

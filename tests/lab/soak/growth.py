@@ -15,7 +15,7 @@ from itertools import combinations
 from pathlib import Path
 
 FEWEST_SAMPLES = 8
-_MOST_SAMPLES = 200
+_MAX_SAMPLES = 200
 """For one line. Of more samples only every n-th is taken."""
 
 
@@ -85,7 +85,7 @@ def trend(samples: Sequence[tuple[float, float]]) -> Trend | None:
         return None
     fifth = max(1, len(samples) // 5)
     values = [value for _, value in samples]
-    thinned = samples[:: max(1, len(samples) // _MOST_SAMPLES)]
+    thinned = samples[:: max(1, len(samples) // _MAX_SAMPLES)]
     slopes = [(b - a) / (t - s) for (s, a), (t, b) in combinations(thinned, 2) if t > s]
     per_minute = 60 * statistics.median(slopes)
     return Trend(statistics.median(values[:fifth]), statistics.median(values[-fifth:]), per_minute, len(samples))

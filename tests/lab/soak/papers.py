@@ -24,7 +24,7 @@ REGIONS = {"eu": "DE", "asia": "JP"}
 MEMBERS = ("ada", "bo", "cy", "dee")
 
 
-class Papers:
+class Credentials:
     """A run whose genesis peers are `genesis`. Other peers come later under a passport of one of its members."""
 
     def __init__(self, folder: Path, genesis: Sequence[str]) -> None:

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S
 from tests.lab.soak.attribution import Attribution
-from tests.lab.soak.crew import Crew
+from tests.lab.soak.crew import Fleet
 from tests.lab.soak.goodput import Goodput, goodput, longest_gap_s, overlap_s
 from tests.lab.soak.growth import beyond, usage
 from tests.lab.soak.outcome import DESCRIPTORS, KEPT, MEMORY, RECORDS, Outcome, Plan, growth
-from tests.lab.soak.papers import Papers
+from tests.lab.soak.papers import Credentials
 from tests.lab.soak.schedule import PARTS, Join, Kill, Stand, crowded, decide, majority, pause_s
 from tests.lab.soak.watch import Watch
 
@@ -51,12 +51,12 @@ class Soak:
         self._draw = random.Random(plan.seed)
         genesis = [_name(number) for number in range(plan.nodes)]
         self._elders = frozenset(genesis[:ELDERS])
-        self._papers = Papers(folder / "papers", genesis)
-        self._crew = Crew(folder, self._papers, self._draw)
+        self._credentials = Credentials(folder / "papers", genesis)
+        self._fleet = Fleet(folder, self._credentials, self._draw)
         self._attribution: Attribution | None = None
         if plan.attribute:
-            self._crew.traced = self._elders
-            self._attribution = Attribution({name: self._crew.folder / name for name in sorted(self._elders)})
+            self._fleet.traced = self._elders
+            self._attribution = Attribution({name: self._fleet.folder / name for name in sorted(self._elders)})
         self._watch = Watch(folder / "peers")
         self._joins = self._returns = 0
         self._kills: Counter[str] = Counter()
@@ -74,10 +74,10 @@ class Soak:
     def run(self) -> Outcome:
         """Runs the soak. Raises AssertionError if a check fails."""
         try:
-            self._crew.open()
+            self._fleet.open()
             self._ticked = time.time()
-            for name in sorted(self._papers.names.values()):
-                self._crew.start(name)
+            for name in sorted(self._credentials.names.values()):
+                self._fleet.start(name)
             self._until_together(GATHER_S)
             calm = self._calm()
             churn, longest_s, majority_died = self._churn()
@@ -103,14 +103,14 @@ class Soak:
                 attributed=[] if self._attribution is None else self._attribution.report(),
             )
         finally:
-            self._crew.close()
+            self._fleet.close()
 
     # --- phases -------------------------------------------------------------------------------------------------------
 
     def _calm(self) -> Goodput:
         began = time.time()
         self._tick_for(self._plan.calm_s)
-        return goodput(self._watch, self._papers.names, began, time.time())
+        return goodput(self._watch, self._credentials.names, began, time.time())
 
     def _churn(self) -> tuple[Goodput, float, str]:
         """Goodput of the whole churn, the outage included; the longest gap outside the outage; how the outage went."""
@@ -128,7 +128,7 @@ class Soak:
             longest_gap_s(self._watch.commits, self._stalls, from_, to)
             for from_, to in ((began, outage_began), (outage_ended, ended))
         )
-        return goodput(self._watch, self._papers.names, began, ended), longest_s, majority_died
+        return goodput(self._watch, self._credentials.names, began, ended), longest_s, majority_died
 
     def _happen_for(self, seconds: float) -> None:
         """Lets a peer join or kills one, with random pauses."""
@@ -141,7 +141,7 @@ class Soak:
                 case Join(name):
                     self._join(name)
                 case Kill(name, part):
-                    self._crew.kill(name, part)
+                    self._fleet.kill(name, part)
                     self._kills[part or "whole peer"] += 1
                 case None:
                     pass
@@ -155,7 +155,7 @@ class Soak:
         """Kills a majority for good just after a commit, checks that no peer commits without it, restarts the run."""
         doomed = self._until_majority_can_die()
         for name in doomed:
-            self._crew.kill(name)
+            self._fleet.kill(name)
             self._kills["in the majority"] += 1
         electors = len(self._watch.commits[self._watch.front].peers) + 1
         died_s = time.monotonic()
@@ -164,8 +164,8 @@ class Soak:
         self._tick_for(OUTAGE_S)
         if self._watch.front > last:
             raise SoakError(f"round {self._watch.front} was committed while {len(doomed)} of {electors} were dead")
-        self._until(lambda: self._crew.dead >= set(doomed), DEATH_S, "the end of those killed")
-        self._crew.forget(doomed)
+        self._until(lambda: self._fleet.dead >= set(doomed), DEATH_S, "the end of those killed")
+        self._fleet.forget(doomed)
         restarted_s = time.monotonic()
         self._founders_restart()
         self._until_round_after(last, f"a round after {last}, the founders having restarted the run")
@@ -180,21 +180,21 @@ class Soak:
 
         The elders hear of it from the peers that are started again with the document, or else from a newcomer.
         """
-        survivors = sorted(self._watch.ready & set(self._crew.pids))
+        survivors = sorted(self._watch.ready & set(self._fleet.pids))
         furthest = max(survivors, key=lambda name: self._watch.last.get(name, 0))
-        document = self._papers.restart(self._crew.folder / furthest, survivors)
+        document = self._credentials.restart(self._fleet.folder / furthest, survivors)
         for name in set(survivors) - self._elders:
-            self._crew.kill(name)
+            self._fleet.kill(name)
             self._kills["to be restarted"] += 1
-            self._until(lambda name=name: name in self._crew.dead, DEATH_S, f"the end of {name}")
-            self._crew.start(name, document)
+            self._until(lambda name=name: name in self._fleet.dead, DEATH_S, f"the end of {name}")
+            self._fleet.start(name, document)
             self._returns += 1
         if set(survivors) == self._elders:
             self._join(None, document)
 
     def _until_majority_can_die(self) -> list[str]:
         """Lets the swarm fill up until, after a commit, a majority can die without an elder; returns that majority."""
-        for _ in range(self._plan.nodes - len(self._crew.alive)):
+        for _ in range(self._plan.nodes - len(self._fleet.alive)):
             self._join(None)
         began = time.time()
         while self._undisturbed_s(began) < GATHER_S:
@@ -214,7 +214,7 @@ class Soak:
         """Replaces a peer, so that another member takes part: with too few, elders and witness are a majority."""
         victim = crowded(stand)
         if victim is not None:
-            self._crew.kill(victim)
+            self._fleet.kill(victim)
             self._kills["to make room"] += 1
             self._join(None)
 
@@ -222,7 +222,7 @@ class Soak:
         """Waits for a round that every living peer commits from now on; returns the seconds that it took."""
         since, began_s = self._watch.front, time.monotonic()
         # A peer may be just starting; no other one comes or goes.
-        everybody = self._crew.alive
+        everybody = self._fleet.alive
         self._until(
             lambda: all(self._watch.last.get(name, 0) > since for name in everybody),
             limit_s,
@@ -234,23 +234,23 @@ class Soak:
 
     def _join(self, name: str | None, restart: Path | None = None) -> None:
         if name is None:
-            name = _name(len(self._papers.names))
-            self._papers.admit(name)
+            name = _name(len(self._credentials.names))
+            self._credentials.admit(name)
             self._joins += 1
         else:
             self._returns += 1
         self._watch.ready.discard(name)
-        self._crew.start(name, restart)
+        self._fleet.start(name, restart)
 
     def _stand(self) -> Stand:
-        last, names = self._watch.commits[self._watch.front], self._papers.names
+        last, names = self._watch.commits[self._watch.front], self._credentials.names
         return Stand(
-            alive=set(self._crew.pids),
-            dead=self._crew.dead,
+            alive=set(self._fleet.pids),
+            dead=self._fleet.dead,
             elders=self._elders,
             electors={names[peer] for peer in last.peers},
-            ready=self._watch.ready & set(self._crew.pids),
-            members=self._papers.member_of,
+            ready=self._watch.ready & set(self._fleet.pids),
+            members=self._credentials.member_of,
             most=self._plan.nodes,
         )
 
@@ -275,14 +275,14 @@ class Soak:
             self._tick(TICK_S)
 
     def _tick(self, wait_s: float) -> None:
-        self._crew.listen(wait_s)
+        self._fleet.listen(wait_s)
         time.sleep(wait_s)
         self._watch.look()
         now = time.time()
         if now - self._ticked > 2 * wait_s + STALL_S:
             self._stalls.append((self._ticked, now))
         self._ticked = now
-        self._seen |= dict.fromkeys(self._crew.alive, now)
+        self._seen |= dict.fromkeys(self._fleet.alive, now)
         lately = sum(at > now - RECORD_LIFE_S for at in self._seen.values())
         self._due.append((now, float(RECORDS_PER_PEER * lately)))
         now_s = time.monotonic()
@@ -296,16 +296,16 @@ class Soak:
         """Notes the usage of the elders' processes, and of the bootstrap node's."""
         for name in sorted(self._elders):
             for part in PARTS:
-                pid = self._crew.process(name, part)
+                pid = self._fleet.process(name, part)
                 if pid is not None:
                     self._add(f"{name} {part}", pid, at)
-        if self._crew.bootstrap.running is not None:
-            self._add("bootstrap", self._crew.bootstrap.running.pid, at)
+        if self._fleet.bootstrap.running is not None:
+            self._add("bootstrap", self._fleet.bootstrap.running.pid, at)
 
     def _mark(self) -> None:
         """Makes the elders' nodes write down what they hold, if that was asked for."""
         if self._attribution is not None:
-            pids = (self._crew.process(name, "node") for name in self._elders)
+            pids = (self._fleet.process(name, "node") for name in self._elders)
             self._attribution.mark(pid for pid in pids if pid is not None)
 
     def _add(self, whose: str, pid: int, at: float) -> None:
@@ -315,7 +315,7 @@ class Soak:
             self._samples.setdefault((whose, DESCRIPTORS), []).append((at, float(used.descriptors)))
 
     def _say(self) -> None:
-        kills, alive = sum(self._kills.values()), len(self._crew.pids)
+        kills, alive = sum(self._kills.values()), len(self._fleet.pids)
         print(f"round {self._front}: {alive} alive, {self._joins} new, {self._returns} back, {kills} kills", flush=True)
 
 

@@ -14,7 +14,7 @@ def clusters() -> Rows:
     """
     names = [f"cluster/{name}.json" for name in ("quality", "requeue", "fragments", "kills", "titan")]
     quality, requeue, fragments, kills, titan = map(read, names)
-    ours, cases, seats = quality["clusters"], titan["cases"].values(), requeue["seat_and_voters_without_a_job"]
+    ours, cases, participants = quality["clusters"], titan["cases"].values(), requeue["seat_and_voters_without_a_job"]
     yield "check", "target", "measured"
     yield "rounds with one digest", 20, ours["rounds_with_one_digest"]
     yield "loss against four built-in trainers, one run", "+1 % at most", f"{100 * (quality['loss_ratio'] - 1):+.1f} %"
@@ -22,7 +22,11 @@ def clusters() -> Rows:
     change = f"{100 * (ratio - 1):+.1f} %, {verdict(ratio <= 1.01)}"
     yield "the same on an overloaded machine, where jobs miss rounds", "+1 % at most", change
     yield "folder traffic a round, bytes a parameter", "10 at most", f"{ours['folder_bytes_per_parameter']:.1f}"
-    yield "rounds between two jobs in which the gateway has a seat", len(seats), sum(seated for seated, _ in seats)
+    yield (
+        "rounds between two jobs in which the gateway has a seat",
+        len(participants),
+        sum(seated for seated, _ in participants),
+    )
     yield "rounds until a new job counts", "2 at most", max(requeue["rounds_until_counted"])
     yield "chunks of contiguous updates that guards accept", fragments["chunks_given"], fragments["chunks_counted"]
     yield f"sequences that {len(titan['restarts']['jobs'])} torchtitan jobs repeat", 0, titan["restarts"]["repeated"]

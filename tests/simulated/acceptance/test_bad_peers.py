@@ -21,7 +21,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.round.context import Context
-from swarm.round.seats import Guest
+from swarm.round.seats import FollowerConnection
 from swarm.vector.secure_codes import Words
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
@@ -158,12 +158,12 @@ def test_forged_amendment() -> None:
 
 def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that signs several rosters of one attempt gets no quorum in it. The next leader's attempt decides."""
-    tell, told = Guest.tell, set[PeerId]()
+    tell, told = FollowerConnection.tell, set[PeerId]()
 
     async def main() -> None:
         sim = Simulation(make_charter(6, regions=REGIONS[:1]), seed=17, rounds=3)
 
-        def two_faced(self: Guest, frame: wire.Frame) -> None:
+        def two_faced(self: FollowerConnection, frame: wire.Frame) -> None:
             is_first = (self.join.round, self.join.ballot.attempt) == (2, 1)
             if isinstance(frame, wire.RosterClosed) and is_first and len(told) < 3:
                 leader = next(peer for peer in sim.peers.values() if peer.id == frame.roster.author)
@@ -176,7 +176,7 @@ def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
                 told.add(self.peer)
             tell(self, frame)
 
-        monkeypatch.setattr(Guest, "tell", two_faced)
+        monkeypatch.setattr(FollowerConnection, "tell", two_faced)
         for number in range(6):
             await sim.start(number)
         await sim.until_round(3)

@@ -186,8 +186,8 @@ def test_withdrawal_impact_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def is_counted(sim: Simulation, number: int) -> bool:
     """Whether an update of peer 0 is in a round, by the record alone."""
     decided = sim.decided(0, number)
-    seat = decided.roster.index.get(sim.peers[0].id)
-    return any(seat in decided.roster.contributors(bitmap) for bitmap in decided.value.contributors)
+    participant = decided.roster.index.get(sim.peers[0].id)
+    return any(participant in decided.roster.contributors(bitmap) for bitmap in decided.value.contributors)
 
 
 def check_report(found: dict, truth: list[int], head: int, peer: PeerId) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from swarm.chain.records import Electorate
+from swarm.chain.records import VoterSet
 from tests.simulation import Simulation, peer_identity
 
 
@@ -14,12 +14,12 @@ def last_round(sim: Simulation, number: int) -> int:
     return last
 
 
-def electorate_after(sim: Simulation, number: int, head: int) -> Electorate:
+def voter_set_after(sim: Simulation, number: int, head: int) -> VoterSet:
     """The electorate after round `head`, by the record on a machine's disk."""
     if head == 0:
-        return Electorate.genesis(sim.run_info)
+        return VoterSet.genesis(sim.run_info)
     decided = sim.decided(number, head)
-    return Electorate.after(sim.run_info, decided.roster, service=decided.value.service)
+    return VoterSet.after(sim.run_info, decided.roster, service=decided.value.service)
 
 
 def is_whole(sim: Simulation, since: int, live: Sequence[int]) -> bool:

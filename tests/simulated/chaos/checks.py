@@ -15,7 +15,7 @@ from fractions import Fraction
 from typing import TYPE_CHECKING
 
 from swarm import events
-from swarm.chain.records import NO_RECORD, Decided, Electorate, value_digest, verify_record
+from swarm.chain.records import NO_RECORD, Decided, VoterSet, value_digest, verify_record
 from swarm.net import wire
 from swarm.round.acceptor import AcceptorState
 from swarm.sync.donor import HELD_STATES
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 Vote = tuple[int, wire.Ballot, bytes]
 """Round, ballot, value digest."""
-_MOST_STATES = 3 + HELD_STATES
+_MAX_STATES = 3 + HELD_STATES
 """The head, its successor or the head before it, a checkpoint, and those for downloads."""
 
 
@@ -70,7 +70,7 @@ def check_slots(sim: "Simulation") -> None:
         if peer.mount is not None and sim.is_alive(peer.number):
             chunks = peer.mount.chunks
             assert not any(store.forgotten for store in chunks.of_state), f"peer {peer.number} forgot a release"
-            assert chunks.used_slots <= _MOST_STATES * state_slots, f"peer {peer.number} piles up states"
+            assert chunks.used_slots <= _MAX_STATES * state_slots, f"peer {peer.number} piles up states"
 
 
 def check_records(sim: "Simulation") -> list[Decided]:
@@ -92,15 +92,15 @@ def check_records(sim: "Simulation") -> list[Decided]:
 
 def _chain(sim: "Simulation", peer: "SimPeer") -> Iterator[Decided]:
     run = sim.run_info
-    electorate, previous, number = Electorate.genesis(run), NO_RECORD, 1
+    voter_set, previous, number = VoterSet.genesis(run), NO_RECORD, 1
     base_digest = bytes.fromhex(run.charter.model.state_digest)
     while (data := peer.store.load_record(number)) is not None:
-        decided = verify_record(data, run, electorate, round_number=number, previous=previous, base_digest=base_digest)
+        decided = verify_record(data, run, voter_set, round_number=number, previous=previous, base_digest=base_digest)
         yield decided
         assert decided.rules is not None, "a verified record says under which rules it was made"
         run = run.under(decided.rules)
-        electorate, previous = (
-            Electorate.after(run, decided.roster, decided.voters, decided.value.service),
+        voter_set, previous = (
+            VoterSet.after(run, decided.roster, decided.voters, decided.value.service),
             decided.digest,
         )
         base_digest, number = decided.value.state_digest, number + 1
@@ -161,15 +161,15 @@ def _states(peer: "SimPeer") -> Iterator[AcceptorState]:
         yield state
 
 
-def is_majority(electorate: Electorate, peers: set[str]) -> bool:
+def is_majority(voter_set: VoterSet, peers: set[str]) -> bool:
     """Whether these are a quorum, counted the slow obvious way: one voice for each member and for each witness."""
-    member_of = dict(electorate.members)
+    member_of = dict(voter_set.members)
     groups: dict[str, set[str]] = {}
-    for peer in electorate.peers - electorate.witnesses:
+    for peer in voter_set.peers - voter_set.witnesses:
         groups.setdefault(member_of.get(peer, peer), set()).add(peer)
     if len(groups) == 1:
-        groups = {peer: {peer} for peer in electorate.peers}
-    groups |= {witness: {witness} for witness in electorate.witnesses}
+        groups = {peer: {peer} for peer in voter_set.peers}
+    groups |= {witness: {witness} for witness in voter_set.witnesses}
     return sum(Fraction(len(group & peers), len(group)) for group in groups.values()) > Fraction(len(groups), 2)
 
 
@@ -185,17 +185,17 @@ def check_agreement(sim: "Simulation", chain: list[Decided]) -> None:
         once = by_ballot.setdefault((number, ballot), digest)
         assert once == digest, f"two values in one ballot of round {number}"
     committed = {decided.value.round: decided.digest for decided in chain}
-    electorates = {1: Electorate.genesis(sim.run_info)}
+    voter_sets = {1: VoterSet.genesis(sim.run_info)}
     for decided in chain:
         if decided.voters is not None:
-            electorates[decided.value.round] = decided.voters
-        electorates[decided.value.round + 1] = Electorate.after(
+            voter_sets[decided.value.round] = decided.voters
+        voter_sets[decided.value.round + 1] = VoterSet.after(
             sim.run_info, decided.roster, decided.voters, decided.value.service
         )
     chosen: dict[int, wire.Ballot] = {}
     for (number, ballot, digest), peers in sorted(voters.items()):
-        electorate = electorates.get(number)
-        if electorate is None or not is_majority(electorate, peers):
+        voter_set = voter_sets.get(number)
+        if voter_set is None or not is_majority(voter_set, peers):
             continue
         chosen.setdefault(number, ballot)
         assert committed.get(number, digest) == digest, f"round {number} has a record and a quorum for something else"

@@ -21,14 +21,14 @@ from functools import partial
 
 from benchmarks.memory_network import Link
 from swarm import events
-from swarm.chain.records import Electorate, Value, value_digest
+from swarm.chain.records import Value, VoterSet, value_digest
 from swarm.chain.roster import read_roster
 from swarm.charter.manifest import Charter
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.faulty_owner import faulty_owners
-from tests.simulated.chaos.chains import electorate_after, is_whole, last_round
+from tests.simulated.chaos.chains import is_whole, last_round, voter_set_after
 from tests.simulated.chaos.checks import check_bugs, check_slots
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.chaos.seeds import Outcome, chained
@@ -384,19 +384,18 @@ class Schedule:
         givers = [sim.peers[number] for number in alive - self.undialable - {WITNESS}]
         latest = max(sim.peers, key=partial(last_round, sim))
         head = last_round(sim, latest)
-        electorates = [electorate_after(sim, latest, head)]
+        voter_sets = [voter_set_after(sim, latest, head)]
         for peer in sim.peers.values():
             for state in peer.disk.promises:
                 if state.round == head + 1 and state.accepted is not None:
                     value = wire.decode(state.accepted.value, Value)
                     roster = read_roster(value.roster, sim.run_info, value.base_digest)
-                    electorates.append(Electorate.after(sim.run_info, roster, service=value.service))
+                    voter_sets.append(VoterSet.after(sim.run_info, roster, service=value.service))
                     is_held = any(value_digest(state.accepted.value) in giver.disk.results for giver in givers)
                     if not (is_held or value.is_empty):
                         return False
         return all(
-            electorate.has_quorum(ids) and electorate.peers & {giver.id for giver in givers}
-            for electorate in electorates
+            voter_set.has_quorum(ids) and voter_set.peers & {giver.id for giver in givers} for voter_set in voter_sets
         ) and any(last_round(sim, giver.number) == head for giver in givers)
 
 

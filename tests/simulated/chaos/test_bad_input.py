@@ -96,7 +96,7 @@ async def chunk_that_is_not_there(attempt: Attempt, stream: AuditedStream, chunk
 
 async def a_sum_for_others(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
     """Sends a sum in everybody's name: the rogue's own numbers with the weight of all peers."""
-    everyone = attempt.roster.bitmap(range(len(attempt.roster.seats)))
+    everyone = attempt.roster.bitmap(range(len(attempt.roster.participants)))
     permit = attempt.permit(attempt.roster.members_in(everyone), stream.remote)
     forged = attempt.inspector.signed(wire.Sum(chunks[0], everyone, memoryview(body(attempt, chunks[0]))))
     await stream.send(forged, permit)  # pyright: ignore
@@ -139,7 +139,7 @@ def test_what_may_not_be_sent_is_refused_and_the_round_goes_on_without_it(
     rogue = peer_identity(ROGUE).peer_id
 
     async def send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
-        if attempt.roster.peers[attempt.seat] == rogue and chunks and attempt.delivery.contribution is not None:
+        if attempt.roster.peers[attempt.participant] == rogue and chunks and attempt.delivery.contribution is not None:
             await misdeed(attempt, stream, chunks)
             await asyncio.sleep(1000)
         await honest(attempt, stream, chunks)
@@ -178,7 +178,11 @@ async def check_without_rogue(sim: Simulation, *, least: int = 4) -> None:
             continue  # a rogue leader proposes a result of its own, and others had closed its lanes
         led_by_others += 1
         honest = {roster.index[peer_identity(n).peer_id] for n in HONEST if peer_identity(n).peer_id in roster.index}
-        with_rogue = [b for b in value.contributors if rogue in {roster.peers[seat] for seat in roster.contributors(b)}]
+        with_rogue = [
+            b
+            for b in value.contributors
+            if rogue in {roster.peers[participant] for participant in roster.contributors(b)}
+        ]
         assert len(with_rogue) < len(value.contributors)
         plan = ReducePlan(roster, len(value.contributors), sim.charter.reduce.levels)
         for chunk, bitmap in enumerate(value.contributors):
@@ -204,12 +208,12 @@ def silence(monkeypatch: pytest.MonkeyPatch, **how: bool) -> Silence:
     honest, serve, rogue, made = exchanges._send_parts, Reduction.serve, peer_identity(ROGUE).peer_id, Silence(**how)
 
     async def send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
-        if made.lasts and attempt.roster.peers[attempt.seat] == rogue:
+        if made.lasts and attempt.roster.peers[attempt.participant] == rogue:
             await asyncio.sleep(10_000)
         await honest(attempt, stream, chunks)
 
     async def serve_unless_silent(self: Reduction, stream: AuditedStream) -> None:
-        if made.lasts and not made.serves and self.roster.peers[self.seat] == rogue:
+        if made.lasts and not made.serves and self.roster.peers[self.participant] == rogue:
             await asyncio.sleep(10_000)
         await serve(self, stream)
 
@@ -491,11 +495,11 @@ def test_a_claim_of_a_thousand_million_tokens_buys_no_more_than_the_cap(
         await sim.until_round(3)
         decided = sim.decided(0, 3)
         mine = decided.roster.index[peer_identity(ROGUE).peer_id]
-        claims = [seat.tokens for seat in decided.roster.seats]
+        claims = [participant.tokens for participant in decided.roster.participants]
         assert claims[mine] == 10**9 and sum(claims) < 10**9 + 10_000
         share = decided.roster.weights[mine] / sum(decided.roster.weights)
         assert share == 0.25 if policy == "uniform" else share <= 0.4
-        capped = () if policy == "uniform" else (decided.roster.seats[mine].member,)
+        capped = () if policy == "uniform" else (decided.roster.participants[mine].member,)
         for number in HONEST:
             assert all(event.capped == capped for event in sim.peers[number].of(events.RosterReady) if event.round > 1)
         await sim.finish()

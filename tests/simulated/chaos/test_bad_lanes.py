@@ -28,7 +28,7 @@ async def open_lane(reduction: Reduction, owner: int) -> AuditedStream:
 
 
 async def one_chunk_over_two_lanes(reduction: Reduction) -> None:
-    owner = reduction.plan.upstream(reduction.seat, 0, set())
+    owner = reduction.plan.upstream(reduction.participant, 0, set())
     contribution = reduction.delivery.contribution
     if owner is not None and contribution is not None:
         for _ in range(2):
@@ -38,7 +38,9 @@ async def one_chunk_over_two_lanes(reduction: Reduction) -> None:
 
 
 async def a_part_with_a_weight(reduction: Reduction) -> None:
-    owner = next(seat for seat in range(len(reduction.roster.seats)) if seat != reduction.seat)
+    owner = next(
+        participant for participant in range(len(reduction.roster.participants)) if participant != reduction.participant
+    )
     lane = await open_lane(reduction, owner)
     part = msgspec.msgpack.decode(wire.encode(wire.Part(0, memoryview(reduction.delivery.encode_part(0)))))
     await lane._stream.send(msgspec.msgpack.encode(part | {"weight": 10**9}))
@@ -54,7 +56,7 @@ def test_what_a_sender_may_not_do_is_refused_and_seen(
     honest, rogue = Reduction.run, peer_identity(ROGUE).peer_id
 
     async def run(self: Reduction) -> None:
-        await (misdeed(self) if self.roster.peers[self.seat] == rogue else honest(self))
+        await (misdeed(self) if self.roster.peers[self.participant] == rogue else honest(self))
 
     monkeypatch.setattr(Reduction, "run", run)
 
@@ -76,7 +78,7 @@ def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_ov
     honest, rogue = Reduction.send_result, peer_identity(ROGUE).peer_id
 
     async def send_result(self: Reduction, stream: AuditedStream, result: wire.ChunkResult) -> None:
-        if self.roster.peers[self.seat] == rogue:
+        if self.roster.peers[self.participant] == rogue:
             data = first_scale(NAN_BF16)(bytearray(result.data))
             result = msgspec.structs.replace(result, data=memoryview(data))
         await honest(self, stream, result)

@@ -133,7 +133,7 @@ def test_a_region_of_too_few_members_sends_no_sum_and_keeps_its_updates() -> Non
         for number in range(1, ROUNDS + 1):
             decided = sim.decided(0, number)
             roster = decided.roster
-            large = {seat for seat in range(5) if roster.seats[seat].region == "de"}
+            large = {participant for participant in range(5) if roster.participants[participant].region == "de"}
             assert all(set(roster.contributors(bitmap)) == large for bitmap in decided.value.contributors)
 
     run_virtual(main())
@@ -196,8 +196,8 @@ def test_what_a_small_region_could_not_send_waits_and_goes_when_it_has_grown(mon
         chunks = range(run.grid.chunks)
         left[me] = float(np.linalg.norm(np.concatenate([kept.get(chunk) for chunk in chunks])))
         roster = decided.roster
-        seat = roster.index[me]
-        if not any(seat in roster.contributors(bitmap) for bitmap in decided.value.contributors):
+        participant = roster.index[me]
+        if not any(participant in roster.contributors(bitmap) for bitmap in decided.value.contributors):
             assert all(kept.codes(chunk) == INT8_CODEC.encode(offer.x_N[run.grid.bounds(chunk)]) for chunk in chunks)
         return is_fit
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.roster import result_digest
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -116,7 +116,7 @@ def test_a_commit_with_too_few_votes_is_seen() -> None:
 
     async def main() -> list[Exception]:
         sim = swarm(3)
-        with patch.object(Electorate, "has_quorum", lambda _self, peers: bool(set(peers))):
+        with patch.object(VoterSet, "has_quorum", lambda _self, peers: bool(set(peers))):
             for number in range(3):
                 await sim.start(number)
             sim.network.partition(*([sim.peers[number].id] for number in range(3)))

@@ -128,11 +128,11 @@ class Given:
         total_N = np.zeros(ELEMENTS, np.float32)
         for at in range(1, rounds + 1):
             decided = sim.decided(1, at)
-            seat = decided.roster.index.get(IDS[number])
+            participant = decided.roster.index.get(IDS[number])
             fragments = sim.run_info.fragments
             places = list(fragments.places(fragments.of_round(at)))
             for chunk, bitmap in enumerate(decided.value.contributors):
-                if seat in decided.roster.contributors(bitmap):
+                if participant in decided.roster.contributors(bitmap):
                     there, here = places[chunk]
                     total_N[there] += self._given[IDS[number], at, decided.roster.ballot][here]
         assert np.abs(total_N - np.rint(total_N)).max() < 0.1, "residuals are kept in int8"

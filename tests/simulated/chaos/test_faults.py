@@ -100,10 +100,10 @@ class Strike:
         assert ctx.aggregator.reduction is not None
         roster, plan = ctx.aggregator.reduction.roster, ctx.aggregator.reduction.plan
         leader = roster.index[roster.ballot.leader]
-        seat = seats_of(plan, leader, ctx.run.grid.chunks)[self.role] if self.role != "sender" else None
-        number = self._numbers[roster.peers[seat]] if seat is not None else UNDIALABLE
+        participant = participants_of(plan, leader, ctx.run.grid.chunks)[self.role] if self.role != "sender" else None
+        number = self._numbers[roster.peers[participant]] if participant is not None else UNDIALABLE
         if self.role == "heir":
-            first = seats_of(plan, leader, ctx.run.grid.chunks)["root owner"]
+            first = participants_of(plan, leader, ctx.run.grid.chunks)["root owner"]
             self.dead_before = self._numbers[roster.peers[first]]
             self.sim.kill(self.dead_before)
         self.victim = number
@@ -115,7 +115,7 @@ class Strike:
         return any(event.owner == heir for peer in self.sim.peers.values() for event in peer.of(events.ChunkTakenOver))
 
 
-def seats_of(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
+def participants_of(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
     """A seat for each role but the sender's, none of them the leader's own."""
     found = {"leader": leader}
     for chunk in range(chunks):

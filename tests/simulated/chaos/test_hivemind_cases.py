@@ -105,7 +105,7 @@ def test_allreduce_protocol(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         roster, run = decided.roster, sim.run_info
         ids = {sim.peers[number].id for number in givers}
         for chunk, bitmap in enumerate(decided.value.contributors):
-            assert {roster.peers[seat] for seat in roster.contributors(bitmap)} == ids
+            assert {roster.peers[participant] for participant in roster.contributors(bitmap)} == ids
             store, size = sim.peers[0].store, run.encoded_bytes(chunk)
             data = store.load_result(3, decided.digest, chunk * run.encoded_bytes(0), size)
             assert data is not None

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, QualityVotes
@@ -23,7 +23,7 @@ from swarm.round.outcome import ComputedState
 from swarm.round.quality import QualityFloor, Verdict
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
-from swarm.round.seats import Guest
+from swarm.round.seats import FollowerConnection
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
@@ -43,7 +43,7 @@ class Rogue:
         self, made: Charter, monkeypatch: pytest.MonkeyPatch, *, asks: bool = True, waits: bool = True
     ) -> None:
         run = Run(made)
-        self.me = Electorate.genesis(run).ballot(run.id, 1, 1).leader
+        self.me = VoterSet.genesis(run).ballot(run.id, 1, 1).leader
         self.number = made.genesis.peers.index(self.me)
         self.led = 0
         self._honest = QualityFloor.put_to_members
@@ -54,7 +54,12 @@ class Rogue:
         monkeypatch.setattr(joining, "_is_void", lambda own, *rest: own is not self._replica and is_void(own, *rest))
 
     async def _put(
-        self, floor: QualityFloor, roster: Roster, guests: Sequence[Guest], held: ComputedState, scorer: Scorer | None
+        self,
+        floor: QualityFloor,
+        roster: Roster,
+        guests: Sequence[FollowerConnection],
+        held: ComputedState,
+        scorer: Scorer | None,
     ) -> Verdict:
         if floor._peer.me != self.me:
             return await self._honest(floor, roster, guests, held, scorer)

@@ -56,7 +56,7 @@ def is_sound(sim: Simulation, number: int, first: int) -> bool:
 def owned(sim: Simulation, number: int) -> int:
     reduction = context(sim, number).aggregator.reduction
     assert reduction is not None
-    return reduction.plan.root.owned[reduction.seat]
+    return reduction.plan.root.owned[reduction.participant]
 
 
 def hiding() -> ExitStack:
@@ -195,7 +195,7 @@ def test_a_wrong_mean_blames_no_owner_above_or_below(layout: str, spoils: str, f
         await until(lambda: fault.struck)
         (first,) = {event.round for event in sim.peers[number].of(events.OwnerRefused)}
         await sim.until_round(first + 1, within_s=2 * ROUND_S + 3)
-        leader = context(sim, 0).electorate.ballot(sim.run_info.id, first, 1).leader
+        leader = context(sim, 0).voter_set.ballot(sim.run_info.id, first, 1).leader
         assert sim.decided(0, first).roster.ballot.attempt == 1 or leader == sim.peers[number].id
         assert all(named(sim, each) == {sim.peers[number].id} for each in range(4))
         lost = {

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition
 from swarm.chain.quality import tally
 from swarm.chain.records import Record, Value, read_value, value_digest
@@ -250,7 +250,7 @@ def test_without_a_floor_a_value_carries_no_votes() -> None:
             read_value(
                 wire.encode(msgspec.structs.replace(value, candidate=bytes(32))),
                 sim.run_info,
-                Electorate.genesis(sim.run_info),
+                VoterSet.genesis(sim.run_info),
                 round_number=1,
                 previous=b"",
                 base_digest=value.base_digest,

@@ -93,7 +93,7 @@ def test_a_lost_majority_comes_back_by_the_founders_and_not_without_them() -> No
         await sim.finish()
         sim.check()
         mark = last_mark(sim.run_info, sim.peers[5].store.load_record)
-        assert (mark.round, mark.electorate.term) == (sim.committed(5), 1), "a newcomer verifies it all"
+        assert (mark.round, mark.voter_set.term) == (sim.committed(5), 1), "a newcomer verifies it all"
 
     run_virtual(main())
 
@@ -186,7 +186,7 @@ def test_a_round_that_founders_take_back_is_not_the_next_one_again() -> None:
         await sim.until_round(max(sim.committed(number) for number in range(5)) + 1)
         found = [sim.decided(number, stood) for number in range(5)]
         marks = [last_mark(sim.run_info, sim.peers[number].store.load_record) for number in range(5)]
-        assert {mark.electorate.term for mark in marks} == {1}
+        assert {mark.voter_set.term for mark in marks} == {1}
         assert len({decided.digest for decided in found}) == 1 and taken != found[0].digest
         await sim.finish()
 

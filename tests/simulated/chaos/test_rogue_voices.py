@@ -216,7 +216,11 @@ def test_peers_that_give_nothing_do_not_stop_the_rounds(peers: int, private: tup
         await sim.until_round(3, within_s=30)
         decided = sim.decided(0, 3)
         roster = decided.roster
-        gave = {roster.peers[seat] for bitmap in decided.value.contributors for seat in roster.contributors(bitmap)}
+        gave = {
+            roster.peers[participant]
+            for bitmap in decided.value.contributors
+            for participant in roster.contributors(bitmap)
+        }
         assert not gave & {sim.peers[number].id for number in private}
         await sim.finish()
 

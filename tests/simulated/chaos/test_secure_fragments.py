@@ -89,7 +89,10 @@ class Swarm(Simulation):
             await spend()
             held_n = self.opened.setdefault((roster.round, roster.digest), np.zeros(CHUNK))
             held_n += np.rint(offer.x_N[:CHUNK] / MOVE)
-            if roster.round in self.doomed and self.peers[self.doomed[roster.round]].id == roster.peers[stage.seat]:
+            if (
+                roster.round in self.doomed
+                and self.peers[self.doomed[roster.round]].id == roster.peers[stage.participant]
+            ):
                 await asyncio.sleep(0.3)
                 self.kill(self.doomed.pop(roster.round))
 

@@ -23,7 +23,7 @@ from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.aggregation import Masking
 from swarm.round.context import Context
 from swarm.round.outcome import Offer
-from swarm.round.seats import Guest
+from swarm.round.seats import FollowerConnection
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.privacy import Receipt
@@ -61,7 +61,7 @@ class Tap:
         elif kind == "SelfMaskIs":
             sealed = wire.decode(frame, wire.SelfMaskIs).statement
             group = wire.unseal(sealed, wire.SelfMask).group
-            assert self.words[group] == self.givers_of(source, group), "a self-mask before everybody's word"
+            assert self.words[group] == self.contributors_of(source, group), "a self-mask before everybody's word"
             if group not in self.revealed.setdefault(sealed.author, []):
                 self.revealed[sealed.author].append(group)
         elif kind == "Part":
@@ -72,13 +72,13 @@ class Tap:
                 self.has_struck = True
                 self.sim.kill(next(peer.number for peer in self.sim.peers.values() if peer.id == source))
 
-    def givers_of(self, source: PeerId, group: bytes) -> set[PeerId]:
+    def contributors_of(self, source: PeerId, group: bytes) -> set[PeerId]:
         peer = next(peer for peer in self.sim.peers.values() if peer.id == source)
         reduction = context(peer).aggregator.reduction
         assert reduction is not None and isinstance(reduction.sums, MaskedSums)
         circles = reduction.sums.stage.circles
         assert circles.group == group
-        return {reduction.roster.peers[seat] for seat in circles.givers}
+        return {reduction.roster.peers[participant] for participant in circles.givers}
 
 
 def context(peer: SimPeer) -> Context:
@@ -279,7 +279,9 @@ def test_what_a_gate_keeps_from_everybody_is_not_waited_for(monkeypatch: pytest.
             decided = sim.decided(0, number)
             assert decided.roster.ballot.attempt == 1
             assert set(decided.value.contributors) == {
-                decided.roster.bitmap(seat for seat, peer in enumerate(decided.roster.peers) if peer != kept.id)
+                decided.roster.bitmap(
+                    participant for participant, peer in enumerate(decided.roster.peers) if peer != kept.id
+                )
             }
         assert not any(peer.of(events.SecureSumEnded) for peer in sim.peers.values())
         sim.check()
@@ -295,9 +297,9 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
 
     async def main() -> None:
         sim = Simulation(wide_charter(True), seed=17, rounds=2)
-        tell, lies = Guest.tell, list[int]()
+        tell, lies = FollowerConnection.tell, list[int]()
 
-        def equivocate(self: Guest, frame: wire.Frame) -> None:
+        def equivocate(self: FollowerConnection, frame: wire.Frame) -> None:
             if isinstance(frame, wire.RosterClosed) and not lies_before(self) and int(self.peer[-1], 36) % 2:
                 leader = next(peer for peer in sim.peers.values() if peer.id == frame.roster.author)
                 honest = wire.unseal(frame.roster, wire.Roster)
@@ -309,10 +311,10 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
                 )
             tell(self, frame)
 
-        def lies_before(guest: Guest) -> bool:
+        def lies_before(guest: FollowerConnection) -> bool:
             return guest.join.round != 1 or guest.join.ballot.attempt > 1
 
-        monkeypatch.setattr(Guest, "tell", equivocate)
+        monkeypatch.setattr(FollowerConnection, "tell", equivocate)
         await started(sim, WIDE_PEERS)
         tap = Tap(sim)
         sim.network.on_frame = tap.on_frame
@@ -336,7 +338,10 @@ def test_a_region_with_too_few_members_gives_nothing_and_the_others_go_on() -> N
         sim.network.on_frame = tap.on_frame
         await sim.until_round(2)
         decided = sim.decided(0, 2)
-        givers = {decided.roster.peers[seat] for seat in decided.roster.contributors(decided.value.contributors[0])}
+        givers = {
+            decided.roster.peers[participant]
+            for participant in decided.roster.contributors(decided.value.contributors[0])
+        }
         assert givers == {sim.peers[number].id for number in range(4)}
         lonely = {sim.peers[4].id, sim.peers[5].id}
         assert not lonely & {source for source, _ in tap.parts} and not lonely & tap.revealed.keys()
@@ -358,7 +363,10 @@ def test_a_region_in_which_nobody_can_be_dialled_keeps_its_updates(across: bool)
             await sim.start(number, jurisdiction="DE" if is_home else "JP", dialable=is_home)
         await sim.until_round(2)
         decided = sim.decided(0, 2)
-        givers = {decided.roster.peers[seat] for seat in decided.roster.contributors(decided.value.contributors[0])}
+        givers = {
+            decided.roster.peers[participant]
+            for participant in decided.roster.contributors(decided.value.contributors[0])
+        }
         assert givers == {sim.peers[number].id for number in range(PEERS // 2)}
         assert len(decided.roster.peers) == PEERS
         sim.check()

@@ -19,9 +19,9 @@ def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: 
         attempt = self._attempt
         if not struck and attempt.roster.round == 2:
             struck.append((self, chunk))
-            for seat in attempt.plan.root.seats - attempt.plan.neighbours(attempt.seat):
-                attempt.failed.add(seat)
-                self.lose(seat)
+            for participant in attempt.plan.root.participants - attempt.plan.neighbours(attempt.participant):
+                attempt.failed.add(participant)
+                self.lose(participant)
         pass_up(self, chunk)
 
     async def main() -> None:

@@ -12,7 +12,7 @@ from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
 from swarm.net import wire
-from swarm.node.chain_sync import CATCH_UP_TRIES, MOST_DONORS, choose_donors
+from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_DONORS, choose_donors
 from tests.simulated.home import context, counted, end, home_run, until
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
 
@@ -104,5 +104,5 @@ def test_donors_include_voters_and_auxiliary_peers_and_in_time_everybody() -> No
     known[peers[10]] = replace(entry, phase="auxiliary")
     choices = [set(choose_donors(peers, frozenset(peers[11:14]), known, str(salt))) for salt in range(60)]
     for chosen in choices:
-        assert len(chosen) == MOST_DONORS and chosen >= set(peers[10:14]) and len(chosen & set(peers[:8])) >= 2
+        assert len(chosen) == MAX_DONORS and chosen >= set(peers[10:14]) and len(chosen & set(peers[:8])) >= 2
     assert set().union(*choices) == set(peers)

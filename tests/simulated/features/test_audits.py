@@ -153,10 +153,10 @@ def test_weight_and_votes_are_earned_lost_and_earned_again() -> None:
         assert await town.after(10) == [CHECKED] * 4 + [FAILED] and town.weights() == [1, 1, 1, 2, 0]
         server = town.sim.peers[0]
         assert len(read_claims(charter(), server.engine.load_record, town.roster.round).tokens) == 4
-        voter = next(n for n in (1, 2, 3) if town.sim.peers[n].id in server.engine.head.electorate.voters)
+        voter = next(n for n in (1, 2, 3) if town.sim.peers[n].id in server.engine.head.voter_set.voters)
         town.pcs[voter].fault, town.pcs[5].fault = "repeats", ""
         assert await town.after(24) == [FAILED if number == voter else CHECKED for number in town.pcs]
-        assert town.sim.peers[voter].id not in server.engine.head.electorate.voters
+        assert town.sim.peers[voter].id not in server.engine.head.voter_set.voters
         assert (town.named(), town.named(at=voter), town.named(at=4)) == ({voter, 5}, {voter}, set())
 
     play(story)

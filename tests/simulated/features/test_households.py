@@ -76,14 +76,14 @@ def test_a_large_run_survives_the_loss_of_its_server_and_another_voter() -> None
 )
 def test_the_choice(kinds: list[str], groups: list[tuple[int, ...]], chosen: str) -> None:
     roster = roster_of(*kinds)
-    roster = dataclasses.replace(roster, sites=sites_of(Run(charter()), roster.seats, groups))
-    assert "".join(seat.peer for seat in committee(roster, ())) == chosen
+    roster = dataclasses.replace(roster, sites=sites_of(Run(charter()), roster.participants, groups))
+    assert "".join(participant.peer for participant in committee(roster, ())) == chosen
 
 
 @pytest.mark.parametrize("groups", [[()], [(0,)], [(0, 0)], [(0, 3)], [(-1, 0)], [(0, 1), (1, 2)], None])
 def test_a_roster_with_impossible_groups_is_refused(groups: list[tuple[int, ...]] | None) -> None:
     with pytest.raises(ProtocolError, match="groups by address"):
-        sites_of(Run(charter(spread=groups is not None)), roster_of("", "", "").seats, groups or [(0, 1)])
+        sites_of(Run(charter(spread=groups is not None)), roster_of("", "", "").participants, groups or [(0, 1)])
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from peers.founding.pacing import BESIDE
 from peers.founding.presets import FROM_SCRATCH
 from swarm import events
 from swarm.chain.committee import barred
-from swarm.chain.lengths import MOST_REACHES
+from swarm.chain.lengths import MAX_REACHES
 from swarm.charter.manifest import Charter, Mean, Outer
 from swarm.charter.needs import stated
 from swarm.node.training.interface import Update
@@ -22,7 +22,7 @@ from tests.faulty_owner import faulty_owners
 from tests.long import LAB, LONG
 from tests.simulated.chaos.test_owners import named, owned, result_lengths, warned
 from tests.simulated.home import context, counted, end
-from tests.simulated.lengths import FRAGMENTS, INNER_LR, Crew, Story, Walker
+from tests.simulated.lengths import FRAGMENTS, INNER_LR, Fleet, Story, Walker
 from tests.simulation import FakeTrainer, Simulation, make_charter
 
 ELEMENTS, CHUNK_ELEMENTS, STEPS = 4096, 256, 8
@@ -38,7 +38,7 @@ BENDS: dict[str, Callable[[Vector], Vector]] = {
 @pytest.mark.parametrize("outer", [pytest.param(FROM_SCRATCH, marks=LONG), pytest.param(BESIDE, marks=LAB)])
 def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> None:
     async def main() -> None:
-        phases = await Story(Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer), crowd=6).play()
+        phases = await Story(Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer), crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
         assert max(phase.most_counted for phase in phases) == 6
         assert max(phase.refused_from for phase in phases) < 1000
@@ -53,7 +53,7 @@ def test_the_same_run_with_an_idle_contiguous_fragment(monkeypatch: pytest.Monke
         return stated(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
 
     async def main() -> None:
-        crew = Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH)
+        crew = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH)
         assert crew.sim.run_info.fragments.layout == "contiguous"
         phases = await Story(crew, crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
@@ -75,7 +75,7 @@ class Bent(Walker):
         super().train(number, after_N, rates)
         weights_N += BENDS[self._faults.get(number, "means")](after_N - weights_N)
 
-    def distance(self, crew: Crew) -> float:
+    def distance(self, crew: Fleet) -> float:
         return float(np.mean(np.abs(context(crew.sim, 0).head.base_N[:] - self.goal_N)))
 
 
@@ -83,10 +83,10 @@ def test_peers_are_not_named_for_one_round_of_useless_updates(monkeypatch: pytes
     useless: set[int] = set()
 
     async def main() -> None:
-        crew = Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        crew = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
         with crew.training():
             await crew.start_servers()
-            await crew.seat(dict.fromkeys(HONEST[:3], STEPS))
+            await crew.participant(dict.fromkeys(HONEST[:3], STEPS))
             for later, is_named in (((2, 4), False), ((2, 3), True)):
                 useless.update(crew.sim.committed(0) + each for each in later)
                 await crew.rounds(5)
@@ -110,7 +110,7 @@ def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) ->
 
     async def main() -> None:
         learner = Bent(faults)
-        crew = Crew(learner, CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        crew = Fleet(learner, CHUNK_ELEMENTS, warmup_steps=0, servers=1)
         sim = crew.sim
 
         async def gain() -> float:
@@ -120,14 +120,14 @@ def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) ->
 
         with crew.training(), faulty_owners() as fault:
             await crew.start_servers()
-            await crew.seat(dict.fromkeys(HONEST, STEPS))
+            await crew.participant(dict.fromkeys(HONEST, STEPS))
             await crew.rounds(1)
             usual = await gain()
-            await crew.seat(dict.fromkeys((*HONEST, *BROKEN), STEPS))
+            await crew.participant(dict.fromkeys((*HONEST, *BROKEN), STEPS))
             fault.factors = {sim.peers[number].id: -1000.0 for number, kind in faults.items() if kind == "means"}
             await crew.rounds(1)
             assert await gain() > usual * (0.5 if kinds == "noise" else 0.9)
-            service = context(sim, 0).electorate.service
+            service = context(sim, 0).voter_set.service
             assert barred(service).keys() == fault.struck and bool(fault.struck) == ("means" in kinds)
             for number, kind in faults.items():
                 assert warned(sim, number, "changed no weight") == (kind == "zeros")
@@ -148,18 +148,18 @@ def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeyp
     monkeypatch.setattr("tests.simulated.lengths.Mean", lambda **_: Mean(guarded=True))
 
     async def main() -> None:
-        crew = Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        crew = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
         sim = crew.sim
         with crew.training(), faulty_owners() as fault:
             await crew.start_servers()
-            await crew.seat(dict.fromkeys(HONEST[:1], STEPS))
+            await crew.participant(dict.fromkeys(HONEST[:1], STEPS))
             longest = 0.0
             while not named(sim, HONEST[0]):
                 fault.factors[sim.peers[0].id] = 1.3 ** sim.committed(0)
                 await crew.rounds(1)
                 longest = max(longest, *result_lengths(sim, 0, sim.committed(0)))
             reach = INNER_LR * STEPS * FRAGMENTS
-            assert reach < longest <= 2 * MOST_REACHES * reach
+            assert reach < longest <= 2 * MAX_REACHES * reach
             assert [event.peer for event in sim.peers[0].of(events.OwnerRefused)] == [sim.peers[0].id]
             await end(sim)
 

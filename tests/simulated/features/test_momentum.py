@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm.chain.position import kept_chain, kept_end
-from swarm.charter.manifest import LEAST_SHARE, QualityVotes, RateDecay
+from swarm.charter.manifest import MIN_SHARE, QualityVotes, RateDecay
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
@@ -51,7 +51,7 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
 
     def decayed(trainer: FakeTrainer, head: Head) -> Update:
         losses[head.round] = falls(head.base_N[:])
-        states[head.electorate.term, head.round] = state(head), head.step
+        states[head.voter_set.term, head.round] = state(head), head.step
         update = made(trainer, head)
         update.update_N[:] *= head.rules.lr_decay.share(head.round + 1, head.step.tokens if head.step else 0)
         return update
@@ -93,7 +93,7 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
 
         await amend(sim, run={"final_rounds": 4})
         await sim.until_round(server.head.rules.last_round)
-        assert step_of(sim).fade == LEAST_SHARE
+        assert step_of(sim).fade == MIN_SHARE
         assert all(state(context(sim, number).head) == state(server.head) for number in sim.peers)
 
         load = sim.peers[3].store.load_record

@@ -116,7 +116,7 @@ class Watched:
         return view(self.facts, NOW_S)
 
 
-def papers(charter: Charter, *, role: Literal["peer", "observer"] = "observer") -> bytes:
+def credentials(charter: Charter, *, role: Literal["peer", "observer"] = "observer") -> bytes:
     expires_s = NOW_S + 1000
     return passports.encode(issue(MEMBER_KEYS[0], charter, OBSERVER.peer_id, "DE", expires_s, CREATED_S, role))
 
@@ -141,7 +141,7 @@ def watching(
 
 def test_an_observer_sees_verified_records_and_figures() -> None:
     async def script(door: Watched) -> None:
-        seen = await door.look(papers(door.run.charter))
+        seen = await door.look(credentials(door.run.charter))
         assert seen.head == 3 and all(row.verified and not row.apart for row in seen.rounds)
         assert all(row.votes is not None and row.votes >= 2 for row in seen.rounds)
         host = next(row for row in seen.peers if row.peer == HOST.peer_id)
@@ -163,7 +163,7 @@ def test_an_observer_gets_nothing_that_training_made(request_: wire.Frame, role:
         await simulation.start(0)
         door = Watched(simulation)
         await door.door.serve(door.server.handle)
-        caller = door.caller(papers(door.run.charter) if role == "observer" else b"")
+        caller = door.caller(credentials(door.run.charter) if role == "observer" else b"")
         with pytest.raises(ProtocolError, match=r"an observer takes no part|refused"):
             await caller.ask(HOST.peer_id, request_, wire.Missing, 10**6, LIMIT_S)
         assert not door.dispatched and len(door.refused) == 1
@@ -176,7 +176,7 @@ def test_an_observer_gets_nothing_that_training_made(request_: wire.Frame, role:
 @pytest.mark.parametrize("role", ["peer", "observer"])
 def test_an_observer_has_no_seat_in_a_round_and_no_place_in_the_directory(role: Literal["peer", "observer"]) -> None:
     run = Run(make_charter(3))
-    shown = papers(run.charter, role=role)
+    shown = credentials(run.charter, role=role)
     join = wire.Join(
         run_id=run.id,
         round=1,
@@ -220,7 +220,7 @@ def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays(
 
     async def script(door: Watched) -> None:
         asked = wire.RelayTo(peer_identity(2).peer_id)
-        (await door.caller(papers(door.run.charter)).open(HOST.peer_id, asked, LIMIT_S)).close()
+        (await door.caller(credentials(door.run.charter)).open(HOST.peer_id, asked, LIMIT_S)).close()
         await asyncio.sleep(1.0)
         assert door.dispatched == [asked] and not door.refused
         with pytest.raises(ProtocolError, match="refused"):
@@ -234,7 +234,9 @@ def test_a_passport_of_a_peer_is_served_like_one() -> None:
     """The refusal above is the role's, not the identity's."""
 
     async def script(door: Watched) -> None:
-        stream = await door.caller(papers(door.run.charter, role="peer")).open(HOST.peer_id, wire.GetStatus(), LIMIT_S)
+        stream = await door.caller(credentials(door.run.charter, role="peer")).open(
+            HOST.peer_id, wire.GetStatus(), LIMIT_S
+        )
         await asyncio.sleep(1.0)
         stream.close()
         assert door.dispatched == [wire.GetStatus()]
@@ -265,7 +267,7 @@ def test_an_open_run_shows_strangers_all_but_who_sent_to_whom() -> None:
 
 def test_the_loss_on_private_data_is_not_published() -> None:
     async def script(door: Watched) -> None:
-        seen = await door.look(papers(door.run.charter))
+        seen = await door.look(credentials(door.run.charter))
         host = next(row for row in seen.peers if row.peer == HOST.peer_id)
         assert host.loss is None and all(not row.loss for row in seen.rounds) and host.tokens_per_s > 0
 
@@ -274,7 +276,7 @@ def test_the_loss_on_private_data_is_not_published() -> None:
 
 def test_who_asks_too_often_is_told_to_wait() -> None:
     async def script(door: Watched) -> None:
-        caller = door.caller(papers(door.run.charter))
+        caller = door.caller(credentials(door.run.charter))
         answers: list[str] = []
         began_s = monotonic_s()
         for _ in range(20):
@@ -291,7 +293,7 @@ def test_who_asks_too_often_is_told_to_wait() -> None:
 
 def test_a_record_that_does_not_hold_is_not_taken() -> None:
     async def script(door: Watched) -> None:
-        shown = papers(door.run.charter)
+        shown = credentials(door.run.charter)
 
         async def answer(stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
             permit = Gate(region="eu", label=Label.OPEN, min_contributors=1).check_observation(

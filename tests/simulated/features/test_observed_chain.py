@@ -141,7 +141,7 @@ def test_a_restart_by_the_founders_is_gone_over_to_whatever_was_seen_before() ->
         await sim.until_round(sim.committed(2) + 2, 0, 1)
         await watching.until_level(sim, 0)
         (parted,) = [each for each in watching.told if isinstance(each, Parted)]
-        assert parted.round == stood and watching.chain.mark.electorate.term == 1
+        assert parted.round == stood and watching.chain.mark.voter_set.term == 1
         new = digests(sim, 0)
         assert new[stood] != old[stood]
         assert [row.state_digest for row in watching.seen.rounds] == new

@@ -65,7 +65,7 @@ def part(sim: Simulation, *sides: Collection[int]) -> None:
 
 async def end_on_one_chain(sim: Simulation, winner: Restart) -> None:
     term, trainers = ballot_term(sim.run_info, winner), {n for n, peer in sim.peers.items() if peer.trains}
-    await until(lambda: all(context(sim, number).electorate.term == term for number in sim.peers))
+    await until(lambda: all(context(sim, number).voter_set.term == term for number in sim.peers))
     await more_rounds(sim, 1)
     await until(lambda: counted(sim, 0) == trainers)
     await sim.finish()

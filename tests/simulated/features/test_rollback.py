@@ -58,7 +58,7 @@ async def all_follow(sim: Simulation, winner: Restart) -> None:
     engines, term = [sim.peers[number].engine for number in living], ballot_term(sim.run_info, winner)
     every_s = sim.charter.training.round_seconds / 20
     async with asyncio.timeout(40 * sim.charter.training.round_seconds):
-        while not all(engine and engine.ctx and engine.ctx.electorate.term == term for engine in engines):  # noqa: ASYNC110
+        while not all(engine and engine.ctx and engine.ctx.voter_set.term == term for engine in engines):  # noqa: ASYNC110
             await asyncio.sleep(every_s)
         trainers = {number for number in living if sim.peers[number].trains}
         while sim.committed(living[0]) <= winner.round or counted(sim, living[0]) != trainers:  # noqa: ASYNC110
@@ -188,7 +188,7 @@ def test_only_sound_states_are_offered_and_exported() -> None:
         store.load_snapshot(6)[0][7] += 1
         with pytest.raises(GoneError, match="Nothing was changed"):
             await founder.deliver(signed(sim, restart))
-        assert (context(sim, 0).electorate.term, sim.committed(0)) == (0, 26)
+        assert (context(sim, 0).voter_set.term, sim.committed(0)) == (0, 26)
         await sim.finish()
 
     run_virtual(main())

@@ -338,7 +338,7 @@ def test_two_founders_roll_a_finishing_run_back_and_it_ends_again(
         assert (await command(sim, partial(sign.sign_restart, documents, file), member=1)).fields["in_force"]
         await until(lambda: all(has_ended(sim, n) for n in sim.peers) and all(task.done() for task in waiting))
         heads = [context(sim, number).head for number in ((0,) if is_over else sim.peers)]
-        assert all(head.electorate.term and head.round == head.rules.last_round == first + 3 for head in heads)
+        assert all(head.voter_set.term and head.round == head.rules.last_round == first + 3 for head in heads)
         assert len({head.record_digest for head in heads}) == 1
         await sim.finish()
         assert not sim.errors

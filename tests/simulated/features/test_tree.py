@@ -13,7 +13,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.seat import Seat, pack
+from swarm.chain.seat import Participant, pack
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -139,7 +139,7 @@ def test_peers_without_a_seat_get_the_record_from_seats() -> None:
             await until(lambda: sim.committed(0) > before, 0.001)
             tap = Tap(sim)
             await sim.until_round(before + 1)
-        assert len(sim.decided(0, before + 1).roster.seats) == 7
+        assert len(sim.decided(0, before + 1).roster.participants) == 7
         assert any(
             "at most 7 peers" in event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)
         )
@@ -184,8 +184,11 @@ def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie
         sim = await home_run(5, behind_nat={3, 4, 5})
         victim = max({3, 4, 5} - voters(sim, 0))
 
-        def forged(seats: Sequence[Seat]) -> bytes:
-            return pack(replace(seat, **lie) if seat.peer == peer_identity(victim).peer_id else seat for seat in seats)
+        def forged(participants: Sequence[Participant]) -> bytes:
+            return pack(
+                replace(participant, **lie) if participant.peer == peer_identity(victim).peer_id else participant
+                for participant in participants
+            )
 
         with patch("swarm.chain.electorate.pack", forged):
             await more_rounds(sim, 1)

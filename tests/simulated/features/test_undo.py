@@ -224,5 +224,5 @@ def test_the_founder_hears_of_a_stall_the_decay_a_pause_and_the_expiry() -> None
     async def at_once(work: Any, *arguments: Any) -> Any:
         return work(*arguments)  # virtual time does not wait for a thread
 
-    with patch.object(notices, "_LEAST_PAUSE_S", 60.0), patch("asyncio.to_thread", at_once):
+    with patch.object(notices, "_MIN_PAUSE_S", 60.0), patch("asyncio.to_thread", at_once):
         run_virtual(main())

@@ -113,10 +113,10 @@ class Measure:
         assert self.swarm is not None
         decided = self.swarm.decided(peer.number, event.round)
         closing = self._closings[event.round, decided.roster.ballot.attempt]
-        seats = set(range(len(decided.roster.seats)))
+        participants = set(range(len(decided.roster.participants)))
         for bitmap in decided.value.contributors:
-            seats &= set(decided.roster.contributors(bitmap))
-        counted = {decided.roster.peers[seat] for seat in seats}
+            participants &= set(decided.roster.contributors(bitmap))
+        counted = {decided.roster.peers[participant] for participant in participants}
         present = self._survivors(closing.in_step)
         now_s = asyncio.get_running_loop().time()
         self.rounds.append(

@@ -23,7 +23,7 @@ def test_peers_that_read_samples_find_their_owners_and_keep_the_clock(monkeypatc
         return await announcements(dht)
 
     monkeypatch.setattr(HomeDHT, "announcements", noted)
-    monkeypatch.setattr(day, "MOST_DOWNLOADING", WHOLE_ENTRIES)
+    monkeypatch.setattr(day, "MAX_DOWNLOADING", WHOLE_ENTRIES)
     found = played(PCS, 20 * 60 / day.DAY_S)
     assert (found.full_rounds, found.forks, found.errors) == (3, 0, [])
     assert found.counted_share is not None and found.counted_share > 0.99

@@ -14,19 +14,19 @@ import sys
 
 import torch
 
-from benchmarks.workers.interface import RoundFigures, Seat
+from benchmarks.workers.interface import Participant, RoundFigures
 
 _SEEN_S = 0.3
 """The harness looks at memory every 50 ms."""
 
 
 class ToyWorker:
-    seat: Seat
+    participant: Participant
     rounds = 0
 
-    async def prepare(self, seat: Seat) -> None:
-        self.seat = seat
-        if seat.plan.codec == "parent":
+    async def prepare(self, participant: Participant) -> None:
+        self.participant = participant
+        if participant.plan.codec == "parent":
             fifo = os.open(os.environ["BENCH_TOY_FIFO"], os.O_WRONLY)
             endless = "import signal; signal.pause()"
             command = [sys.executable, "-c", endless]
@@ -36,7 +36,7 @@ class ToyWorker:
 
     async def round(self) -> RoundFigures:
         self.rounds += 1
-        match self.seat.plan.codec:
+        match self.participant.plan.codec:
             case "raiser":
                 raise RuntimeError("out of luck\nsecond line")
             case "crasher":
@@ -46,13 +46,13 @@ class ToyWorker:
             case "honest":
                 await self._average()
             case "hoarder":
-                hoard_N = torch.ones(self.seat.vector.numel(), dtype=torch.float64)
+                hoard_N = torch.ones(self.participant.vector.numel(), dtype=torch.float64)
                 await asyncio.sleep(_SEEN_S)
                 del hoard_N
             case _:
                 pass
-        alone = self.seat.plan.codec == "loner"
-        return RoundFigures(form_s=0.25, data_s=0.5, group_size=1 if alone else self.seat.world)
+        alone = self.participant.plan.codec == "loner"
+        return RoundFigures(form_s=0.25, data_s=0.5, group_size=1 if alone else self.participant.world)
 
     async def collect(self) -> None:
         """The average is in place already."""
@@ -61,7 +61,7 @@ class ToyWorker:
         pass
 
     async def _average(self) -> None:
-        place = self.seat.rendezvous
-        place.publish(f"{self.rounds}-{self.seat.rank}", json.dumps(self.seat.vector.tolist()))
-        texts = [await place.read(f"{self.rounds}-{rank}") for rank in range(self.seat.world)]
-        self.seat.vector.copy_(torch.tensor([json.loads(text) for text in texts]).mean(dim=0))
+        place = self.participant.rendezvous
+        place.publish(f"{self.rounds}-{self.participant.rank}", json.dumps(self.participant.vector.tolist()))
+        texts = [await place.read(f"{self.rounds}-{rank}") for rank in range(self.participant.world)]
+        self.participant.vector.copy_(torch.tensor([json.loads(text) for text in texts]).mean(dim=0))

@@ -124,7 +124,7 @@ def test_a_pc_that_is_never_counted_meets_no_bar(counted_s: float | None, end_s:
 
 def test_two_records_after_the_same_one_are_a_fork() -> None:
     async def main() -> None:
-        log, roster = Log({}), SimpleNamespace(seats=(), ballot=SimpleNamespace(leader=OPEN))
+        log, roster = Log({}), SimpleNamespace(participants=(), ballot=SimpleNamespace(leader=OPEN))
         for digest, forks in ((b"a", 0), (b"ab", 0), (b"ab", 0), (b"ac", 1), (b"acd", 1)):
             value = SimpleNamespace(previous=digest[:-1], round=len(digest), contributors=())
             log.saw(SimpleNamespace(digest=digest, value=value, roster=roster), None)

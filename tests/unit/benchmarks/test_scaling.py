@@ -21,7 +21,7 @@ from benchmarks.scaling import measure, pool, report, setting
 from benchmarks.scaling.jobs import SIZES, BaselineJob, Size, SwarmJob
 from benchmarks.scaling.training import Batch, Swarm, Trainers, train_data_parallel, train_swarm
 from benchmarks.scaling.worth import (
-    MOST_RATES,
+    MAX_RATES,
     Tuning,
     Worth,
     against_the_better,
@@ -193,7 +193,7 @@ def test_a_search_comes_back_to_a_value_whose_best_has_moved() -> None:
 
 def test_a_search_without_a_best_rate_ends_and_says_so() -> None:
     found = asyncio.run(tune(lambda one: asyncio.sleep(0, 1 / one.rate), ONES, [["rate"]]))
-    assert len(found.tried) == MOST_RATES and not found.is_bracketed
+    assert len(found.tried) == MAX_RATES and not found.is_bracketed
 
 
 def _result(name: str, peers: int, *seeds: tuple[float, float]) -> report.Result:
@@ -300,7 +300,7 @@ def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyP
 @LONG
 @pytest.mark.usefixtures("toy")
 def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(measure, "_MOST_REPLICAS", 4)
+    monkeypatch.setattr(measure, "_MAX_REPLICAS", 4)
     first = CliRunner().invoke(app, ["scaling", "--size", "small", "--peers", "8", "--json"], catch_exceptions=False)
     document = msgspec.json.decode(first.stdout, type=report.Document)
     rows = [(row.name, row.peers) for row in document.results]

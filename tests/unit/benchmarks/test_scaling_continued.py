@@ -18,7 +18,7 @@ from benchmarks.cli import app
 from benchmarks.scaling import continued, continued_report, continued_task, pool, setting
 from benchmarks.scaling.continued import best_within
 from benchmarks.scaling.continued_task import Losses, Work, keep_frequent, loss_of_kept
-from benchmarks.scaling.worth import MOST_RATES
+from benchmarks.scaling.worth import MAX_RATES
 from peers.demo.text.store import Corpus
 from peers.models.model import build
 from swarm.charter.manifest import Nesterov
@@ -64,7 +64,7 @@ def test_a_baseline_may_forget_as_much_as_the_swarm(first: float, old: float, ne
         return Losses(old=rate, replay=0.0, new=1 + (math.log2(rate) - 2) ** 2)
 
     assert asyncio.run(best_within(old, losses_at, first)) == new
-    assert len(set(tried)) == len(tried) <= MOST_RATES
+    assert len(set(tried)) == len(tried) <= MAX_RATES
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
 def test_the_command_continues_a_model_with_the_recipe_of_found(
     command: Callable[..., str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(continued, "MOST_RATES", 3)
+    monkeypatch.setattr(continued, "MAX_RATES", 3)
     document = msgspec.json.decode(command("--peers", "1", "--peers", "2", "--json"), type=continued_report.Document)
     assert (document.outer, document.vocabulary) == (Nesterov(lr=1.0, momentum=0.0), 64)
     assert [(row.name, row.peers, row.optimizer, row.rate) for row in document.results] == [

@@ -105,9 +105,9 @@ def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp
 def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    download, read, checked = Download(tmp_path, 100), giving.Giver._read, list[int]()
+    download, read, checked = Download(tmp_path, 100), giving.CorpusServer._read, list[int]()
 
-    async def slowly(self: giving.Giver, folder: CorpusFolder, number: int) -> bytes | None:
+    async def slowly(self: giving.CorpusServer, folder: CorpusFolder, number: int) -> bytes | None:
         checked.append(number)
         await asyncio.sleep(200)
         return await read(self, folder, number)
@@ -115,7 +115,7 @@ def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
     async def scenario() -> None:
         await download.run([await download.town.add(1, download.copy("slow"))])
 
-    monkeypatch.setattr(giving.Giver, "_read", slowly)
+    monkeypatch.setattr(giving.CorpusServer, "_read", slowly)
     run_virtual(scenario())
     assert checked == [0, 1, 2, 3] and not download.warnings
 

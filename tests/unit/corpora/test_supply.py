@@ -11,7 +11,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.corpora import mailbox
 from swarm.corpora.folder import CorpusFolder
-from swarm.corpora.giving import Giver
+from swarm.corpora.giving import CorpusServer
 from swarm.corpora.mailbox import Trained
 from swarm.corpora.shares import ShardQueue, shuffled
 from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
@@ -53,7 +53,7 @@ class Home:
         self.supply = ShardSupply(
             run_id=town.run.id,
             caller=town.caller(),
-            giver=Giver(town.gate(), free_upload(), town.said.append),
+            giver=CorpusServer(town.gate(), free_upload(), town.said.append),
             node=NodeView(lambda: self.corpora, lambda: self.head, lambda _: first, lambda: donors),
             folder=self.folder,
             scratch=self.scratch,

@@ -14,7 +14,7 @@ from swarm.charter.manifest import Corpus, Data
 from swarm.charter.passport import Passport, issue
 from swarm.corpora.contents import contents_of, encode
 from swarm.corpora.folder import CorpusFolder
-from swarm.corpora.giving import Giver
+from swarm.corpora.giving import CorpusServer
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -81,7 +81,7 @@ class Town:
     async def add(self, number: int, *folders: CorpusFolder, answer: Answer | None = None) -> PeerId:
         """Adds one donor with these folders."""
         identity, gate = peer_identity(number), self.gate()
-        giver = Giver(gate, free_upload(), self.said.append)
+        giver = CorpusServer(gate, free_upload(), self.said.append)
         for folder in folders:
             giver.offer(folder)
 

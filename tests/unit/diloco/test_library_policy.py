@@ -58,6 +58,6 @@ def test_sovereign_data_stays_in_its_jurisdiction(tmp_path: Path, monkeypatch: p
     bound = join_all(restrictions_of(each, "none") for each in both)
     opened = Run(msgspec.structs.replace(charter(), admission=Admission(kind="open")))
     config = NodeConfig(join=(), state=str(tmp_path), jurisdiction="DE", restrictions=bound)
-    papers = Credentials(config, tmp_path, identity(5), lambda _: None)
+    credentials = Credentials(config, tmp_path, identity(5), lambda _: None)
     with pytest.raises(swarm.PolicyError, match="sovereign data of FR may not be used by a peer in DE"):
-        papers.passport(opened)
+        credentials.passport(opened)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from peers.founding.presets import FROM_SCRATCH
 from peers.training.learning_rate import share_by_tokens
-from swarm.chain.lengths import MOST_REACHES
+from swarm.chain.lengths import MAX_REACHES
 from swarm.chain.run import Run
 from swarm.chain.schedule import kept_step, next_step
 from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
@@ -43,7 +43,7 @@ def test_more_peers_get_more_momentum_and_less_weight_decay() -> None:
     few, many, crowd = map(step_of, (2, 8, 10_000))
     assert 0 < few.momentum < many.momentum <= crowd.momentum == pytest.approx(FROM_SCRATCH.momentum)
     assert 1 >= few.weight_decay_share > many.weight_decay_share >= crowd.weight_decay_share > 0
-    assert 1 < few.inner_lr_factor < many.inner_lr_factor <= crowd.inner_lr_factor < MOST_REACHES / 2
+    assert 1 < few.inner_lr_factor < many.inner_lr_factor <= crowd.inner_lr_factor < MAX_REACHES / 2
 
 
 @pytest.mark.parametrize(("outer_steps", "momentum"), [(120, 1 - 1 / 6.29), (200, 0.9), (480, 0.93)])

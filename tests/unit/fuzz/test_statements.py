@@ -62,10 +62,10 @@ def mixed(good: wire.Frame) -> st.SearchStrategy[wire.Frame]:
 def test_joins(join: wire.Join) -> None:
     sealed = wire.seal(ROGUE, join)
     try:
-        _, seat = read_join(sealed, RUN)
+        _, participant = read_join(sealed, RUN)
     except ProtocolError:
         return
-    assert seat.peer == ROGUE.peer_id and 0 <= seat.tokens <= wire.MAX_ROUND
+    assert participant.peer == ROGUE.peer_id and 0 <= participant.tokens <= wire.MAX_ROUND
 
 
 @quick
@@ -80,7 +80,7 @@ def test_rosters(roster: wire.Roster, joins: list[wire.Join]) -> None:
             read = read_roster(wire.seal(ROGUE, one), RUN, HEAD.state_digest)
         except ProtocolError:
             continue
-        assert len(read.weights) == len(read.seats) == len(set(read.peers)) and min(read.weights) >= 1
+        assert len(read.weights) == len(read.participants) == len(set(read.peers)) and min(read.weights) >= 1
 
 
 @quick
@@ -93,7 +93,7 @@ def test_values_that_everybody_voted_for(value: Value) -> None:
         decided = verify_record(
             record,
             RUN,
-            HEAD.electorate,
+            HEAD.voter_set,
             round_number=1,
             previous=b"",
             base_digest=HEAD.state_digest,

@@ -16,15 +16,15 @@ from swarm.net.transport import StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind, Permit
-from tests.unit.net.test_relayed import BO, CY, ENTRIES, HUB, MALLORY, PLENTY, RUN, SECRET, Crew, Node, entry, run
+from tests.unit.net.test_relayed import BO, CY, ENTRIES, HUB, MALLORY, PLENTY, RUN, SECRET, Fleet, Node, entry, run
 
 DEE = MALLORY
 
 
 @asynccontextmanager
-async def campus(hub_region: str = "eu", hubs_relay: Relay | None = None) -> AsyncGenerator[tuple[Crew, Node]]:
+async def campus(hub_region: str = "eu", hubs_relay: Relay | None = None) -> AsyncGenerator[tuple[Fleet, Node]]:
     """Bo's proxy lets it reach the hub only. Dee can be dialled by all others."""
-    async with Crew(hubs_relay) as crew:
+    async with Fleet(hubs_relay) as crew:
         dee = Node(crew.network, DEE, dialable=True, relay=None)
         await dee.transport.serve(dee.server.handle)
         entries = ENTRIES | {DEE.peer_id: entry(DEE, dialable=True)}

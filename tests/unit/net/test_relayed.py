@@ -140,7 +140,7 @@ ENTRIES = {
 }
 
 
-class Crew:
+class Fleet:
     """A hub, and two peers that cannot be dialled."""
 
     def __init__(self, relay: Relay | None = None) -> None:
@@ -149,7 +149,7 @@ class Crew:
         self.bo = Node(self.network, BO, dialable=False, relay=None)
         self.cy = Node(self.network, CY, dialable=False, relay=None)
 
-    async def __aenter__(self) -> "Crew":
+    async def __aenter__(self) -> "Fleet":
         for node in (self.hub, self.bo, self.cy):
             await node.transport.serve(node.server.handle)
         self.cy.relayed.park_at([HUB.peer_id], "")
@@ -167,7 +167,7 @@ def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 def test_frames_of_any_length_arrive_and_the_relay_reads_none() -> None:
     async def scenario() -> None:
-        crew = Crew()
+        crew = Fleet()
         passed: list[bytes] = []
         crew.network.on_frame = lambda source, target, data: passed.append(data)
         async with crew:
@@ -187,7 +187,7 @@ def test_frames_of_any_length_arrive_and_the_relay_reads_none() -> None:
 
 def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             below, dialled = crew.bo.below, list[PeerId]()
             below.unknown = {HUB.peer_id}
 
@@ -210,7 +210,7 @@ def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself()
 
 def test_the_next_stream_finds_another_parked_one_and_bulk_takes_the_same_way() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             for _ in range(3):
                 stream = await crew.bo.transport.open_bulk(CY.peer_id)
                 await stream.send(crew.bo.caller._hello())
@@ -226,7 +226,7 @@ def test_the_next_stream_finds_another_parked_one_and_bulk_takes_the_same_way() 
 
 def test_streams_that_end_together_leave_the_peer_reachable() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             streams: list[AuditedStream] = []
             for _ in range(3):
                 streams.append(await crew.bo.hello(CY.peer_id))
@@ -244,7 +244,7 @@ def test_streams_that_end_together_leave_the_peer_reachable() -> None:
 
 def test_the_loss_of_a_parked_stream_is_told_and_its_use_is_not() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             told: list[float] = []
             crew.cy.relayed.lost = lambda: told.append(asyncio.get_running_loop().time())
             (await crew.bo.hello(CY.peer_id)).close()
@@ -259,7 +259,7 @@ def test_the_loss_of_a_parked_stream_is_told_and_its_use_is_not() -> None:
 
 def test_many_bytes_try_to_go_directly_and_take_the_relay_where_routers_do_not_let_them() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             crew.cy.relayed.host, crew.bo.relayed.host = "198.51.100.7", "203.0.113.9"
             stream = await crew.bo.relayed.open_bulk(CY.peer_id)
             assert stream.remote == CY.peer_id
@@ -275,7 +275,7 @@ def test_many_bytes_try_to_go_directly_and_take_the_relay_where_routers_do_not_l
 
 def test_who_has_parked_nothing_cannot_be_reached_and_the_reason_is_said() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             with pytest.raises(StreamLostError, match="has parked no stream here"):
                 await crew.cy.transport.open(BO.peer_id)
 
@@ -284,7 +284,7 @@ def test_who_has_parked_nothing_cannot_be_reached_and_the_reason_is_said() -> No
 
 def test_a_relay_that_dies_is_gone_for_both_and_another_is_found_again_when_it_is_back() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             stream = await crew.bo.hello(CY.peer_id)
             crew.network.kill(HUB.peer_id)
             with pytest.raises(StreamLostError):
@@ -325,7 +325,7 @@ class Forging(Relay):
 def test_a_frame_that_the_relay_alters_ends_the_stream() -> None:
     async def scenario() -> None:
         relay = Forging()
-        async with Crew(relay) as crew:
+        async with Fleet(relay) as crew:
             stream = await crew.bo.hello(CY.peer_id)  # its key, its hello, and the request that is altered
             with pytest.raises(StreamLostError):
                 await stream.send(wire.CharterIs(b"x"))
@@ -337,7 +337,7 @@ def test_a_frame_that_the_relay_alters_ends_the_stream() -> None:
 
 def test_a_relay_that_answers_itself_is_found_out() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             hub = crew.hub
 
             async def pretend(stream: AuditedStream, request: wire.Park | wire.RelayTo, *, is_observer: bool) -> None:
@@ -356,7 +356,7 @@ def test_a_relay_that_answers_itself_is_found_out() -> None:
 
 def test_what_one_peer_may_park_and_join_is_bounded() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             for _ in range(MAX_PARKED - 1):
                 await crew.cy.caller.open(HUB.peer_id, wire.Park(), 5.0)
             refused = await crew.cy.caller.open(HUB.peer_id, wire.Park(), 5.0)
@@ -371,7 +371,7 @@ def test_what_one_peer_may_park_and_join_is_bounded() -> None:
 
 def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_observers_get() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             signed = issue(MEMBER_KEYS[0], RUN.charter, MALLORY.peer_id, "DE", NOW_S + 1000, CREATED_S, "observer")
             hello = wire.Hello(RUN.id, passports.encode(signed))
             crew.network.transport(MALLORY.peer_id, dialable=False)
@@ -396,7 +396,7 @@ def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_
 
 def test_who_takes_part_waits_for_a_stream_that_somebody_else_has_just_taken() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             opening = [asyncio.create_task(crew.bo.hello(CY.peer_id)) for _ in range(4)]
             streams = [await each for each in opening]
             for stream in streams:
@@ -412,7 +412,7 @@ def test_who_takes_part_waits_for_a_stream_that_somebody_else_has_just_taken() -
 
 def test_a_peer_that_can_be_dialled_is_dialled() -> None:
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             stream: Stream = await crew.bo.relayed.open(HUB.peer_id)
             stream.close()
             assert not crew.bo.ledger.totals[Kind.RELAYED]
@@ -441,7 +441,7 @@ def test_a_single_update_goes_through_no_relay_abroad() -> None:
         assert isinstance(permit, Permit) and isinstance(small, Permit) and isinstance(enough, Permit)
         part, result = wire.Part(0, memoryview(b"x")), wire.ChunkResult(0, b"1", memoryview(b"x"))
         for region, may in (("eu", True), ("asia", False), ("", False)):
-            crew = Crew()
+            crew = Fleet()
             entries = dict(ENTRIES)
             if region:
                 entries[HUB.peer_id] = msgspec.structs.replace(ENTRIES[HUB.peer_id], region=region)
@@ -468,7 +468,7 @@ def test_requests_that_come_together_keep_the_limit(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("swarm.net.nat.relay.MAX_JOINED_PER_PEER", 3)
 
     async def scenario() -> None:
-        async with Crew() as crew:
+        async with Fleet() as crew:
             opened = await asyncio.gather(*(crew.bo.hello(CY.peer_id) for _ in range(6)), return_exceptions=True)
             assert sum("too many streams" in str(each) for each in opened) == 3
             await asyncio.sleep(1)

@@ -44,7 +44,7 @@ def test_a_router_that_has_forgotten_is_asked_again(router: Router, monkeypatch:
                 await asyncio.sleep(0.01)
 
     monkeypatch.setattr(forwarding, "_RENEW_S", 0.05)
-    monkeypatch.setattr(forwarding, "_LEAST_RENEW_S", 0.05)
+    monkeypatch.setattr(forwarding, "_MIN_RENEW_S", 0.05)
     asyncio.run(scenario())
 
 

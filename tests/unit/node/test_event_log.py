@@ -54,7 +54,7 @@ def test_a_full_disk_is_one_sentence(tmp_path: Path) -> None:
 def test_a_long_log_is_rotated_and_its_readers_get_each_event_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarm.node.reporting.event_log.MOST_BYTES", 2000)
+    monkeypatch.setattr("swarm.node.reporting.event_log.MAX_BYTES", 2000)
     started = events.NodeStarted(
         peer="me",
         run_id="",

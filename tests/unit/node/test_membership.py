@@ -25,7 +25,7 @@ class Standing(Context):
     def __init__(self, seated: set[PeerId]) -> None:
         self.seated = seated
 
-    def has_seat(self, peer: PeerId) -> bool:
+    def has_participant(self, peer: PeerId) -> bool:
         return peer in self.seated
 
 

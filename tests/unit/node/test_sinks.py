@@ -25,7 +25,7 @@ from swarm.net.web import (
 )
 from swarm.node.lifecycle.config import Service
 from swarm.node.sinks.process import client_of
-from swarm.node.sinks.reporter import MOST_WAITING, Author, Reporter
+from swarm.node.sinks.reporter import MAX_WAITING, Author, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
 from swarm.sovereignty.gate import Gate, InForce
@@ -324,7 +324,7 @@ def test_a_service_that_is_away_gets_its_lines_when_it_is_back() -> None:
         reporter = reporting(client, said)
         task = asyncio.create_task(reporter.run())
         client.error = WebLostError("nobody there")
-        for number in range(MOST_WAITING + 5):
+        for number in range(MAX_WAITING + 5):
             reporter.tell(round_of(number))
         await asyncio.sleep(3600)
         assert 5 < client.asked < 20, "at growing intervals"
@@ -334,7 +334,7 @@ def test_a_service_that_is_away_gets_its_lines_when_it_is_back() -> None:
         await reporter.end()
 
     in_virtual_time(story)
-    assert client.taken == list(range(5, MOST_WAITING + 5)), "the oldest made room"
+    assert client.taken == list(range(5, MAX_WAITING + 5)), "the oldest made room"
     assert said == ["figures for it wait: nobody there", "it answers again"] and client.ended
 
 

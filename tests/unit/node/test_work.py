@@ -34,7 +34,7 @@ from swarm.node.training.update_states import (
     TOO_OLD,
     UNKNOWN,
 )
-from swarm.node.training.updates import MOST_MISSED, UpdateTracker, most_missed
+from swarm.node.training.updates import MAX_MISSED, UpdateTracker, most_missed
 from swarm.round.outcome import Offer
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
@@ -134,7 +134,7 @@ class Stage:
         await self.residual.keep(0, left_N.astype(np.float32))
 
     def head(self, round_number: int) -> Head:
-        return Head(round_number, b"", self._head.electorate, self._head.vectors, b"", self._head.rules)
+        return Head(round_number, b"", self._head.voter_set, self._head.vectors, b"", self._head.rules)
 
     async def begin(self, after: int, last: Any = None) -> "asyncio.Task[Offer]":
         self.work.begin(self.head(after), last)
@@ -153,13 +153,13 @@ class Stage:
         self, round_number: int, *, with_me: bool, is_rejected: bool = False, ballot: Any = BALLOT, counted: int = 0
     ) -> Any:
         """A round that counted one seat: 0 is this peer's, 1 is of the same region, and 2 is of another."""
-        seats = tuple(SimpleNamespace(contributes=True, region=region) for region in ("eu", "eu", "asia"))
+        participants = tuple(SimpleNamespace(contributes=True, region=region) for region in ("eu", "eu", "asia"))
         roster = SimpleNamespace(
             index={ME: 0} if with_me else {},
             ballot=ballot,
             round=round_number,
-            seats=seats,
-            is_giver=lambda peer: with_me,
+            participants=participants,
+            is_contributor=lambda peer: with_me,
             contributors=lambda bitmap: {counted} if with_me else set(),
         )
         contributors = (b"\x01" if with_me else b"",) * self.run.grid.chunks
@@ -250,7 +250,7 @@ def test_what_a_full_disk_cannot_keep_is_dropped_and_said_and_the_next_update_is
 def test_what_three_rounds_are_committed_without_is_dropped() -> None:
     async def scene() -> None:
         stage = Stage()
-        for number in range(MOST_MISSED):
+        for number in range(MAX_MISSED):
             (await stage.begin(number)).cancel()
             stage.trainer.step()
             await stage.miss(number + 1, tokens=10 * (number + 1))
@@ -258,25 +258,25 @@ def test_what_three_rounds_are_committed_without_is_dropped() -> None:
         await stage.begin(3)
         assert stage.trainer.asked[-1] == "begin 3"
         offers = Stage()
-        for number in range(MOST_MISSED):
+        for number in range(MAX_MISSED):
             await offers.miss(number + 1, await offers.offer(number, 1))
         assert offers.said[-1] == (3, 30, False, TOO_OLD) and not (await offers.left_N()).any()
 
     play(scene)
 
 
-@pytest.mark.parametrize(("counted", "left"), [(1, 0), (2, MOST_MISSED)])
+@pytest.mark.parametrize(("counted", "left"), [(1, 0), (2, MAX_MISSED)])
 def test_what_all_owners_left_out_three_times_is_dropped(counted: int, left: int) -> None:
     """Otherwise the updates of a peer that was broken for long would outweigh its good ones. A small region waits."""
 
     async def scene() -> None:
         stage = Stage()
-        for number in range(1, MOST_MISSED + 1):
+        for number in range(1, MAX_MISSED + 1):
             offer = await stage.offer(number - 1, 1)
             offer.ballots.add(BALLOT)
             await stage.work.end(number, offer, stage.decided(number, with_me=True, counted=counted), None, 0)
         assert sum(whole(await stage.left_N())) == left
-        assert stage.said == ([] if left else [(MOST_MISSED, 10, False, TOO_OLD)])
+        assert stage.said == ([] if left else [(MAX_MISSED, 10, False, TOO_OLD)])
 
     play(scene)
 
@@ -284,7 +284,7 @@ def test_what_all_owners_left_out_three_times_is_dropped(counted: int, left: int
 def test_each_fragment_may_be_missed_three_times() -> None:
     charter = make_charter(1)
     apart = msgspec.structs.replace(charter, training=Training(fragments=4, waits=False))
-    assert [most_missed(Run(made)) for made in (charter, apart)] == [MOST_MISSED, 4 * MOST_MISSED]
+    assert [most_missed(Run(made)) for made in (charter, apart)] == [MAX_MISSED, 4 * MAX_MISSED]
 
 
 def test_a_charter_that_drops_keeps_nothing_that_was_late() -> None:
@@ -418,8 +418,8 @@ def test_what_an_earlier_process_had_counted_is_gone_though_nothing_new_was_read
 def test_with_a_plan_late_steps_go_on_and_none_come_before_the_others() -> None:
     async def scene() -> None:
         stage = Stage(target_tokens=1000)
-        seats = [SimpleNamespace(tokens_per_s=50.0, contributes=True)]
-        last: Any = SimpleNamespace(has_updates=True, index={}, seats=seats)
+        participants = [SimpleNamespace(tokens_per_s=50.0, contributes=True)]
+        last: Any = SimpleNamespace(has_updates=True, index={}, participants=participants)
         (await stage.begin(1, last)).cancel()
         await asyncio.sleep(19.9)
         await stage.miss(2, tokens=70)
@@ -482,9 +482,9 @@ def test_hurry_ends_training_and_nothing_else() -> None:
 def test_a_slow_peer_scales_a_late_update_like_one_in_time() -> None:
     async def scene() -> None:
         stage = Stage()
-        seats = [SimpleNamespace(tokens=tokens, tokens_per_s=1.0, contributes=True) for tokens in (10, 40)]
-        seats.append(SimpleNamespace(tokens=90, tokens_per_s=1.0, contributes=False))
-        (await stage.begin(0, SimpleNamespace(has_updates=True, index={ME: 0}, seats=seats))).cancel()
+        participants = [SimpleNamespace(tokens=tokens, tokens_per_s=1.0, contributes=True) for tokens in (10, 40)]
+        participants.append(SimpleNamespace(tokens=90, tokens_per_s=1.0, contributes=False))
+        (await stage.begin(0, SimpleNamespace(has_updates=True, index={ME: 0}, participants=participants))).cancel()
         stage.trainer.step(1)
         await stage.miss(1, tokens=10)
         stage.trainer.hand_over()

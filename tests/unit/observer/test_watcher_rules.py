@@ -24,7 +24,7 @@ from tests.unit.node.doors import NOW_S, Door, caller, wall_clock
 from tests.unit.state.samples import make_round, small_charter, zero_head
 
 RUN = Run(small_charter())
-CREW = [peer_identity(number) for number in range(3)]
+FLEET = [peer_identity(number) for number in range(3)]
 HOST, NEWCOMER, OBSERVER = peer_identity(50), peer_identity(51), Identity.from_seed(bytes([7] * 32))
 FAR_S = CREATED_S + 10**7
 NEW_MEMBER = MEMBER_KEYS[12]
@@ -43,7 +43,7 @@ async def records() -> tuple[bytes, ...]:
     made: list[bytes] = []
     head = zero_head(RUN)
     for number, documents in enumerate([(), (AMENDED,), (WITHDRAWN,)]):
-        done = await make_round(RUN.under(head.rules), head, CREW, seed=number, documents=documents)
+        done = await make_round(RUN.under(head.rules), head, FLEET, seed=number, documents=documents)
         made.append(done.record)
         head = done.after
     return tuple(made)
@@ -104,8 +104,8 @@ def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) ->
         await door.open()
         await newcomer.open()
         signed = issue(MEMBER_KEYS[0], RUN.charter, OBSERVER.peer_id, "DE", FAR_S, CREATED_S, "observer")
-        papers = passports.encode(signed) if way == "records" else b""
-        watch = Watch(network, RUN, papers, asks_documents=way == "documents")
+        credentials = passports.encode(signed) if way == "records" else b""
+        watch = Watch(network, RUN, credentials, asks_documents=way == "documents")
         watch.dht.put(NEWCOMER.peer_id, announced_by_the_newcomer(), 10**6)
 
         def show(step: int) -> None:

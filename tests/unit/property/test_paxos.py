@@ -18,7 +18,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
 from swarm.round.acceptor import AcceptorState, accept, highest, may_be_decided, promise
@@ -67,7 +67,7 @@ class Model:
         self.proposed: dict[Ballot, bytes] = {}
         peers = [PeerId(str(peer)) for peer in range(count)]
         named = frozenset(zip(peers, members, strict=False))
-        self.electorate = Electorate(frozenset(peers), frozenset(), members=named)
+        self.voter_set = VoterSet(frozenset(peers), frozenset(), members=named)
         self.is_against: dict[int, bool] = {}
         """The peers' quality votes on the candidate. They are with the leader, or lost with it."""
         self.passed_over = 0
@@ -77,7 +77,7 @@ class Model:
         return {value for (_, value), voters in self.votes.items() if self.is_quorum(voters)}
 
     def is_quorum(self, peers: Collection[int]) -> bool:
-        return self.electorate.has_quorum(PeerId(str(peer)) for peer in peers)
+        return self.voter_set.has_quorum(PeerId(str(peer)) for peer in peers)
 
     def score(self, peer: int, is_against: bool) -> None:
         """A quality vote reaches the current leader. It may come late or again, and may differ from an earlier one."""
@@ -123,7 +123,7 @@ class Model:
         first = highest(list(votes.values()))
         before = first
         if objects:
-            possible = [v for v in votes.values() if may_be_decided(v.value, votes, found.keys(), self.electorate)]
+            possible = [v for v in votes.values() if may_be_decided(v.value, votes, found.keys(), self.voter_set)]
             before = highest(possible)
         self.passed_over += first != before
         value = self.value() if before is None else before.value

@@ -23,13 +23,13 @@ def mean_of(
 ) -> np.ndarray:
     """The mean when the last seat sends all of `rogue`, one frame after another, among the honest parts."""
     open_sums = OpenSums(RUN, roster_of(weights))
-    for seat, x_n in enumerate(honest):
-        for seats, data in rogue[seat :: len(honest)]:
+    for participant, x_n in enumerate(honest):
+        for participants, data in rogue[participant :: len(honest)]:
             try:
-                open_sums.add(CHUNK, seats, data)
+                open_sums.add(CHUNK, participants, data)
             except ProtocolError:
                 continue
-        open_sums.add(CHUNK, {seat}, RUN.codec.encode(x_n))
+        open_sums.add(CHUNK, {participant}, RUN.codec.encode(x_n))
     return open_sums.take(CHUNK, 0, goes_up=False).values_n.astype(np.float64)
 
 

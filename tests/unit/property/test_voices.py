@@ -8,8 +8,8 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.chain.electorate import Electorate
-from swarm.chain.seat import Voices, voices
+from swarm.chain.electorate import VoterSet
+from swarm.chain.seat import VoteWeights, vote_weights
 from swarm.identity.peer_id import PeerId
 
 sizes = st.dictionaries(st.sampled_from(["a", "b", "c", "d", "open"]), st.integers(1, 7), min_size=1)
@@ -20,12 +20,12 @@ def peers_of(members: Mapping[str, int]) -> dict[PeerId, str]:
     return {PeerId(f"{member}{number}"): member for member, size in members.items() for number in range(size)}
 
 
-def made(members: Mapping[str, int], witnesses: int, alone: int = 0) -> tuple[Voices, list[PeerId]]:
+def made(members: Mapping[str, int], witnesses: int, alone: int = 0) -> tuple[VoteWeights, list[PeerId]]:
     """The voices of some members' peers, witnesses, and peers of unknown members; and all peers that have a voice."""
     known = peers_of(members)
     unknown = [PeerId(f"unknown{number}") for number in range(alone)]
     watching = [PeerId(f"witness{number}") for number in range(witnesses)]
-    return voices([*known, *unknown], watching, known), [*known, *unknown, *watching]
+    return vote_weights([*known, *unknown], watching, known), [*known, *unknown, *watching]
 
 
 @given(sizes, st.integers(0, 3), st.integers(0, 3), st.data())
@@ -78,12 +78,12 @@ def test_a_certificate_is_the_shortest_beginning_that_is_a_quorum(
 ) -> None:
     known = peers_of(members)
     watching = frozenset(PeerId(f"witness{number}") for number in range(witnesses))
-    electorate = Electorate(frozenset(known), watching, members=frozenset(known.items()))
-    order = [PeerId("a stranger"), *sorted(electorate.voters)]
+    voter_set = VoterSet(frozenset(known), watching, members=frozenset(known.items()))
+    order = [PeerId("a stranger"), *sorted(voter_set.voters)]
     random.shuffle(order)
-    found = electorate.first_quorum(order)
-    assert electorate.has_quorum(found) and not electorate.has_quorum(found[:-1])
-    assert set(found) <= electorate.voters
+    found = voter_set.first_quorum(order)
+    assert voter_set.has_quorum(found) and not voter_set.has_quorum(found[:-1])
+    assert set(found) <= voter_set.voters
     assert found == [peer for peer in order if peer in found]
 
 
@@ -110,7 +110,7 @@ def test_which_electorates_survive_no_death() -> None:
     def thin(members: dict[str, int], witnesses: int = 0) -> bool:
         known = peers_of(members)
         watching = frozenset(PeerId(f"witness{number}") for number in range(witnesses))
-        return Electorate(frozenset(known), watching, members=frozenset(known.items())).is_thin
+        return VoterSet(frozenset(known), watching, members=frozenset(known.items())).is_thin
 
     assert thin({"a": 1}) and thin({"a": 2}) and thin({"a": 1, "b": 1}) and thin({"a": 5, "b": 1})
     assert not (thin({"a": 3}) or thin({"a": 1, "b": 1}, 1) or thin({"a": 2, "b": 2}) or thin({"a": 2}, 1))

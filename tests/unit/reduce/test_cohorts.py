@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.home.charters import of_found
-from swarm.chain.roster import Roster, Seat
+from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -23,8 +23,8 @@ def plan_of(
     servers_bps: list[int], dialable: int, hidden: int, *, are_proven: bool = True
 ) -> tuple[ReducePlan, Roster]:
     rates_bps = servers_bps + [HOME_BPS] * (dialable + hidden)
-    seats = tuple(
-        Seat(
+    participants = tuple(
+        Participant(
             PeerId(f"p{n:04}"),
             "m",
             "",
@@ -37,18 +37,18 @@ def plan_of(
         )
         for n, rate_bps in enumerate(rates_bps)
     )
-    roster = Roster(1, wire.Ballot(1, seats[0].peer), seats, (1,) * len(seats))
+    roster = Roster(1, wire.Ballot(1, participants[0].peer), participants, (1,) * len(participants))
     unproven = frozenset(() if are_proven else roster.peers[len(servers_bps) :])
     return ReducePlan(roster, CHUNKS, 2, owning=Owning.of(RUN, unproven)), roster
 
 
 def longest_s(plan: ReducePlan, roster: Roster) -> float:
-    rates_bps = [seat.up_bps or SERVER_BPS for seat in roster.seats]
+    rates_bps = [participant.up_bps or SERVER_BPS for participant in roster.participants]
     return max(8 * RUN.encoded_bytes_total * plan.vectors_through(n) / bps for n, bps in enumerate(rates_bps))
 
 
 def owners_of(plan: ReducePlan) -> set[int]:
-    return {seat for cohort in plan.root.children or (plan.root,) for seat in cohort.owned}
+    return {participant for cohort in plan.root.children or (plan.root,) for participant in cohort.owned}
 
 
 @pytest.mark.parametrize("rate_bps", [SERVER_BPS, 0])
@@ -90,10 +90,12 @@ def test_every_seat_is_in_one_cohort_and_its_part_reaches_the_root(
     servers_bps: list[int], dialable: int, hidden: int
 ) -> None:
     plan, roster = plan_of(servers_bps, dialable, hidden)
-    assert sorted(seat for group in plan.summing_groups for seat in group) == list(range(len(roster.seats)))
-    for seat in range(len(roster.seats)):
-        chunk, at = seat % CHUNKS, seat
+    assert sorted(participant for group in plan.summing_groups for participant in group) == list(
+        range(len(roster.participants))
+    )
+    for participant in range(len(roster.participants)):
+        chunk, at = participant % CHUNKS, participant
         while (above := plan.upstream(at, chunk, set())) is not None:
-            assert roster.seats[above].dialable
+            assert roster.participants[above].dialable
             at = above
         assert at == plan.owner(plan.root, chunk, set())

@@ -17,9 +17,9 @@ ROSTER = roster_of((1, 1, 1))
 LAST = RUN.grid.chunks - 1
 
 
-def result(chunk: int, seed: int = 0, seats: tuple[int, ...] = (0, 1)) -> ChunkResult:
+def result(chunk: int, seed: int = 0, participants: tuple[int, ...] = (0, 1)) -> ChunkResult:
     x_n = np.random.default_rng([chunk, seed]).standard_normal(RUN.grid.length(chunk)).astype(np.float32)
-    return ChunkResult(chunk, ROSTER.bitmap(seats), memoryview(bytearray(RUN.codec.encode(x_n))))
+    return ChunkResult(chunk, ROSTER.bitmap(participants), memoryview(bytearray(RUN.codec.encode(x_n))))
 
 
 def gathered(store: ChunkStore | None = None) -> tuple[ChunkResults, list[int]]:

@@ -8,7 +8,7 @@ import pytest
 from swarm.charter.manifest import Training
 from swarm.diloco.algorithm import all_reduce
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.guarded_sum import MOST_LENGTHS, Merged
+from swarm.reduce.guarded_sum import MAX_LENGTHS, Merged
 from swarm.reduce.judge import Judge, Peaks
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
@@ -82,16 +82,16 @@ def test_a_liar_in_an_idle_chunk_is_held_to_the_others_peaks(idle_n: Vector) -> 
     judge = after_a_busy_chunk()
     for _ in range(10):
         mean_n = merge(judge, [idle_n, idle_n, part(5, 1e6)]).values_n
-        assert np.linalg.norm(3 * mean_n - 2 * idle_n) == pytest.approx(MOST_LENGTHS, rel=1e-3)
+        assert np.linalg.norm(3 * mean_n - 2 * idle_n) == pytest.approx(MAX_LENGTHS, rel=1e-3)
 
 
 def test_neither_a_loud_peer_nor_noise_for_privacy_gains_by_an_idle_chunk() -> None:
     for judge, private in ((after_a_busy_chunk(1000), None), (after_a_busy_chunk(), 2)):
         mean_n = merge(judge, [DECAY, DECAY, part(5)], private).values_n
-        assert np.linalg.norm(3 * mean_n - 2 * DECAY) == pytest.approx(MOST_LENGTHS * 0.003, rel=1e-3)
+        assert np.linalg.norm(3 * mean_n - 2 * DECAY) == pytest.approx(MAX_LENGTHS * 0.003, rel=1e-3)
 
 
-@pytest.mark.parametrize(("length", "counts_as"), [(1, 1), (1e6, MOST_LENGTHS)])
+@pytest.mark.parametrize(("length", "counts_as"), [(1, 1), (1e6, MAX_LENGTHS)])
 def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: float, counts_as: float) -> None:
     judge, mean_n = Judge(), ZEROS
     for lengths in ((1, 1, 1), (0, 0, length)):
@@ -105,10 +105,10 @@ def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: floa
 def test_without_any_peaks_the_charter_limits_a_liar_and_the_owner_says_so() -> None:
     said, training = list[str](), RUN.charter.training
     open_sums = GuardedOpenSums(RUN, roster_of((1, 1, 1)), Judge(said.append))
-    for seat, value in enumerate((0, 0, 5)):
-        open_sums.add_part(0, seat, RUN.codec.encode(np.full(RUN.grid.length(0), value, np.float32)))
+    for participant, value in enumerate((0, 0, 5)):
+        open_sums.add_part(0, participant, RUN.codec.encode(np.full(RUN.grid.length(0), value, np.float32)))
     mean_n = open_sums.take(0, 0, goes_up=False).values_n
-    assert 3 * mean_n == pytest.approx(MOST_LENGTHS * training.inner_lr * training.inner_steps, rel=1e-3)
+    assert 3 * mean_n == pytest.approx(MAX_LENGTHS * training.inner_lr * training.inner_steps, rel=1e-3)
     assert len(said) == 1 and said[0].startswith("an update of p2 is")
 
 

@@ -13,7 +13,7 @@ from swarm.diloco.algorithm import all_reduce
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.guarded_sum import MOST_LENGTHS, GuardedSum
+from swarm.reduce.guarded_sum import MAX_LENGTHS, GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
@@ -70,9 +70,9 @@ def test_one_huge_update_counts_for_a_multiple_of_the_median(place: int) -> None
             PeerId(f"p{(number - place) % 8}"), CODEC.encode(part(number, 1e6 if number == place else 1)), 1
         )
     result = updates.merge()
-    expected = sum((MOST_LENGTHS if number == place else 1) * part(number).astype(np.float64) for number in range(8))
+    expected = sum((MAX_LENGTHS if number == place else 1) * part(number).astype(np.float64) for number in range(8))
     assert np.abs(result.values_n - expected / 8).max() < 1e-6
-    assert result.length == pytest.approx((7 + MOST_LENGTHS) / 8)
+    assert result.length == pytest.approx((7 + MAX_LENGTHS) / 8)
     assert said == ["an update of p0 is 1e+06 times as long as most: it counts as 2 times"]
 
 
@@ -199,9 +199,9 @@ def test_a_peer_carries_what_its_own_update_made_upside_down() -> None:
             across_n = np.random.default_rng(6).standard_normal(x_n.size).astype(np.float32)
             across_n -= x_n * np.float32(np.dot(x_n, across_n) / np.dot(x_n, x_n))  # leaves the length as it is
             open_sums.add_own(0, 0, x_n + np.float32(nudge) * across_n)
-            for seat in (1, 2):
-                other_n = np.random.default_rng(seat).standard_normal(x_n.size).astype(np.float32)
-                open_sums.add_part(0, seat, RUN.codec.encode(other_n))
+            for participant in (1, 2):
+                other_n = np.random.default_rng(participant).standard_normal(x_n.size).astype(np.float32)
+                open_sums.add_part(0, participant, RUN.codec.encode(other_n))
             taken = open_sums.take(0, 0, goes_up=goes_up)
             made.append(taken.values_n.astype(np.float64))
             share = taken.own_share

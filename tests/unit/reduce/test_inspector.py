@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from peers.founding.pacing import with_codec
 from swarm.chain.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
-from swarm.chain.lengths import MOST_REACHES, Lengths, Limits, agree
-from swarm.chain.roster import Roster, Seat
+from swarm.chain.lengths import MAX_REACHES, Lengths, Limits, agree
+from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import BARRED_ROUNDS, MOST_REFUSED, convicted, read_refused
+from swarm.chain.seat import BARRED_ROUNDS, MAX_REFUSED, convicted, read_refused
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -30,8 +30,10 @@ USUAL = (0.01, 0.01, 0.01, 1e-7)
 
 def roster_of(round_number: int = 9, tokens: int = 1024, statements: tuple[wire.Sealed, ...] = ()) -> Roster:
     """Four volunteers. The last one cannot be dialled."""
-    seats = tuple(Seat(peer, "open", "", True, peer != IDS[3], tokens) for peer in IDS)
-    return Roster(round_number, wire.Ballot(1, IDS[0]), seats, (1,) * 4, bytes([round_number % 256]), (), statements)
+    participants = tuple(Participant(peer, "open", "", True, peer != IDS[3], tokens) for peer in IDS)
+    return Roster(
+        round_number, wire.Ballot(1, IDS[0]), participants, (1,) * 4, bytes([round_number % 256]), (), statements
+    )
 
 
 ROSTER = roster_of()
@@ -110,7 +112,7 @@ def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
     roster, rate = roster_of(tokens=100 * 1024), run.charter.training.inner_lr
     grown = Limits(run, roster, Lengths()).after([ALL] * 4, [5.0] * 4)
     for before in (Lengths(), grown):
-        assert Limits(run, roster, before).most_rms(0, ALL) == pytest.approx(MOST_REACHES * 100 * rate)
+        assert Limits(run, roster, before).most_rms(0, ALL) == pytest.approx(MAX_REACHES * 100 * rate)
 
 
 def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
@@ -136,7 +138,7 @@ def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
     suspects, proof = Suspects(RUN.id, lambda event: None), statement(5.0)
     suspects.hear((statement(0.01), statement(5.0, by=2), proof), {IDS[1]})
     assert suspects.statements == (proof,)
-    for bad in ((replace(proof, author=IDS[0]),), (proof,) * (MOST_REFUSED + 1)):
+    for bad in ((replace(proof, author=IDS[0]),), (proof,) * (MAX_REFUSED + 1)):
         with pytest.raises(ProtocolError):
             suspects.hear(bad, set(IDS))
     with pytest.raises(ProtocolError, match="another run"):
@@ -153,7 +155,7 @@ def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
 
 
 def test_service_takes_tokens_and_most_chunks() -> None:
-    few = [ROSTER.bitmap(seats) for seats in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
+    few = [ROSTER.bitmap(participants) for participants in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
     assert dict(service_after((), ROSTER, few)).keys() == set(IDS[:2])
     assert not service_after((), roster_of(tokens=0), [ALL])
 
@@ -165,9 +167,9 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
 
     service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
     plan, failed = ReducePlan(ROSTER, 4, 2, owning=Owning.of(RUN, unproven(ROSTER, service), ids(bad))), set[int]()
-    while (seat := plan.owner(plan.root, 0, failed)) is not None:
-        failed.add(seat)
-    assert {IDS[seat] for seat in failed} == ids(owners)
+    while (participant := plan.owner(plan.root, 0, failed)) is not None:
+        failed.add(participant)
+    assert {IDS[participant] for participant in failed} == ids(owners)
 
 
 @pytest.mark.parametrize(

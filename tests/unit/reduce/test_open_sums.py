@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Participant
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -21,8 +21,10 @@ ALL = frozenset(range(5))
 
 
 def roster_with(weights: tuple[int, ...], silent: frozenset[int] = frozenset()) -> Roster:
-    seats = tuple(Seat(PeerId(f"p{n}"), f"m{n}", "eu", n not in silent, True, 0) for n in range(len(weights)))
-    return Roster(1, BALLOT, seats, weights)
+    participants = tuple(
+        Participant(PeerId(f"p{n}"), f"m{n}", "eu", n not in silent, True, 0) for n in range(len(weights))
+    )
+    return Roster(1, BALLOT, participants, weights)
 
 
 def part(seed: int, chunk: int = 0) -> np.ndarray:
@@ -49,19 +51,19 @@ def test_the_mean_is_the_dense_weighted_mean_of_those_counted(
     open_sums = OpenSums(RUN, roster_with(tuple(weights)))
     length = RUN.grid.length(chunk)
     dense, largest = np.zeros(length), 0.0
-    for seat in counted:
-        x_n = part(seat, chunk)
-        if seat == own:
-            open_sums.add_own(chunk, seat, x_n)
+    for participant in counted:
+        x_n = part(participant, chunk)
+        if participant == own:
+            open_sums.add_own(chunk, participant, x_n)
         else:
-            assert open_sums.add(chunk, {seat}, RUN.codec.encode(x_n))
+            assert open_sums.add(chunk, {participant}, RUN.codec.encode(x_n))
             x_n = RUN.codec.decode(RUN.codec.encode(x_n), length)
-        assert not open_sums.add(chunk, {seat}, encoded(99, chunk))  # a second part of a seat changes nothing
-        open_sums.add_own(chunk, seat, part(98, chunk))
-        dense += weights[seat] * x_n.astype(np.float64)
+        assert not open_sums.add(chunk, {participant}, encoded(99, chunk))  # a second part of a seat changes nothing
+        open_sums.add_own(chunk, participant, part(98, chunk))
+        dense += weights[participant] * x_n.astype(np.float64)
         largest = max(largest, float(np.abs(x_n).max()))
     me = counted[0] if counted else 0
-    taken, weight = open_sums.take(chunk, me, goes_up=False), sum(weights[seat] for seat in counted)
+    taken, weight = open_sums.take(chunk, me, goes_up=False), sum(weights[participant] for participant in counted)
     assert taken.counted == set(counted) and taken.own_share == weight / weights[me]
     assert np.abs(taken.values_n - dense / (weight or 1)).max() <= 2e-6 * largest + 1e-30
 
@@ -78,7 +80,7 @@ def test_a_sum_of_a_group_counts_as_all_of_it(weights: tuple[int, int, int, int]
         dense, counted = dense + weights[0] * part(0).astype(np.float64), {0, 1, 2}
     # A seat in a sum that came is in no other sum: not alone, and not in a larger group.
     assert not open_sums.add(0, {2}, encoded(2)) and not open_sums.add(0, {2, 3}, encoded(2))
-    taken, weight = open_sums.take(0, 1, goes_up=False), sum(weights[seat] for seat in counted)
+    taken, weight = open_sums.take(0, 1, goes_up=False), sum(weights[participant] for participant in counted)
     assert taken.counted == counted and taken.own_share == weight / weights[1]
     assert np.abs(taken.values_n - dense / weight).max() < 1e-5
 
@@ -115,10 +117,10 @@ def test_bad_bytes_are_refused_and_leave_the_sum_alone() -> None:
     open_sums.add(0, {0}, good)
     infinite = np.frombuffer(good, np.uint8).copy()
     infinite[:2] = (0x80, 0x7F)  # the first scale, as little-endian bfloat16 infinity
-    for seat in (0, 1, 2):
+    for participant in (0, 1, 2):
         for bad in (good[:-1], good + b"\x00", b"", infinite.tobytes()):
             with pytest.raises(ProtocolError):
-                open_sums.add(0, {seat}, bad)
+                open_sums.add(0, {participant}, bad)
     taken = open_sums.take(0, 0, goes_up=False)
     assert (taken.counted, taken.own_share) == ({0}, 1)
     assert taken.values_n.tobytes() == RUN.codec.decode(good, RUN.grid.length(0)).tobytes()

@@ -9,7 +9,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Participant
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import plan as planning
@@ -28,11 +28,11 @@ def roster_of(
     number: int = 1,
 ) -> Roster:
     rates = rates_bps or (0,) * len(regions)
-    seats = tuple(
-        Seat(PeerId(f"p{n:04}"), f"m{n}", region, True, n not in undialable, 0, rates[n], rates[n])
+    participants = tuple(
+        Participant(PeerId(f"p{n:04}"), f"m{n}", region, True, n not in undialable, 0, rates[n], rates[n])
         for n, region in enumerate(regions)
     )
-    return Roster(number, BALLOT, seats, (1,) * len(seats))
+    return Roster(number, BALLOT, participants, (1,) * len(participants))
 
 
 def leaves(group: Group) -> list[Group]:
@@ -65,15 +65,15 @@ def test_every_chunk_has_one_path_from_every_seat_to_one_root(
     made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, chunks, failed = made
-    able = {number for number, seat in enumerate(roster.seats) if seat.dialable}
+    able = {number for number, participant in enumerate(roster.participants) if participant.dialable}
     for chunk in range(chunks):
         root = plan.owner(plan.root, chunk, failed)
         assert (root is None) == (able <= failed)
-        for seat in range(len(roster.seats)):
-            at, steps = seat, 0
+        for participant in range(len(roster.participants)):
+            at, steps = participant, 0
             if root is None:
                 with pytest.raises(LookupError):
-                    plan.upstream(seat, chunk, failed)
+                    plan.upstream(participant, chunk, failed)
                 continue
             while (above := plan.upstream(at, chunk, failed)) is not None:
                 assert above not in failed and above in able and above != at
@@ -93,10 +93,10 @@ def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
             owner = plan.owner(group, chunk, failed)
             if owner is None:
                 continue
-            (child,) = [child for child in group.children if owner in child.seats]
+            (child,) = [child for child in group.children if owner in child.participants]
             assert plan.owner(child, chunk, failed) == owner
             found = plan.scope(owner, chunk, failed)
-            assert found is not None and group.seats <= found[1].seats
+            assert found is not None and group.participants <= found[1].participants
 
 
 @settings(max_examples=example_count(200))
@@ -105,23 +105,25 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, 
     """A seat's sum covers only the branch that the owner above grants it, without that owner."""
     plan, roster, chunks, failed = made
     for chunk in range(chunks):
-        for seat in range(len(roster.seats)):
-            if seat in failed or plan.owner(plan.root, chunk, failed) is None:
+        for participant in range(len(roster.participants)):
+            if participant in failed or plan.owner(plan.root, chunk, failed) is None:
                 continue
-            above = plan.upstream(seat, chunk, failed)
-            scope = plan.scope(seat, chunk, failed)
+            above = plan.upstream(participant, chunk, failed)
+            scope = plan.scope(participant, chunk, failed)
             if above is None:
                 assert scope is not None and scope[1] is plan.root
             elif scope is not None:
-                assert scope[1].seats <= plan.branch(above, seat)
-                assert above not in scope[1].seats
-                if roster.seats[seat].dialable or plan.branch(above, seat) == {seat}:  # no real cohort is one peer
-                    speakers = plan.speakers(above, seat, chunk)
-                    assert seat == next(speaker for speaker in speakers if speaker not in failed)
-            for other in range(len(roster.seats)):
-                granted = plan.branch(seat, other)
+                assert scope[1].participants <= plan.branch(above, participant)
+                assert above not in scope[1].participants
+                if roster.participants[participant].dialable or plan.branch(above, participant) == {
+                    participant
+                }:  # no real cohort is one peer
+                    speakers = plan.speakers(above, participant, chunk)
+                    assert participant == next(speaker for speaker in speakers if speaker not in failed)
+            for other in range(len(roster.participants)):
+                granted = plan.branch(participant, other)
                 assert other in granted
-                assert seat == other or seat not in granted
+                assert participant == other or participant not in granted
 
 
 @settings(max_examples=example_count(100))
@@ -130,7 +132,7 @@ def test_owners_that_fail_are_followed_by_everybody_who_can_be_dialled(
     made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, chunks, _ = made
-    able = {number for number, seat in enumerate(roster.seats) if seat.dialable}
+    able = {number for number, participant in enumerate(roster.participants) if participant.dialable}
     for chunk in range(chunks):
         failed: set[int] = set()
         while (owner := plan.owner(plan.root, chunk, failed)) is not None:
@@ -145,9 +147,13 @@ def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
 ) -> None:
     plan, roster, _, _ = made
     for group in inner(plan.root):
-        assert sorted(seat for child in group.children for seat in child.seats) == sorted(group.seats)
-    if len({seat.region for seat in roster.seats}) > 1 and plan.root.children:
-        by_leaf = [{roster.seats[seat].region for seat in leaf.seats} for leaf in leaves(plan.root)]
+        assert sorted(participant for child in group.children for participant in child.participants) == sorted(
+            group.participants
+        )
+    if len({participant.region for participant in roster.participants}) > 1 and plan.root.children:
+        by_leaf = [
+            {roster.participants[participant].region for participant in leaf.participants} for leaf in leaves(plan.root)
+        ]
         flat = [regions for regions in by_leaf if len(regions) > 1]
         # With one level there are no regions, and cohorts of the one group may hold several.
         assert not flat or all(not child.children for child in plan.root.children)
@@ -156,7 +162,8 @@ def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
 def test_two_levels_never_put_two_regions_in_one_group_of_peers() -> None:
     roster = roster_of(["eu", "asia"] * 5 + ["us"])
     assert all(
-        len({roster.seats[seat].region for seat in leaf.seats}) == 1 for leaf in leaves(ReducePlan(roster, 4, 2).root)
+        len({roster.participants[participant].region for participant in leaf.participants}) == 1
+        for leaf in leaves(ReducePlan(roster, 4, 2).root)
     )
     assert (
         leaves(ReducePlan(roster, 4, 1).root) == [ReducePlan(roster, 4, 1).root]
@@ -169,10 +176,10 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
     roster = roster_of(["eu"] * peers, undialable=frozenset(range(0, peers, 3)))
     plan = ReducePlan(roster, 7, 2)
     groups = leaves(plan.root)
-    sizes = [len(group.seats) for group in groups]
+    sizes = [len(group.participants) for group in groups]
     assert len(groups) == -(-peers // MAX_GROUP_PEERS) and max(sizes) <= MAX_GROUP_PEERS
     assert max(sizes) - min(sizes) <= 1
-    assert sorted(seat for group in groups for seat in group.seats) == list(range(peers))
+    assert sorted(participant for group in groups for participant in group.participants) == list(range(peers))
     owners_in = [len(group.able) for group in groups]
     assert min(owners_in) > 0 and max(owners_in) - min(owners_in) <= 1
     assert plan.depth == (1 if len(groups) == 1 else 2)
@@ -181,7 +188,7 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
 def test_cohorts_are_dealt_anew_every_round() -> None:
     def cohort_of_first(number: int) -> frozenset[int]:
         plan = ReducePlan(roster_of(["eu"] * 130, number=number), 3, 2)
-        return next(group.seats for group in leaves(plan.root) if 0 in group.seats)
+        return next(group.participants for group in leaves(plan.root) if 0 in group.participants)
 
     assert len({cohort_of_first(number) for number in range(1, 6)}) == 5
 
@@ -197,10 +204,10 @@ def test_a_region_that_nobody_can_dial_gives_nothing_and_gets_results_from_the_r
     for chunk in range(6):
         root = plan.owner(plan.root, chunk, set())
         assert root in (0, 1)
-        for seat in (2, 3):
-            assert plan.upstream(seat, chunk, set()) == root
-            assert plan.scope(seat, chunk, set()) is None
-            assert root not in plan.neighbours(seat)
+        for participant in (2, 3):
+            assert plan.upstream(participant, chunk, set()) == root
+            assert plan.scope(participant, chunk, set()) is None
+            assert root not in plan.neighbours(participant)
 
 
 def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_sum_and_makes_no_result() -> None:
@@ -210,7 +217,7 @@ def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_s
             root = plan.owner(plan.root, chunk, failed)
             assert root in {0, 1} - failed and plan.upstream(2, chunk, failed) == root
             scope = plan.scope(2, chunk, failed)
-            assert scope is not None and scope[1].seats == {2}
+            assert scope is not None and scope[1].participants == {2}
             assert plan.branch(root, 2) == {2}
 
 
@@ -326,9 +333,9 @@ def test_lanes_of_unequal_owners_have_the_rates_at_which_all_links_end_together(
     rates_bps = [100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]
     plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
     owned = Counter(plan.root.first)
-    for seat, rate_bps in enumerate(rates_bps):
-        parts = sum(plan.lane_rate_bps(seat, owned[other]) or 0 for other in range(4) if other != seat)
-        results = 3 * (plan.lane_rate_bps(seat, owned[seat]) or 0)
+    for participant, rate_bps in enumerate(rates_bps):
+        parts = sum(plan.lane_rate_bps(participant, owned[other]) or 0 for other in range(4) if other != participant)
+        results = 3 * (plan.lane_rate_bps(participant, owned[participant]) or 0)
         assert parts + results == pytest.approx(rate_bps, rel=0.01)  # pyright: ignore[reportUnknownMemberType]
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from peers.founding.pacing import with_codec
 from swarm.chain.run import Run
-from swarm.chain.seat import MOST_AGREEMENT
+from swarm.chain.seat import MAX_AGREEMENT
 from swarm.charter.manifest import Mean
 from swarm.charter.needs import stated
 from swarm.charter.rules import check_charter
@@ -30,8 +30,8 @@ USUAL_Pn = 0.01 * np.random.default_rng(0).standard_normal((4, LENGTH), np.float
 def made(run: Run, parts_Pn: Vector, rounding: Rounding | None = None, times: float = 1.0) -> wire.ChunkResult:
     """The result of an owner whose only fault is to multiply it."""
     sums, owner, codec = GuardedOpenSums(run, ROSTER, Judge()), inspector(1, run), run.result_codec
-    for seat, x_n in enumerate(parts_Pn):
-        sums.add_part(0, seat, run.codec.encode(x_n))
+    for participant, x_n in enumerate(parts_Pn):
+        sums.add_part(0, participant, run.codec.encode(x_n))
     taken = owner.bounded(0, sums.take(0, 1, goes_up=False), rounding and rounding.begin(1))
     data = rounding.encode(0, taken.values_n, codec) if rounding else codec.encode(times * taken.values_n)
     if rounding:
@@ -77,7 +77,7 @@ def test_a_mean_that_few_bits_shrink_a_lot_passes_below_and_at_its_limit(size: f
     run, places_n = Run(with_codec(CHECKED, "float32", "int3")), np.arange(LENGTH)
     x_n = (size * ((places_n % 32 == 0) + 0.1 * (places_n % 8 == 1))).astype(np.float32)
     plain_n = run.result_codec.decode(run.result_codec.encode(x_n), LENGTH)
-    assert x_n @ plain_n > MOST_AGREEMENT * (plain_n @ plain_n)
+    assert x_n @ plain_n > MAX_AGREEMENT * (plain_n @ plain_n)
     inspector(0, run).check(made(run, np.tile(x_n, (4, 1))), IDS[1])
 
 

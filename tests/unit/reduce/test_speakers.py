@@ -25,7 +25,7 @@ class View:
 
     roster: Roster
     plan: ReducePlan
-    seat: int = ME
+    participant: int = ME
     secure: None = None
 
 
@@ -40,10 +40,10 @@ class Table:
         self.order = list(plan.speakers(ME, 3, CHUNK))
         assert set(self.order) == AWAY
 
-    def hear(self, seat: int, scope: frozenset[int] = EVERYONE) -> None:
+    def hear(self, participant: int, scope: frozenset[int] = EVERYONE) -> None:
         """A seat's sum over its whole region arrives; every value in it is the seat's number."""
-        data = bytearray(encoded(seat))
-        self.speakers.hear(seat, CHUNK, wire.Sum(CHUNK, self.roster.bitmap(AWAY), memoryview(data)), scope)
+        data = bytearray(encoded(participant))
+        self.speakers.hear(participant, CHUNK, wire.Sum(CHUNK, self.roster.bitmap(AWAY), memoryview(data)), scope)
         data[:] = bytes(len(data))  # a lane reads the next frame into the same memory
 
     def counted(self) -> int | None:
@@ -79,8 +79,8 @@ def test_an_heir_counts_as_soon_as_all_before_it_are_lost() -> None:
 
 def test_at_the_deadline_the_first_heir_that_spoke_counts() -> None:
     table = Table()
-    for seat in reversed(table.order[1:]):
-        table.hear(seat)
+    for participant in reversed(table.order[1:]):
+        table.hear(participant)
     table.speakers.look_again(CHUNK, EVERYONE, is_last=True)
     assert table.counted() == table.order[1]
 
@@ -97,8 +97,8 @@ def test_what_comes_before_this_peer_owns_the_chunk_for_both_waits_until_it_does
 def test_a_question_of_an_heir_silences_nobody() -> None:
     table = Table()
     question = wire.GetReduced(1, table.roster.ballot, (CHUNK,))
-    for seat in table.order[1:]:
-        table.speakers.hear(seat, CHUNK, question, EVERYONE)
+    for participant in table.order[1:]:
+        table.speakers.hear(participant, CHUNK, question, EVERYONE)
     assert table.open_sums.waits_for(CHUNK, AWAY) == AWAY
     table.hear(table.order[0])
     assert table.counted() == table.order[0]
@@ -107,7 +107,7 @@ def test_a_question_of_an_heir_silences_nobody() -> None:
 def test_what_no_turn_could_make_good_is_refused_when_it_comes() -> None:
     table = Table()
     heir = table.order[1]
-    for seat, seats, data in (
+    for participant, participants, data in (
         (heir, AWAY, b""),
         (heir, AWAY, encoded(3 * RUN.charter.reduce.max_rms)),
         (heir, EVERYONE, encoded(1)),
@@ -115,6 +115,8 @@ def test_what_no_turn_could_make_good_is_refused_when_it_comes() -> None:
         (1, {1}, encoded(1)),
     ):
         with pytest.raises(ProtocolError):
-            table.speakers.hear(seat, CHUNK, wire.Sum(CHUNK, table.roster.bitmap(seats), memoryview(data)), EVERYONE)
+            table.speakers.hear(
+                participant, CHUNK, wire.Sum(CHUNK, table.roster.bitmap(participants), memoryview(data)), EVERYONE
+            )
     table.speakers.look_again(CHUNK, EVERYONE, is_last=True)
     assert table.counted() is None

@@ -8,7 +8,7 @@ import numpy as np
 from swarm.chain.records import Decided, Value
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Participant
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.delivery import Contribution, Delivery
@@ -36,8 +36,8 @@ def permit() -> Permit:
 def roster_of(weights: Sequence[int], regions: Sequence[str] = (), *, number: int = 1, attempt: int = 1) -> Roster:
     """A roster of `len(weights)` members, all in one region unless `regions` says where each is."""
     where = regions or ("eu",) * len(weights)
-    seats = tuple(Seat(PeerId(f"p{n}"), f"m{n}", where[n], True, True, 0) for n in range(len(weights)))
-    return Roster(number, wire.Ballot(attempt, PeerId("p0")), seats, tuple(weights))
+    participants = tuple(Participant(PeerId(f"p{n}"), f"m{n}", where[n], True, True, 0) for n in range(len(weights)))
+    return Roster(number, wire.Ballot(attempt, PeerId("p0")), participants, tuple(weights))
 
 
 def updates_of(seed: int, peers: int) -> list[np.ndarray]:
@@ -56,7 +56,7 @@ class HandReduction:
 
     roster: Roster
     plan: ReducePlan
-    seat: int
+    participant: int
     delivery: Delivery
 
 
@@ -64,8 +64,8 @@ def begin(roster: Roster, offers: Sequence[Offer], levels: int = 2) -> list[Hand
     plan = ReducePlan(roster, RUN.grid.chunks, levels)
     leave = permit()
     return [
-        HandReduction(roster, plan, seat, Delivery(RUN, Contribution(given.x_N, leave)))
-        for seat, given in enumerate(offers)
+        HandReduction(roster, plan, participant, Delivery(RUN, Contribution(given.x_N, leave)))
+        for participant, given in enumerate(offers)
     ]
 
 
@@ -76,18 +76,18 @@ def reduce_by_hand(
     members = begin(roster, offers, levels)
     plan = members[0].plan
     results: list[wire.ChunkResult] = []
-    for chunk, seats in enumerate(counted):
+    for chunk, participants in enumerate(counted):
         owner = plan.owner(plan.root, chunk, set())
         assert owner is not None
         open_sums = OpenSums(RUN, roster)
         for group in plan.root.children or (plan.root,):
-            if owner in group.seats:
-                _gather(open_sums, members, group, owner, chunk, seats)
+            if owner in group.participants:
+                _gather(open_sums, members, group, owner, chunk, participants)
             else:
-                _pass_on(open_sums, members, group, chunk, seats)
+                _pass_on(open_sums, members, group, chunk, participants)
         bitmap, data = _quantise(open_sums, members[owner], chunk)
         digest = result_digest(bitmap, data)
-        if owner in seats:
+        if owner in participants:
             members[owner].delivery.made(chunk, digest)
         results.append(wire.ChunkResult(chunk, bitmap, memoryview(data)))
     decided = decided_on(results, roster)
@@ -114,13 +114,13 @@ def decided_on(results: Sequence[wire.ChunkResult], roster: Roster) -> Decided:
 def _gather(
     open_sums: OpenSums, members: Sequence[HandReduction], group: Group, owner: int, chunk: int, counted: Sequence[int]
 ) -> None:
-    for seat in sorted(group.seats.intersection(counted)):
-        delivery = members[seat].delivery
-        if seat == owner:
+    for participant in sorted(group.participants.intersection(counted)):
+        delivery = members[participant].delivery
+        if participant == owner:
             assert delivery.contribution is not None
-            open_sums.add_own(chunk, seat, delivery.contribution.x_N[RUN.grid.bounds(chunk)])
+            open_sums.add_own(chunk, participant, delivery.contribution.x_N[RUN.grid.bounds(chunk)])
         else:
-            open_sums.add(chunk, {seat}, delivery.encode_part(chunk))
+            open_sums.add(chunk, {participant}, delivery.encode_part(chunk))
 
 
 def _pass_on(
@@ -128,7 +128,7 @@ def _pass_on(
 ) -> None:
     """The sum of another group, made by its own owner."""
     owner = members[0].plan.owner(group, chunk, set())
-    if owner is None or not group.seats.intersection(counted):
+    if owner is None or not group.participants.intersection(counted):
         return
     open_sums = OpenSums(RUN, members[owner].roster)
     _gather(open_sums, members, group, owner, chunk, counted)
@@ -139,8 +139,8 @@ def _pass_on(
 
 
 def _quantise(open_sums: OpenSums, owner: HandReduction, chunk: int) -> tuple[bytes, bytes]:
-    taken = open_sums.take(chunk, owner.seat, goes_up=False)
-    if owner.seat in taken.counted:
+    taken = open_sums.take(chunk, owner.participant, goes_up=False)
+    if owner.participant in taken.counted:
         data = owner.delivery.encode_mean(chunk, taken.values_n, taken.own_share, RUN.codec)
     else:
         data = RUN.codec.encode(taken.values_n)

@@ -28,7 +28,9 @@ MEASURED = run_with(MEASURED_DEADLINES)
 
 def limit_s(run: Run, learnt_s: float, rates_bps: Sequence[int] = ()) -> float:
     roster = roster_of(["eu"] * PEERS, rates_bps=rates_bps)
-    roster = replace(roster, seats=tuple(replace(seat, reduce_s=learnt_s) for seat in roster.seats))
+    roster = replace(
+        roster, participants=tuple(replace(participant, reduce_s=learnt_s) for participant in roster.participants)
+    )
     return reduce_limit_s(run, roster, ReducePlan(roster, run.grid.chunks, 2))
 
 
@@ -51,14 +53,14 @@ def test_what_a_plan_sends_over_each_link(
     roster = roster_of(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates])
     plan = ReducePlan(roster, chunks, 2, least_members)
     passed = [0] * len(regions)
-    for seat in range(len(regions)):
+    for participant in range(len(regions)):
         for chunk in range(chunks):
-            above = plan.upstream(seat, chunk, frozenset())
+            above = plan.upstream(participant, chunk, frozenset())
             if above is not None:
-                passed[seat] += 1
+                passed[participant] += 1
                 passed[above] += 1
-    for seat, count in enumerate(passed):
-        assert plan.vectors_through(seat) == pytest.approx(count / chunks, rel=0.05)
+    for participant, count in enumerate(passed):
+        assert plan.vectors_through(participant) == pytest.approx(count / chunks, rel=0.05)
 
 
 def test_without_a_slowest_link_only_what_joins_have_learnt_counts() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.charter.manifest import Deadlines
 from swarm.identity.peer_id import PeerId
 from swarm.round.deadlines import DeadlineBook, Phase, deadline_s
@@ -35,27 +35,27 @@ def test_a_roster_never_closes_without_a_quorum(
         assert not closes
 
 
-def electorate(*names: PeerId, undialable: frozenset[PeerId] = frozenset()) -> Electorate:
-    return Electorate(frozenset(names), frozenset({PeerId("witness")}), undialable)
+def voter_set(*names: PeerId, undialable: frozenset[PeerId] = frozenset()) -> VoterSet:
+    return VoterSet(frozenset(names), frozenset({PeerId("witness")}), undialable)
 
 
 def test_attempts_move_the_lead_around_and_witnesses_never_have_it() -> None:
-    leaders = [electorate(*NAMES).ballot("run", 5, attempt).leader for attempt in range(1, 60)]
+    leaders = [voter_set(*NAMES).ballot("run", 5, attempt).leader for attempt in range(1, 60)]
     assert set(leaders) == set(NAMES)
-    assert [electorate(*reversed(NAMES)).ballot("run", 5, attempt).leader for attempt in range(1, 60)] == leaders
-    assert [electorate(*NAMES).ballot("run", 6, attempt).leader for attempt in range(1, 60)] != leaders
-    assert [electorate(*NAMES).ballot("nur", 5, attempt).leader for attempt in range(1, 60)] != leaders
+    assert [voter_set(*reversed(NAMES)).ballot("run", 5, attempt).leader for attempt in range(1, 60)] == leaders
+    assert [voter_set(*NAMES).ballot("run", 6, attempt).leader for attempt in range(1, 60)] != leaders
+    assert [voter_set(*NAMES).ballot("nur", 5, attempt).leader for attempt in range(1, 60)] != leaders
 
 
 def test_peers_that_can_be_dialled_come_first() -> None:
-    some = electorate(*NAMES, undialable=frozenset(NAMES[1:]))
+    some = voter_set(*NAMES, undialable=frozenset(NAMES[1:]))
     assert {some.ballot("run", 1, attempt).leader for attempt in range(1, 40)} == {NAMES[0]}
-    none = electorate(*NAMES[:2], undialable=frozenset(NAMES[:2]))
+    none = voter_set(*NAMES[:2], undialable=frozenset(NAMES[:2]))
     assert none.ballot("run", 1, 1).leader in NAMES[:2]
 
 
 def test_ballots_order_by_attempt_first() -> None:
-    ballots = [electorate(*NAMES).ballot("run", 1, attempt) for attempt in range(1, 30)]
+    ballots = [voter_set(*NAMES).ballot("run", 1, attempt) for attempt in range(1, 30)]
     assert ballots == sorted(ballots)
 
 

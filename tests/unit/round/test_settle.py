@@ -60,8 +60,8 @@ def settle_in_place(me: PeerId, given: Offer, decided: Decided, reduction: HandR
     given.x_N = left.values_N
 
 
-def result_of(seats: set[int], data: bytes, chunk: int = CHUNK) -> wire.ChunkResult:
-    return wire.ChunkResult(chunk, THREE.bitmap(seats), memoryview(data))
+def result_of(participants: set[int], data: bytes, chunk: int = CHUNK) -> wire.ChunkResult:
+    return wire.ChunkResult(chunk, THREE.bitmap(participants), memoryview(data))
 
 
 @settings(max_examples=example_count(30))
@@ -81,25 +81,31 @@ def test_nothing_is_lost(
     that was not counted carries its whole update on.
     """
     roster = roster_of(weights, regions)
-    seats_of = st.lists(st.integers(0, 5), min_size=1, max_size=6, unique=True)
-    counted = [data.draw(seats_of) for _ in range(RUN.grid.chunks)]
+    participants_of = st.lists(st.integers(0, 5), min_size=1, max_size=6, unique=True)
+    counted = [data.draw(participants_of) for _ in range(RUN.grid.chunks)]
     updates = updates_of(seed, 6)
     offers = [offer(update) for update in updates]
     decided, members, applied_N = reduce_by_hand(offers, counted, roster, levels)
-    for seat, name in enumerate(NAMES):
-        settle_in_place(name, offers[seat], decided, members[seat])
+    for participant, name in enumerate(NAMES):
+        settle_in_place(name, offers[participant], decided, members[participant])
     plan = members[0].plan
-    for chunk, seats in enumerate(counted):
+    for chunk, participants in enumerate(counted):
         bounds = RUN.grid.bounds(chunk)
-        total = sum(weights[seat] for seat in seats)
-        meant = sum(weights[seat] * updates[seat][bounds].astype(np.float64) for seat in seats)
-        carried = sum(weights[seat] * offers[seat].x_N[bounds].astype(np.float64) for seat in seats)
-        groups = [group for group in plan.root.children or (plan.root,) if group.seats.intersection(seats)]
+        total = sum(weights[participant] for participant in participants)
+        meant = sum(
+            weights[participant] * updates[participant][bounds].astype(np.float64) for participant in participants
+        )
+        carried = sum(
+            weights[participant] * offers[participant].x_N[bounds].astype(np.float64) for participant in participants
+        )
+        groups = [
+            group for group in plan.root.children or (plan.root,) if group.participants.intersection(participants)
+        ]
         makers = {plan.owner(group, chunk, set()) for group in groups} | {plan.owner(plan.root, chunk, set())}
-        if makers <= set(seats):
+        if makers <= set(participants):
             assert np.abs(total * applied_N[bounds] + carried - meant).max() < 3e-4 * total
-        for seat in set(range(6)) - set(seats):
-            assert offers[seat].x_N[bounds].tobytes() == updates[seat][bounds].tobytes()
+        for participant in set(range(6)) - set(participants):
+            assert offers[participant].x_N[bounds].tobytes() == updates[participant][bounds].tobytes()
 
 
 @pytest.mark.parametrize("regions", [("eu",) * 6, ("eu", "asia") * 3])
@@ -112,8 +118,8 @@ def test_over_many_rounds_the_error_does_not_grow(regions: tuple[str, ...]) -> N
         offers = [offer(update + residual) for update, residual in zip(updates, carried, strict=True)]
         roster = roster_of((1,) * 6, regions, number=number)
         decided, members, mean_N = reduce_by_hand(offers, [list(range(6))] * RUN.grid.chunks, roster)
-        for seat, name in enumerate(NAMES):
-            settle_in_place(name, offers[seat], decided, members[seat])
+        for participant, name in enumerate(NAMES):
+            settle_in_place(name, offers[participant], decided, members[participant])
         carried = [given.x_N for given in offers]
         applied_N += mean_N
         meant_N += sum(update.astype(np.float64) for update in updates) / len(NAMES)
@@ -131,10 +137,10 @@ def member_of(updates: list[np.ndarray]) -> tuple[HandReduction, np.ndarray]:
     return member, updates[0][RUN.grid.bounds(CHUNK)]
 
 
-def settled(member: HandReduction, seats: set[int], data: bytes) -> np.ndarray:
+def settled(member: HandReduction, participants: set[int], data: bytes) -> np.ndarray:
     """The residual of the chunk that `member` keeps after these bytes with these contributors were committed."""
-    result = result_of(seats, data)
-    others = [result_of(seats, b"", chunk) for chunk in range(1, RUN.grid.chunks)]
+    result = result_of(participants, data)
+    others = [result_of(participants, b"", chunk) for chunk in range(1, RUN.grid.chunks)]
     decided = decided_on([result, *others], THREE)
     assert member.delivery.contribution is not None
     given = offer(member.delivery.contribution.x_N)
@@ -277,7 +283,7 @@ def test_what_members_rejected_is_dropped_and_what_was_not_in_it_stays() -> None
     decided, members, _ = reduce_by_hand(offers, counted, roster)
     rejected = replace(decided, value=msgspec.structs.replace(decided.value, is_rejected=True))
     settle_in_place(roster.peers[0], offers[0], rejected, members[0])
-    for chunk, seats in enumerate(counted):
+    for chunk, participants in enumerate(counted):
         left_n = offers[0].x_N[RUN.grid.bounds(chunk)]
         kept_n = given[0][RUN.grid.bounds(chunk)]
-        assert np.array_equal(left_n, np.zeros_like(left_n) if 0 in seats else kept_n)
+        assert np.array_equal(left_n, np.zeros_like(left_n) if 0 in participants else kept_n)

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from swarm.identity.peer_id import PeerId
-from swarm.round.spreading import FAN_OUT, MOST_HOLDERS, holders_for
+from swarm.round.spreading import FAN_OUT, MAX_HOLDERS, holders_for
 
 LEADER = PeerId("leader")
 
@@ -22,7 +22,7 @@ def test_no_peer_sends_more_copies_in_a_larger_run(peers: int) -> None:
     assert max(Counter(asked[0] for asked in found.values()).values()) <= FAN_OUT + 5
     place = {peer: number for number, peer in enumerate((LEADER, *forwarders, *leaves))}
     for peer, asked in found.items():
-        assert asked[-1] == LEADER and len(asked) <= MOST_HOLDERS
+        assert asked[-1] == LEADER and len(asked) <= MAX_HOLDERS
         assert all(place[holder] < place[peer] for holder in asked)
         assert set(asked[:-1]) <= set(forwarders)
 

@@ -86,7 +86,7 @@ def test_it_votes_for_what_more_than_half_of_the_roster_holds() -> None:
 
 def test_what_a_later_ballot_proposes_again_needs_its_leaders_vote_only() -> None:
     witness = make_witness()
-    again = FIRST.before.electorate.ballot(RUN.id, 1, FIRST.ballot.attempt + 1)
+    again = FIRST.before.voter_set.ballot(RUN.id, 1, FIRST.ballot.attempt + 1)
     assert isinstance(asyncio.run(witness.vote(question(FIRST, 0, again), again.leader)), wire.Refusal)
     assert isinstance(asyncio.run(witness.vote(question(FIRST, 1, again), again.leader)), wire.CastVote)
 

@@ -89,7 +89,7 @@ class Crowd:
                         result = wire.ChunkResult(chunk, value.contributors[chunk], data)
                         await stream.send(result, self.permit(stream.remote))
                 case wire.GetStatus():
-                    await stream.send(wire.Status(head.round, head.record_digest, 0, "", head.electorate.term))
+                    await stream.send(wire.Status(head.round, head.record_digest, 0, "", head.voter_set.term))
                 case wire.GetRestarts():
                     await stream.send(wire.RestartsAre(()))
                 case _:
@@ -130,11 +130,11 @@ class Crowd:
 
 
 def assert_is(head: Head, wanted: Head) -> None:
-    assert (head.round, head.record_digest, head.state_digest, head.electorate) == (
+    assert (head.round, head.record_digest, head.state_digest, head.voter_set) == (
         wanted.round,
         wanted.record_digest,
         wanted.state_digest,
-        wanted.electorate,
+        wanted.voter_set,
     )
     for one, other in zip((head.base_N, *head.outer_VN), (wanted.base_N, *wanted.outer_VN), strict=True):
         assert one[:].tobytes() == other[:].tobytes()

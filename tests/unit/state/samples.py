@@ -113,7 +113,7 @@ def vote_for(run: Run, round_number: int, ballot: wire.Ballot, digest: bytes) ->
 
 def ballot_of(run: Run, head: Head, crew: Sequence[Identity]) -> wire.Ballot:
     """The first ballot of the round after `head` that one of the crew leads."""
-    ballots = (head.electorate.ballot(run.id, head.round + 1, attempt) for attempt in count(1))
+    ballots = (head.voter_set.ballot(run.id, head.round + 1, attempt) for attempt in count(1))
     return next(ballot for ballot in ballots if ballot.leader in {one.peer_id for one in crew})
 
 
@@ -137,7 +137,10 @@ async def make_round(
     mean_N = np.random.default_rng(seed).standard_normal(run.grid.elements).astype(np.float32)
     results = tuple(run.codec.encode(mean_N[run.grid.bounds(chunk)]) for chunk in range(run.grid.chunks))
     everyone = roster.bitmap(set(range(len(crew))))
-    peers, tokens = roster.effective_peers([everyone] * len(results)), [seat.tokens for seat in roster.seats]
+    peers, tokens = (
+        roster.effective_peers([everyone] * len(results)),
+        [participant.tokens for participant in roster.participants],
+    )
     step = next_step(run, head.step, head.round + 1, max(peers), tokens) if run.is_adaptive else None
     successor = await foresee(run, head, results, peers, step)
     value = Value(
@@ -154,17 +157,17 @@ async def make_round(
         documents=documents,
         amended_in=before.rules.since,
         step=step,
-        service=service_after(head.electorate.origin.service, roster, (everyone,) * run.grid.chunks),
+        service=service_after(head.voter_set.origin.service, roster, (everyone,) * run.grid.chunks),
     )
     encoded = wire.encode(value)
     vote = vote_for(run, value.round, ballot, value_digest(encoded))
     record = wire.encode(
-        Record(encoded, tuple(wire.seal(one, vote) for one in voters or crew), head.electorate.restarts)
+        Record(encoded, tuple(wire.seal(one, vote) for one in voters or crew), head.voter_set.restarts)
     )
     decided = verify_record(
         record,
         before,
-        head.electorate,
+        head.voter_set,
         round_number=value.round,
         previous=head.record_digest,
         base_digest=head.state_digest,

@@ -6,7 +6,7 @@ import pytest
 
 from swarm.chain.committee import committee, service_after, unproven
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Participant
 from swarm.charter.manifest import Quorum
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
@@ -21,8 +21,8 @@ from tests.simulation import clocked, make_charter
 
 def roster_of(*kinds: str) -> Roster:
     """Peers "0", "1" and so on, each described by words."""
-    seats = tuple(
-        Seat(
+    participants = tuple(
+        Participant(
             peer=PeerId(str(number)),
             member="founder" if "member" in kind else "open",
             region="",
@@ -37,7 +37,7 @@ def roster_of(*kinds: str) -> Roster:
         )
         for number, kind in enumerate(kinds)
     )
-    return Roster(1, Ballot(1, PeerId("0")), seats, (1,) * len(seats))
+    return Roster(1, Ballot(1, PeerId("0")), participants, (1,) * len(participants))
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def roster_of(*kinds: str) -> Roster:
     ],
 )
 def test_three_vote_with_two_dialable_or_one(kinds: tuple[str, ...], chosen: str) -> None:
-    assert {seat.peer for seat in committee(roster_of(*kinds), ((PeerId("4"), 9),))} == set(chosen)
+    assert {participant.peer for participant in committee(roster_of(*kinds), ((PeerId("4"), 9),))} == set(chosen)
 
 
 def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:

@@ -14,7 +14,7 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES
 from swarm.storage.stored_chain import Archive
-from swarm.sync.results import MOST_ASKED, fetch_results
+from swarm.sync.results import MAX_ASKED, fetch_results
 from tests.simulation import make_charter
 from tests.unit.state.crowd import Crowd, assert_is
 from tests.unit.state.samples import make_chain, small_charter
@@ -64,7 +64,7 @@ def test_what_a_holder_lacks_comes_from_the_next() -> None:
 def test_a_holder_that_stalls_is_not_waited_for_again_and_the_next_completes_a_vote(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("swarm.sync.results.MOST_ASKED", 1)
+    monkeypatch.setattr("swarm.sync.results.MAX_ASKED", 1)
     crowd = Crowd(RUN, CHAIN)
 
     async def stall(stream: AuditedStream, request: wire.Request) -> bool:
@@ -111,9 +111,9 @@ def test_a_holder_that_gets_the_results_later_relieves_a_slow_one() -> None:
 
 
 def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    largest = wire.GetResults(wire.MAX_ROUND, bytes(32), tuple(range(2**20 - MOST_ASKED, 2**20)))
+    largest = wire.GetResults(wire.MAX_ROUND, bytes(32), tuple(range(2**20 - MAX_ASKED, 2**20)))
     assert len(wire.encode(largest)) <= wire.MAX_REQUEST_BYTES
-    monkeypatch.setattr("swarm.sync.results.MOST_ASKED", 2)
+    monkeypatch.setattr("swarm.sync.results.MAX_ASKED", 2)
     crowd = Crowd(RUN, CHAIN)
 
     async def main() -> None:

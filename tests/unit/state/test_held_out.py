@@ -13,7 +13,7 @@ import pytest
 
 from swarm.chain.held_out import Curve, Jump, curve_at, loss_in
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Participant
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
@@ -22,13 +22,13 @@ REAL = json.loads((RESULTS / "faults/alarms.json").read_text())
 
 
 def roster(round_number: int, *losses: float | None, age: int = 0) -> Roster:
-    seats = tuple(
-        Seat(
+    participants = tuple(
+        Participant(
             PeerId(f"p{n}"), "open", "world", contributes=True, dialable=True, tokens=1, held_out=loss, held_out_age=age
         )
         for n, loss in enumerate(losses)
     )
-    return Roster(round_number, wire.Ballot(1, PeerId("p0")), seats, (1,) * len(seats))
+    return Roster(round_number, wire.Ballot(1, PeerId("p0")), participants, (1,) * len(participants))
 
 
 def curve(losses: Iterable[float]) -> Curve:
@@ -47,7 +47,7 @@ def test_a_noisy_fall_raises_no_alarm() -> None:
 
 
 def test_an_old_score_is_not_taken_for_a_new_one() -> None:
-    both = replace(roster(9), seats=roster(9, 3.0, age=4).seats + roster(9, 5.0).seats)
+    both = replace(roster(9), participants=roster(9, 3.0, age=4).participants + roster(9, 5.0).participants)
     assert loss_in(both) == (8, 5.0)
 
 

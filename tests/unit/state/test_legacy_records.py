@@ -17,7 +17,7 @@ from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import join_of, make_round, roster_of, small_charter, vote_for, zero_head
 
-CREW = [peer_identity(number) for number in range(3)]
+FLEET = [peer_identity(number) for number in range(3)]
 
 
 @dataclass
@@ -29,11 +29,11 @@ class OldRound:
 
     def value(self, **of_last_join: object) -> Value:
         head, under = zero_head(self.run), self.run.under(followed(self.run.rules, self.documents, 1))
-        made = asyncio.run(make_round(self.run, head, CREW, documents=self.documents))
-        joins = [replace(join_of(under, head, one, made.ballot, member=n), release="") for n, one in enumerate(CREW)]
+        made = asyncio.run(make_round(self.run, head, FLEET, documents=self.documents))
+        joins = [replace(join_of(under, head, one, made.ballot, member=n), release="") for n, one in enumerate(FLEET)]
         joins[-1] = replace(joins[-1], contributes=False, **of_last_join)
-        leader = next(one for one in CREW if one.peer_id == made.ballot.leader)
-        sealed = roster_of(under, list(map(wire.seal, CREW, joins)), leader, made.ballot, head)
+        leader = next(one for one in FLEET if one.peer_id == made.ballot.leader)
+        sealed = roster_of(under, list(map(wire.seal, FLEET, joins)), leader, made.ballot, head)
         roster = read_roster(sealed, under, head.state_digest)
         contributors = (roster.givers,) * len(made.value.contributors)
         return replace(made.value, roster=sealed, weights=roster.weights, contributors=contributors, service=())
@@ -42,7 +42,7 @@ class OldRound:
         """The weights of a value for which all have voted."""
         ballot = wire.unseal(wire.decode(encoded, Value).roster, wire.Roster).ballot
         vote = vote_for(self.run, 1, ballot, value_digest(encoded))
-        record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in CREW)))
+        record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in FLEET)))
         return zero_head(self.run).mark.verify(self.run, record).roster.weights
 
 
@@ -59,7 +59,7 @@ def test_a_charter_that_needs_this_release_has_no_such_records() -> None:
         new.verify(wire.encode(new.value()))
 
 
-@pytest.mark.parametrize("changes", [{"weights": ()}, {"service": ((CREW[0].peer_id, 1),)}])
+@pytest.mark.parametrize("changes", [{"weights": ()}, {"service": ((FLEET[0].peer_id, 1),)}])
 def test_todays_fields_are_refused_in_such_a_value(changes: dict[str, object]) -> None:
     with pytest.raises(ProtocolError, match=r"weights|earlier release"):
         OLD.verify(wire.encode(replace(OLD.value(), **changes)))

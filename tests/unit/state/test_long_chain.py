@@ -52,10 +52,10 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
         run_id=RUN.id, term=1, round=BACK_TO, record=head.record_digest.hex(), peers=(crew[0].peer_id,)
     )
     signed = restarts.sign_restart(restarts.SignedRestart(restart=named), RUN.charter, MEMBER_KEYS[0])
-    head = replace(head, electorate=head.mark.restarted(RUN, [restarts.encode(signed)]).electorate)
+    head = replace(head, voter_set=head.mark.restarted(RUN, [restarts.encode(signed)]).voter_set)
     made = chain()[:BACK_TO]
     for number in range(rounds):
-        run, voters = RUN.under(head.rules), [one for one in crew if one.peer_id in head.electorate.voters]
+        run, voters = RUN.under(head.rules), [one for one in crew if one.peer_id in head.voter_set.voters]
         documents = (amendment(head.rules, MEMBER_KEYS[:9], deadlines={"floor_s": 0.5}),) * (number == 9)
         seated = crew[: 2 if number < 5 else 3]
         made.append(await make_round(run, head, seated, seed=1000 + number, documents=documents, voters=voters))
@@ -162,7 +162,7 @@ def test_certificates_lead_where_full_verification_leads() -> None:
     made = asyncio.run(rolled_back(12))
     for last in range(BACK_TO + 1, len(made) + 1):
         mark, carried = check_batch(RUN, made[BACK_TO - 3].after.mark, [one.record for one in made[BACK_TO - 2 : last]])
-        assert mark == made[last - 1].after.mark and carried == made[BACK_TO].before.electorate.restarts
+        assert mark == made[last - 1].after.mark and carried == made[BACK_TO].before.voter_set.restarts
     assert mark.rules.epoch == 1
 
 
@@ -267,7 +267,7 @@ def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
         crowd = crowd_of(other)
         stale = await crowd.add(50, chain=chain())
         assert_is((await crowd.catch_up([stale, await crowd.add(51)])).head, other[-1].after)
-        assert load_restarts(crowd.store) == other[BACK_TO].before.electorate.restarts
+        assert load_restarts(crowd.store) == other[BACK_TO].before.voter_set.restarts
 
     run_virtual(main())
 

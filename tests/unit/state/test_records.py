@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.records import (
     NO_RECORD,
     Decided,
@@ -40,15 +40,15 @@ from tests.unit.state.samples import (
 
 RUN = Run(small_charter())
 MADE, NEXT = make_chain(RUN, 2)
-CREW = MADE.crew
+FLEET = MADE.crew
 TAMPERED = st.integers(0, len(MADE.record) - 1)
 
 
-def verify(record: bytes, electorate: Electorate | None = None) -> Decided:
+def verify(record: bytes, voter_set: VoterSet | None = None) -> Decided:
     return verify_record(
         record,
         RUN,
-        MADE.before.electorate if electorate is None else electorate,
+        MADE.before.voter_set if voter_set is None else voter_set,
         round_number=1,
         previous=NO_RECORD,
         base_digest=MADE.before.state_digest,
@@ -67,33 +67,33 @@ def with_value(field: str, value: object) -> bytes:
     """A record with one field of its value changed, and the votes of all peers."""
     encoded = wire.encode(msgspec.structs.replace(MADE.value, **{field: value}))
     ballot_vote = vote_for(RUN, 1, MADE.ballot, value_digest(encoded))
-    return wire.encode(Record(encoded, tuple(wire.seal(one, ballot_vote) for one in CREW)))
+    return wire.encode(Record(encoded, tuple(wire.seal(one, ballot_vote) for one in FLEET)))
 
 
 def test_a_good_record_and_any_quorum_of_its_votes() -> None:
     assert verify(MADE.record).digest == MADE.digest
     for pair in ((0, 1), (1, 2), (2, 0)):
-        assert verify(record_with(*(vote(CREW[n]) for n in pair))).digest == MADE.digest
+        assert verify(record_with(*(vote(FLEET[n]) for n in pair))).digest == MADE.digest
 
 
 def test_too_few_votes() -> None:
-    for votes in ((), (vote(CREW[0]),)):
+    for votes in ((), (vote(FLEET[0]),)):
         with pytest.raises(ProtocolError, match="of 3 voices: no quorum"):
             verify(record_with(*votes))
 
 
 def test_one_elector_counts_once() -> None:
     with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
-        verify(record_with(vote(CREW[0]), vote(CREW[0])))
+        verify(record_with(vote(FLEET[0]), vote(FLEET[0])))
     with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
-        verify(record_with(vote(CREW[0]), vote(CREW[0], ballot=ballot_led_by(CREW[1], 2))))
+        verify(record_with(vote(FLEET[0]), vote(FLEET[0], ballot=ballot_led_by(FLEET[1], 2))))
 
 
 def test_votes_of_different_ballots_do_not_add_up() -> None:
     split = (
-        vote(CREW[0]),
-        vote(CREW[1], ballot=ballot_led_by(CREW[0], 2)),
-        vote(CREW[2], ballot=ballot_led_by(CREW[1], 3)),
+        vote(FLEET[0]),
+        vote(FLEET[1], ballot=ballot_led_by(FLEET[0], 2)),
+        vote(FLEET[2], ballot=ballot_led_by(FLEET[1], 3)),
     )
     with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
         verify(record_with(*split))
@@ -101,33 +101,33 @@ def test_votes_of_different_ballots_do_not_add_up() -> None:
 
 def test_votes_of_others_do_not_count() -> None:
     with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
-        verify(record_with(vote(CREW[0]), vote(STRANGER), vote(peer_identity(50))))
+        verify(record_with(vote(FLEET[0]), vote(STRANGER), vote(peer_identity(50))))
 
 
 def test_more_votes_than_electors_are_not_even_read() -> None:
     with pytest.raises(ProtocolError, match="more votes"):
-        verify(record_with(*(vote(one) for one in CREW), vote(STRANGER)))
+        verify(record_with(*(vote(one) for one in FLEET), vote(STRANGER)))
 
 
 def test_witnesses_count() -> None:
     witness = peer_identity(90)
-    electorate = Electorate(MADE.before.electorate.peers, frozenset({witness.peer_id, peer_identity(91).peer_id}))
-    assert (electorate.voices.all, electorate.is_thin) == (5, False)
-    assert verify(record_with(vote(CREW[0]), vote(CREW[1]), vote(witness)), electorate).digest == MADE.digest
+    voter_set = VoterSet(MADE.before.voter_set.peers, frozenset({witness.peer_id, peer_identity(91).peer_id}))
+    assert (voter_set.vote_weights.all, voter_set.is_thin) == (5, False)
+    assert verify(record_with(vote(FLEET[0]), vote(FLEET[1]), vote(witness)), voter_set).digest == MADE.digest
     with pytest.raises(ProtocolError, match="votes of 2 of 5 voices: no quorum"):
-        verify(record_with(vote(CREW[0]), vote(witness)), electorate)
+        verify(record_with(vote(FLEET[0]), vote(witness)), voter_set)
 
 
 def test_a_vote_for_another_value_run_or_round_spoils_the_record() -> None:
     for bent in (
-        vote(CREW[1], digest=bytes(32)),
-        wire.seal(CREW[1], vote_for(RUN, 2, MADE.ballot, MADE.digest)),
-        wire.seal(CREW[1], msgspec.structs.replace(vote_for(RUN, 1, MADE.ballot, MADE.digest), run_id="0" * 64)),
-        wire.seal(CREW[1], wire.Proposal(RUN.id, 1, MADE.ballot, MADE.digest)),
-        msgspec.structs.replace(vote(CREW[1]), author=CREW[2].peer_id),
+        vote(FLEET[1], digest=bytes(32)),
+        wire.seal(FLEET[1], vote_for(RUN, 2, MADE.ballot, MADE.digest)),
+        wire.seal(FLEET[1], msgspec.structs.replace(vote_for(RUN, 1, MADE.ballot, MADE.digest), run_id="0" * 64)),
+        wire.seal(FLEET[1], wire.Proposal(RUN.id, 1, MADE.ballot, MADE.digest)),
+        msgspec.structs.replace(vote(FLEET[1]), author=FLEET[2].peer_id),
     ):
         with pytest.raises(ProtocolError):
-            verify(record_with(vote(CREW[0]), bent, vote(CREW[2])))
+            verify(record_with(vote(FLEET[0]), bent, vote(FLEET[2])))
 
 
 def test_another_history_is_refused() -> None:
@@ -138,7 +138,7 @@ def test_another_history_is_refused() -> None:
             verify_record(
                 NEXT.record,
                 RUN,
-                MADE.after.electorate,
+                MADE.after.voter_set,
                 round_number=2,
                 previous=previous,
                 base_digest=base_digest,
@@ -209,33 +209,33 @@ def value_of(crew: Sequence[Identity], ballot: wire.Ballot) -> bytes:
     )
 
 
-def read(value: bytes, electorate: Electorate = MADE.before.electorate) -> Value:
+def read(value: bytes, voter_set: VoterSet = MADE.before.voter_set) -> Value:
     base_digest = MADE.before.state_digest
-    return read_value(value, RUN, electorate, round_number=1, previous=NO_RECORD, base_digest=base_digest)[0]
+    return read_value(value, RUN, voter_set, round_number=1, previous=NO_RECORD, base_digest=base_digest)[0]
 
 
 def test_a_roster_is_led_by_whose_turn_it_is() -> None:
-    turn = ballot_of(RUN, MADE.before, CREW)
-    assert read(value_of(CREW, turn)).round == 1
-    other = next(one for one in CREW if one.peer_id != turn.leader)
+    turn = ballot_of(RUN, MADE.before, FLEET)
+    assert read(value_of(FLEET, turn)).round == 1
+    other = next(one for one in FLEET if one.peer_id != turn.leader)
     for bent in (
         ballot_led_by(other, turn.attempt),
-        ballot_led_by(CREW[0], 0),
-        ballot_led_by(CREW[0], -1),
+        ballot_led_by(FLEET[0], 0),
+        ballot_led_by(FLEET[0], -1),
         ballot_led_by(STRANGER, 999),
     ):
         with pytest.raises(ProtocolError, match="no attempt of round 1"):
-            read(value_of([*CREW, STRANGER], bent))
+            read(value_of([*FLEET, STRANGER], bent))
 
 
 def test_a_roster_has_a_quorum_of_the_electorate_in_it() -> None:
-    turn = ballot_of(RUN, MADE.before, CREW)
-    leader = next(one for one in CREW if one.peer_id == turn.leader)
+    turn = ballot_of(RUN, MADE.before, FLEET)
+    leader = next(one for one in FLEET if one.peer_id == turn.leader)
     newcomers = [peer_identity(number) for number in (5, 6, 7)]
     with pytest.raises(ProtocolError, match="no quorum of round 1"):
         read(value_of([leader, *newcomers], turn))
     witness = frozenset({peer_identity(90).peer_id, peer_identity(91).peer_id})
-    assert read(value_of([leader, *newcomers], turn), Electorate(MADE.before.electorate.peers, witness)).round == 1
+    assert read(value_of([leader, *newcomers], turn), VoterSet(MADE.before.voter_set.peers, witness)).round == 1
 
 
 def with_least(min_contributors: int) -> Run:
@@ -260,10 +260,10 @@ def test_no_state_holds_a_mean_of_too_few_members_where_states_cross_borders() -
 def test_the_next_electorate_is_the_roster_and_the_charters_witnesses() -> None:
     run = Run(small_charter(witnesses=1))
     (made,) = make_chain(run, 1)
-    after = Electorate.after(run, made.roster)
-    assert after.peers == frozenset(one.peer_id for one in CREW)
+    after = VoterSet.after(run, made.roster)
+    assert after.peers == frozenset(one.peer_id for one in FLEET)
     assert after.witnesses == frozenset({peer_identity(90).peer_id})
-    assert (after.voters, after.voices.all) == (after.peers | after.witnesses, len(CREW) + 1)
+    assert (after.voters, after.vote_weights.all) == (after.peers | after.witnesses, len(FLEET) + 1)
 
 
 def test_a_value_goes_without_its_roster_and_is_whole_again_byte_for_byte() -> None:
@@ -278,7 +278,7 @@ def test_a_value_goes_without_its_roster_and_is_whole_again_byte_for_byte() -> N
 
 
 def test_in_a_base_are_all_that_one_of_its_chunks_counts_and_nobody_of_a_rejected_candidate() -> None:
-    only = tuple(MADE.roster.bitmap(seats) for seats in ([0], [], [2]))
+    only = tuple(MADE.roster.bitmap(participants) for participants in ([0], [], [2]))
     value = msgspec.structs.replace(MADE.value, contributors=only)
     decided = Decided(MADE.record, MADE.digest, value, MADE.roster)
     assert decided.counted == decided.averaged == {0, 2}

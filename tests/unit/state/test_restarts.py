@@ -6,7 +6,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition, kept_mark
 from swarm.chain.records import Record
 from swarm.chain.run import Run
@@ -21,7 +21,7 @@ from tests.unit.state.samples import MadeRound, make_chain, make_round, small_ch
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
-CREW = (peer_identity(1), peer_identity(5))
+FLEET = (peer_identity(1), peer_identity(5))
 """A peer of the old electorate, and one outside it."""
 
 
@@ -31,7 +31,7 @@ def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None,
         term=term,
         round=mark.round,
         record=(mark.digest if record is None else record).hex(),
-        peers=tuple(one.peer_id for one in CREW),
+        peers=tuple(one.peer_id for one in FLEET),
     )
     return encode(sign_restart(SignedRestart(restart=payload), run.charter, MEMBER_KEYS[0]))
 
@@ -39,8 +39,8 @@ def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None,
 def after_restart(made: MadeRound, *, term: int = 1) -> MadeRound:
     """The next round, by the crew that the founders named."""
     mark = made.after.mark.restarted(RUN, (document(made.after.mark, term=term),))
-    head = replace(made.after, electorate=mark.electorate)
-    return asyncio.run(make_round(RUN, head, CREW, seed=9))
+    head = replace(made.after, voter_set=mark.voter_set)
+    return asyncio.run(make_round(RUN, head, FLEET, seed=9))
 
 
 def carrying(made: MadeRound, *documents: bytes) -> bytes:
@@ -56,8 +56,8 @@ INSTEAD = after_restart(CHAIN[0])
 def test_a_record_carries_its_restart_and_needs_it() -> None:
     decided = MARK.verify(RUN, carrying(NEXT, document(MARK)))
     after = ChainPosition.after(RUN, decided)
-    assert (after.electorate.term, after.electorate.peers) == (1, {one.peer_id for one in CREW})
-    assert after.electorate.restarts == () and after.electorate.replaced is None
+    assert (after.voter_set.term, after.voter_set.peers) == (1, {one.peer_id for one in FLEET})
+    assert after.voter_set.restarts == () and after.voter_set.replaced is None
     for documents in ((), (document(MARK, term=2),), (document(CHAIN[0].after.mark),)):
         with pytest.raises(ProtocolError):
             MARK.verify(RUN, carrying(NEXT, *documents))
@@ -76,7 +76,7 @@ def test_terms_only_rise_and_each_has_one_restart() -> None:
     with pytest.raises(ProtocolError, match="term 1, and term 2 is in force"):
         first.restarted(RUN, (document(MARK, term=1),))
     second = first.restarted(RUN, (document(MARK, term=2), document(MARK, term=3)))
-    assert [second.electorate.of_term(term) is None for term in range(4)] == [False, True, False, False]
+    assert [second.voter_set.of_term(term) is None for term in range(4)] == [False, True, False, False]
     with pytest.raises(ProtocolError, match="unknown record"):
         MARK.restarted(RUN, (document(MARK, record=bytes(32)),))
     with pytest.raises(ProtocolError, match="order of their terms"):
@@ -97,7 +97,7 @@ def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
             back_to.append(mark)
 
         await chain.restart((document(first),), going_back)
-        assert (chain.mark.round, chain.mark.electorate.term) == (1, 1)
+        assert (chain.mark.round, chain.mark.voter_set.term) == (1, 1)
         assert store.load_record(2) is None
         await chain.restart((document(first),), going_back)  # known already
         assert back_to == [first.restarted(RUN, (document(first),))]
@@ -117,10 +117,10 @@ def test_where_whoever_is_there_may_go_on_more_than_half_of_those_decide() -> No
         small_charter(), quorum=Quorum(kind="available"), admission=Admission(kind="open")
     )
     run = Run(charter)
-    assert not Electorate.genesis(run).may_thin, "a run begins together"
+    assert not VoterSet.genesis(run).may_thin, "a run begins together"
     peers = frozenset(peer_identity(number).peer_id for number in range(5))
     a, b, c, d, e = sorted(peers)
-    thin, strict = Electorate(peers, frozenset(), may_thin=True), Electorate(peers, frozenset())
+    thin, strict = VoterSet(peers, frozenset(), may_thin=True), VoterSet(peers, frozenset())
     assert thin.may_close({a}) and not strict.may_close({a, b})
     assert not thin.may_close({peer_identity(9).peer_id}), "somebody of the last round must be in it"
     assert thin.decides({a, b}, {a, b}) and not thin.decides({a}, {a, b})

@@ -44,7 +44,7 @@ def assert_is(head: Head | None, wanted: Head) -> None:
         wanted.record_digest,
         wanted.state_digest,
     )
-    assert head.electorate == wanted.electorate
+    assert head.voter_set == wanted.voter_set
     for one, other in zip((head.base_N, *head.outer_VN), (wanted.base_N, *wanted.outer_VN), strict=True):
         assert one[:].tobytes() == other[:].tobytes()
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from swarm.chain.roster import Roster, read_join, read_roster, result_digest
 from swarm.chain.run import Run
-from swarm.chain.seat import MAX_BPS, Seat
+from swarm.chain.seat import MAX_BPS, Participant
 from swarm.charter.passport import encode as encode_passport
 from swarm.charter.passport import issue
 from swarm.errors import ProtocolError
@@ -29,54 +29,56 @@ from tests.unit.state.samples import (
 
 RUN = Run(small_charter())
 HEAD = zero_head(RUN)
-CREW = [peer_identity(number) for number in range(3)]
-BALLOT = ballot_led_by(CREW[0])
+FLEET = [peer_identity(number) for number in range(3)]
+BALLOT = ballot_led_by(FLEET[0])
 
 
 def good_join(number: int) -> wire.Join:
-    return join_of(RUN, HEAD, CREW[number], BALLOT, member=number)
+    return join_of(RUN, HEAD, FLEET[number], BALLOT, member=number)
 
 
 def read(*joins: wire.Sealed, run: Run = RUN) -> Roster:
-    return read_roster(roster_of(run, joins, CREW[0], BALLOT, HEAD), run, HEAD.state_digest)
+    return read_roster(roster_of(run, joins, FLEET[0], BALLOT, HEAD), run, HEAD.state_digest)
 
 
 def test_seats_are_in_one_order_whatever_the_order_of_joins() -> None:
-    joins = [wire.seal(one, good_join(number)) for number, one in enumerate(CREW)]
+    joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
     there, back = read(*joins), read(*reversed(joins))
-    assert (there.round, there.ballot, there.seats, there.weights) == (
+    assert (there.round, there.ballot, there.participants, there.weights) == (
         back.round,
         back.ballot,
-        back.seats,
+        back.participants,
         back.weights,
     )
-    assert list(there.peers) == sorted(one.peer_id for one in CREW)
-    assert {seat.member for seat in there.seats} == {"m0", "m1", "m2"}
+    assert list(there.peers) == sorted(one.peer_id for one in FLEET)
+    assert {participant.member for participant in there.participants} == {"m0", "m1", "m2"}
 
 
 def test_weights_keep_the_cap_and_ignore_claims_under_the_uniform_policy() -> None:
     charter = small_charter()
     capped = Run(msgspec.structs.replace(charter, weights=msgspec.structs.replace(charter.weights, cap_percent=50)))
     joins = []
-    for number, one in enumerate(CREW):
+    for number, one in enumerate(FLEET):
         member = min(number, 1)  # the second member has two peers
         join = join_of(capped, HEAD, one, BALLOT, member=member)
         joins.append(wire.seal(one, msgspec.structs.replace(join, tokens=10**number)))
     roster = read(*joins, run=capped)
-    of_second = sum(w for w, seat in zip(roster.weights, roster.seats, strict=True) if seat.member == "m1")
+    of_second = sum(
+        w for w, participant in zip(roster.weights, roster.participants, strict=True) if participant.member == "m1"
+    )
     assert Fraction(of_second, sum(roster.weights)) <= Fraction(1, 2)
 
 
 def test_a_cap_that_this_roster_cannot_keep_is_refused() -> None:
     charter = small_charter()
     capped = Run(msgspec.structs.replace(charter, weights=msgspec.structs.replace(charter.weights, cap_percent=40)))
-    joins = [wire.seal(one, join_of(capped, HEAD, one, BALLOT, member=n)) for n, one in enumerate(CREW[:2])]
+    joins = [wire.seal(one, join_of(capped, HEAD, one, BALLOT, member=n)) for n, one in enumerate(FLEET[:2])]
     with pytest.raises(ProtocolError, match="cap"):
         read(*joins, run=capped)
 
 
 def test_a_join_twice_is_refused() -> None:
-    sealed = wire.seal(CREW[0], good_join(0))
+    sealed = wire.seal(FLEET[0], good_join(0))
     with pytest.raises(ProtocolError, match="twice"):
         read(sealed, sealed)
 
@@ -85,19 +87,19 @@ def test_an_empty_roster_and_one_nobody_can_dial_are_refused() -> None:
     with pytest.raises(ProtocolError, match="0 peers"):
         read()
     with pytest.raises(ProtocolError, match="dialled"):
-        read(wire.seal(CREW[0], msgspec.structs.replace(good_join(0), dialable=False)))
+        read(wire.seal(FLEET[0], msgspec.structs.replace(good_join(0), dialable=False)))
 
 
 def test_a_passport_that_had_expired_before_another_one_began_is_refused_whatever_the_clock_says() -> None:
     """Auditors, and peers that verify a record years later, have no clock but the passports themselves."""
 
     def timed(number: int, begins_s: int, ends_s: int) -> wire.Sealed:
-        peer = CREW[number].peer_id
+        peer = FLEET[number].peer_id
         signed = issue(MEMBER_KEYS[number], RUN.charter, peer, "DE", CREATED_S + ends_s, CREATED_S + begins_s)
         passport = msgspec.structs.replace(good_join(number), passport=encode_passport(signed))
-        return wire.seal(CREW[number], passport)
+        return wire.seal(FLEET[number], passport)
 
-    assert len(read(timed(0, 1000, 5000), timed(1, 5000, 9000)).seats) == 2, "five minutes for wrong clocks"
+    assert len(read(timed(0, 1000, 5000), timed(1, 5000, 9000)).participants) == 2, "five minutes for wrong clocks"
     with pytest.raises(ProtocolError, match="expired before another one in it began"):
         read(timed(0, 1000, 5000), timed(1, 5300, 9000))
 
@@ -108,8 +110,8 @@ def test_a_passport_that_had_expired_before_another_one_began_is_refused_whateve
         ("round", 2),
         ("round", 0),
         ("round", -1),
-        ("ballot", ballot_led_by(CREW[0], 2)),
-        ("ballot", ballot_led_by(CREW[1])),
+        ("ballot", ballot_led_by(FLEET[0], 2)),
+        ("ballot", ballot_led_by(FLEET[1])),
         ("base_digest", bytes(32)),
         ("run_id", "0" * 64),
         ("passport", b""),
@@ -120,28 +122,28 @@ def test_a_passport_that_had_expired_before_another_one_began_is_refused_whateve
     ],
 )
 def test_a_join_for_something_else_or_out_of_range_is_refused(field: str, value: object) -> None:
-    bent = wire.seal(CREW[1], msgspec.structs.replace(good_join(1), **{field: value}))
+    bent = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), **{field: value}))
     with pytest.raises(ProtocolError):
-        read(wire.seal(CREW[0], good_join(0)), bent)
+        read(wire.seal(FLEET[0], good_join(0)), bent)
 
 
 def test_a_forged_signature_is_refused() -> None:
-    sealed = wire.seal(CREW[1], good_join(1))
+    sealed = wire.seal(FLEET[1], good_join(1))
     forged = (
-        msgspec.structs.replace(sealed, author=CREW[2].peer_id),
+        msgspec.structs.replace(sealed, author=FLEET[2].peer_id),
         msgspec.structs.replace(sealed, signature=bytes(64)),
         msgspec.structs.replace(sealed, signature=b""),
         wire.seal(STRANGER, good_join(1)),
     )
     for one in forged:
         with pytest.raises(ProtocolError):
-            read(wire.seal(CREW[0], good_join(0)), one)
+            read(wire.seal(FLEET[0], good_join(0)), one)
 
 
 def test_the_passport_must_be_the_authors_own() -> None:
-    borrowed = msgspec.structs.replace(good_join(1), passport=passport_of(RUN, CREW[2], member=2))
+    borrowed = msgspec.structs.replace(good_join(1), passport=passport_of(RUN, FLEET[2], member=2))
     with pytest.raises(ProtocolError, match="wrong_peer"):
-        read_join(wire.seal(CREW[1], borrowed), RUN)
+        read_join(wire.seal(FLEET[1], borrowed), RUN)
 
 
 def test_a_stranger_is_refused_and_one_with_a_members_passport_is_not() -> None:
@@ -154,17 +156,19 @@ def test_a_stranger_is_refused_and_one_with_a_members_passport_is_not() -> None:
 
 
 def test_a_roster_is_its_ballots_leaders() -> None:
-    joins = [wire.seal(one, good_join(number)) for number, one in enumerate(CREW)]
+    joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
     with pytest.raises(ProtocolError, match="leader"):
-        read_roster(roster_of(RUN, joins, CREW[1], BALLOT, HEAD), RUN, HEAD.state_digest)
-    good = sealed_roster(RUN, HEAD, CREW, BALLOT)
+        read_roster(roster_of(RUN, joins, FLEET[1], BALLOT, HEAD), RUN, HEAD.state_digest)
+    good = sealed_roster(RUN, HEAD, FLEET, BALLOT)
     with pytest.raises(ProtocolError, match="base"):
         read_roster(good, RUN, bytes(32))
 
 
 def made_roster(*, contributes: tuple[bool, ...]) -> Roster:
-    seats = tuple(Seat(PeerId(f"p{n:03}"), f"m{n % 3}", "eu", does, True, 0) for n, does in enumerate(contributes))
-    return Roster(1, BALLOT, seats, (1,) * len(seats))
+    participants = tuple(
+        Participant(PeerId(f"p{n:03}"), f"m{n % 3}", "eu", does, True, 0) for n, does in enumerate(contributes)
+    )
+    return Roster(1, BALLOT, participants, (1,) * len(participants))
 
 
 @given(contributes=st.lists(st.booleans(), min_size=1, max_size=40), data=st.data())
@@ -182,37 +186,37 @@ def test_bitmaps_round_trip_and_name_givers_only(contributes: list[bool], data: 
 
 
 @settings(deadline=None)
-@given(seats=st.integers(1, 20), bitmap=st.binary(max_size=5))
-def test_any_bitmap_names_seats_that_exist_or_is_refused(seats: int, bitmap: bytes) -> None:
-    roster = made_roster(contributes=(True,) * seats)
+@given(participants=st.integers(1, 20), bitmap=st.binary(max_size=5))
+def test_any_bitmap_names_seats_that_exist_or_is_refused(participants: int, bitmap: bytes) -> None:
+    roster = made_roster(contributes=(True,) * participants)
     try:
         numbers = roster.contributors(bitmap)
     except ProtocolError:
         return
-    assert all(0 <= number < seats for number in numbers)
+    assert all(0 <= number < participants for number in numbers)
     assert roster.bitmap(set(numbers)) == bitmap
 
 
 def test_a_rate_nobody_can_have_is_refused() -> None:
     for field in ("up_bps", "down_bps"):
         for value in (-1, MAX_BPS + 1):
-            bent = wire.seal(CREW[1], msgspec.structs.replace(good_join(1), **{field: value}))
+            bent = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), **{field: value}))
             with pytest.raises(ProtocolError, match="impossible rate"):
                 read_join(bent, RUN)
-    kept = wire.seal(CREW[1], msgspec.structs.replace(good_join(1), up_bps=MAX_BPS, down_bps=7))
-    seat = read_join(kept, RUN)[1]
-    assert (seat.up_bps, seat.down_bps) == (MAX_BPS, 7)
+    kept = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), up_bps=MAX_BPS, down_bps=7))
+    participant = read_join(kept, RUN)[1]
+    assert (participant.up_bps, participant.down_bps) == (MAX_BPS, 7)
 
 
 def test_a_roster_waits_as_long_as_half_of_its_members_would() -> None:
     waits_s = (3.0, 2.0, 1e9)  # the last claim is an outlier
     joins = [
-        wire.seal(CREW[number], msgspec.structs.replace(good_join(number), reduce_s=wait_s))
+        wire.seal(FLEET[number], msgspec.structs.replace(good_join(number), reduce_s=wait_s))
         for number, wait_s in enumerate(waits_s)
     ]
     assert read(*joins).reduce_s == 3.0
     for nonsense in (-1.0, float("nan"), float("inf")):
-        bent = wire.seal(CREW[1], msgspec.structs.replace(good_join(1), reduce_s=nonsense))
+        bent = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), reduce_s=nonsense))
         with pytest.raises(ProtocolError, match="impossible deadline"):
             read_join(bent, RUN)
 
@@ -224,10 +228,12 @@ def test_a_roster_waits_as_long_as_half_of_its_members_would() -> None:
 def test_a_mean_may_cross_where_each_region_in_it_stands_for_enough_members(
     members: list[tuple[str, str]], least: int
 ) -> None:
-    seats = tuple(Seat(PeerId(f"p{n}"), member, region, True, True, 0) for n, (member, region) in enumerate(members))
-    roster = Roster(1, BALLOT, seats, (1,) * len(seats))
+    participants = tuple(
+        Participant(PeerId(f"p{n}"), member, region, True, True, 0) for n, (member, region) in enumerate(members)
+    )
+    roster = Roster(1, BALLOT, participants, (1,) * len(participants))
     of_region = {region: {m for m, where in members if where == region} for _, region in members}
-    assert roster.may_cross(range(len(seats)), least) == all(len(found) >= least for found in of_region.values())
+    assert roster.may_cross(range(len(participants)), least) == all(len(found) >= least for found in of_region.values())
 
 
 def test_a_result_digest_binds_who_is_in_it() -> None:
@@ -235,8 +241,8 @@ def test_a_result_digest_binds_who_is_in_it() -> None:
 
 
 def test_a_roster_that_was_read_before_is_not_read_again_and_another_base_still_refuses_it() -> None:
-    joins = [wire.seal(one, good_join(number)) for number, one in enumerate(CREW)]
-    sealed = roster_of(RUN, joins, CREW[0], BALLOT, HEAD)
+    joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
+    sealed = roster_of(RUN, joins, FLEET[0], BALLOT, HEAD)
     again = wire.Sealed(sealed.author, bytes(bytearray(sealed.payload)), sealed.signature)
     assert read_roster(sealed, RUN, HEAD.state_digest) is read_roster(again, RUN, HEAD.state_digest)
     with pytest.raises(ProtocolError, match="base"):
@@ -249,7 +255,7 @@ def test_a_roster_that_was_read_before_is_not_read_again_and_another_base_still_
 
 
 def test_a_join_that_was_read_before_is_the_same_and_a_changed_byte_is_not() -> None:
-    sealed = wire.seal(CREW[1], good_join(1))
+    sealed = wire.seal(FLEET[1], good_join(1))
     assert read_join(sealed, RUN) is read_join(wire.Sealed(*msgspec.structs.astuple(sealed)), RUN)
     changed = bytearray(sealed.payload)
     changed[-1] ^= 1
@@ -258,7 +264,7 @@ def test_a_join_that_was_read_before_is_the_same_and_a_changed_byte_is_not() -> 
 
 
 def test_who_is_in_an_aggregate_is_the_same_the_second_time_and_bad_bitmaps_stay_bad() -> None:
-    roster = read(*(wire.seal(one, good_join(number)) for number, one in enumerate(CREW)))
+    roster = read(*(wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)))
     bitmap = roster.bitmap((0, 2))
     assert roster.contributors(bitmap) == roster.contributors(bytes(bitmap)) == (0, 2)
     assert roster.members_in(bitmap) == roster.members_in(bitmap) == 2

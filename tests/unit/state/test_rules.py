@@ -34,21 +34,21 @@ from tests.unit.state.samples import (
 )
 
 RUN = Run(small_charter())
-CREW = tuple(peer_identity(number) for number in range(3))
+FLEET = tuple(peer_identity(number) for number in range(3))
 MEMBERS = MEMBER_KEYS[:12]
 AMENDED = RUN.under(epochs.plus(RUN.rules, amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5})))
-REVOKED = RUN.under(epochs.plus(RUN.rules, revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=CREW[2].peer_id)))
+REVOKED = RUN.under(epochs.plus(RUN.rules, revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)))
 
 
 def roster_under(run: Run, crew: tuple[int, ...] = (0, 1, 2), *, joins_under: Run | None = None) -> wire.Sealed:
     head = zero_head(RUN)
-    ballot = ballot_of(RUN, head, CREW[:2])
+    ballot = ballot_of(RUN, head, FLEET[:2])
     joins = []
     for number in crew:
-        join = join_of(RUN, head, CREW[number], ballot, member=number)
+        join = join_of(RUN, head, FLEET[number], ballot, member=number)
         join = msgspec.structs.replace(join, rules=(joins_under or run).rules.in_force)
-        joins.append(wire.seal(CREW[number], join))
-    leader = next(one for one in CREW if one.peer_id == ballot.leader)
+        joins.append(wire.seal(FLEET[number], join))
+    leader = next(one for one in FLEET if one.peer_id == ballot.leader)
     plain = wire.unseal(roster_of(RUN, joins, leader, ballot, head), wire.Roster)
     return wire.seal(leader, msgspec.structs.replace(plain, rules=run.rules.in_force))
 
@@ -84,10 +84,10 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
 
     async def main() -> tuple[list[MadeRound], MemoryStore]:
         head: Head = zero_head(RUN)
-        made = [await make_round(RUN, head, CREW)]
+        made = [await make_round(RUN, head, FLEET)]
         for documents in ((document,), ()):
             head = made[-1].after
-            made.append(await make_round(RUN.under(head.rules), head, CREW, documents=documents))
+            made.append(await make_round(RUN.under(head.rules), head, FLEET, documents=documents))
         store = MemoryStore()
         for one in made:
             await store.save_record(one.value.round, one.record)
@@ -115,17 +115,17 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
 
 def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> None:
     """The peer stays in the electorate that the record before left, but silent: its key alone commits nothing."""
-    document = revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=CREW[2].peer_id)
+    document = revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)
 
     async def main() -> tuple[MadeRound, MadeRound]:
-        first = await make_round(RUN, zero_head(RUN), CREW)
-        return first, await make_round(RUN, first.after, CREW[:2], documents=(document,))
+        first = await make_round(RUN, zero_head(RUN), FLEET)
+        return first, await make_round(RUN, first.after, FLEET[:2], documents=(document,))
 
     first, second = asyncio.run(main())
 
     def voted_by(*numbers: int, encoded: bytes = second.encoded) -> bytes:
         vote = vote_for(RUN, 2, second.ballot, value_digest(encoded))
-        return wire.encode(Record(encoded, tuple(wire.seal(CREW[number], vote) for number in numbers)))
+        return wire.encode(Record(encoded, tuple(wire.seal(FLEET[number], vote) for number in numbers)))
 
     mark = first.after.mark
     assert mark.verify(RUN, voted_by(0, 1)).rules == second.after.rules
@@ -133,7 +133,7 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
     for revoked_and_one_more in ((0, 2), (1, 2)):
         with pytest.raises(ProtocolError, match="votes of 1 of 3 voices: no quorum, those of peers whose passports"):
             mark.verify(RUN, voted_by(*revoked_and_one_more))
-    before = asyncio.run(make_round(RUN, first.after, CREW))
+    before = asyncio.run(make_round(RUN, first.after, FLEET))
     assert mark.verify(RUN, before.record), "under the rules before, the same peers were a quorum"
 
 
@@ -166,7 +166,7 @@ def test_an_amended_border_rule_loosens_no_members_policy(label: Label) -> None:
         update_N=np.zeros(RUN.grid.elements, np.float32),
         grid=RUN.grid,
         max_rms=1.0,
-        recipients={CREW[1].peer_id: "asia"},
+        recipients={FLEET[1].peer_id: "asia"},
         regions={"eu", "asia"},
     )
     assert isinstance(verdict, Denied)

@@ -37,7 +37,7 @@ class Table:
     def __init__(self, peers: int, mark: ChainPosition | None = None, run: Run = RUN) -> None:
         self.run, self.mark = run, mark or ChainPosition.genesis(run)
         self.keys = {peer_identity(number).peer_id: peer_identity(number) for number in range(peers)}
-        self.ballot = self.mark.electorate.ballot(run.id, self.mark.round + 1, 1)
+        self.ballot = self.mark.voter_set.ballot(run.id, self.mark.round + 1, 1)
         self.joins = [self.join(number) for number in range(peers)]
 
     def join(self, number: int, **changes: object):
@@ -65,7 +65,7 @@ class Table:
 
     @property
     def listed(self) -> wire.Roster:
-        return roster_for(self.run, self.mark.electorate, self.mark.round + 1, self.ballot, self.joins)
+        return roster_for(self.run, self.mark.voter_set, self.mark.round + 1, self.ballot, self.joins)
 
     def read(self, listed: wire.Roster):
         return read_roster(wire.seal(self.keys[self.ballot.leader], listed), self.run, self.mark.state_digest)
@@ -73,8 +73,8 @@ class Table:
     def value(self, listed: wire.Roster) -> Value:
         """Its chunks have ten different sets of contributors."""
         roster, draw = self.read(listed), random.Random(self.mark.round)
-        seats = range(len(roster.seats))
-        bitmaps = tuple(roster.bitmap(set(seats) - {chunk % 10 or -1}) for chunk in range(240))
+        participants = range(len(roster.participants))
+        bitmaps = tuple(roster.bitmap(set(participants) - {chunk % 10 or -1}) for chunk in range(240))
         return Value(
             run_id=self.run.id,
             epoch=0,
@@ -86,11 +86,11 @@ class Table:
             chunk_digests=tuple(draw.randbytes(32) for _ in bitmaps),
             contributors=bitmaps,
             state_digest=draw.randbytes(32),
-            service=service_after(self.mark.electorate.service, roster, bitmaps),
+            service=service_after(self.mark.voter_set.service, roster, bitmaps),
         )
 
     def record(self, listed: wire.Roster | None = None) -> bytes:
-        data, voters = packed(self.value(listed or self.listed)), self.mark.electorate
+        data, voters = packed(self.value(listed or self.listed)), self.mark.voter_set
         vote = wire.Vote(self.run.id, self.mark.round + 1, self.ballot, value_digest(data))
         quorum = voters.first_quorum(sorted(voters.peers))
         return wire.encode(Record(data, tuple(wire.seal(self.keys[peer], vote) for peer in quorum)))
@@ -104,21 +104,21 @@ def test_a_record_of_240_chunks_is_short(peers: int, most_bytes: int) -> None:
     table = Table(peers, Table(peers).committed())
     record = table.record()
     assert len(record) < most_bytes
-    assert len(table.mark.verify(RUN, record).roster.seats) == peers
+    assert len(table.mark.verify(RUN, record).roster.participants) == peers
 
 
 def test_a_short_seat_says_what_the_join_said() -> None:
     table = Table(20)
     table.joins[7] = table.join(7, contributes=False, is_auxiliary=True, leaves=True, is_part_time=True, held_out=None)
     roster = table.read(table.listed)
-    assert len(roster.signed.seats) == 3
+    assert len(roster.signed.participants) == 3
     for _, signed in table.joins:
-        seat = roster.seats[roster.index[signed.peer]]
+        participant = roster.participants[roster.index[signed.peer]]
         rates = {"up_bps": 20_000_000, "down_bps": 100_000_000, "reduce_s": pytest.approx(200.1)}
         unproven = {"passport": None, "valid_from_s": 0.0, "expires_s": math.inf, "is_short": True}
         short = replace(signed, **rates, **unproven, tokens_per_s=pytest.approx(3333.3))
-        assert seat == signed or (seat == short and says_the_same(seat, signed))
-        assert not says_the_same(replace(seat, tokens=1), signed)
+        assert participant == signed or (participant == short and says_the_same(participant, signed))
+        assert not says_the_same(replace(participant, tokens=1), signed)
 
 
 def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> None:
@@ -128,7 +128,7 @@ def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> N
     assert len(value.service) == 20 and wire.decode(packed(value), Value) == value
     first = Table(12)
     tokens = TokensOnRecord(RUN.charter, lambda _: first.record()).at(1, first.committed().digest)
-    assert tokens == sum(seat.tokens for _, seat in first.joins)
+    assert tokens == sum(participant.tokens for _, participant in first.joins)
 
 
 @pytest.mark.parametrize("forms", [{"bitmap_of": (10,)}, {"bitmap_of": (-1,)}, {"seated_service": (1, 2)}])
@@ -155,7 +155,7 @@ def test_a_voter_of_this_round_or_the_next_cannot_have_a_short_seat() -> None:
             lie = msgspec.structs.replace(listed, joins=tuple(set(listed.joins) - {sealed}), short_seats=short)
             with pytest.raises(ProtocolError, match="lacks the signed join of a voter"):
                 table.mark.verify(RUN, table.record(lie))
-    assert len(second.mark.electorate.passports) == 3
+    assert len(second.mark.voter_set.passports) == 3
 
 
 def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:

@@ -14,11 +14,11 @@ from swarm.telemetry.seen import (
     Decided,
     Logged,
     Parted,
+    Participant,
     Recipient,
     Remark,
     RoundPart,
     RunSeen,
-    Seat,
     Seen,
     Told,
 )
@@ -35,15 +35,15 @@ def _view(told: list[Seen], now_s: float = NOW_S) -> View:
 
 
 def _decided(number: int, digest: str = "") -> Decided:
-    seats = tuple(
-        Seat(peer=peer, region=region, member=member, tokens=50, weight=1, counted=peer != CYN)
+    participants = tuple(
+        Participant(peer=peer, region=region, member=member, tokens=50, weight=1, counted=peer != CYN)
         for peer, (region, member) in PEERS.items()
     )
     return Decided(
         round=number,
         attempt=2,
         leader=ADA,
-        seats=seats,
+        participants=participants,
         votes=(ADA, BOB),
         voters=3,
         state_digest=digest or f"{number:064x}",

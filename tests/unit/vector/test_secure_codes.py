@@ -37,26 +37,37 @@ def test_the_sum_of_masked_parts_is_the_sum_of_codes_exactly(
     if not codes.fits(sum(weights)):
         return
     ranges_K = np.full(codes.blocks(elements), 2.0, np.float32)
-    keys = [X25519PrivateKey.from_private_bytes(bytes([seat, *bytes(31)])) for seat in range(len(weights))]
+    keys = [
+        X25519PrivateKey.from_private_bytes(bytes([participant, *bytes(31)])) for participant in range(len(weights))
+    ]
     public = [key.public_key().public_bytes_raw() for key in keys]
-    seeds = {seat: bytes([seat, seed % 256, *bytes(30)]) for seat in range(len(weights))}
+    seeds = {participant: bytes([participant, seed % 256, *bytes(30)]) for participant in range(len(weights))}
     total = np.zeros(elements, np.uint16)
     plain = np.zeros(elements, np.int64)
-    for seat, weight in enumerate(weights):
-        x_N, lost_N = normal(seed + seat, elements, 2.0), np.empty(elements, np.float32)
-        code_N = codes.encode(x_N, ranges_K, noise(seat, elements), lost_N)
+    for participant, weight in enumerate(weights):
+        x_N, lost_N = normal(seed + participant, elements, 2.0), np.empty(elements, np.float32)
+        code_N = codes.encode(x_N, ranges_K, noise(participant, elements), lost_N)
         assert code_N.max() <= codes.largest
         np.testing.assert_allclose(
             codes.decode_sum(code_N.copy(), ranges_K, 1, np.empty_like(x_N)) + lost_N, x_N, atol=1e-5
         )
         plain += weight * code_N.astype(np.int64)
         pairs = {
-            other: chunk_key(pair_secret(keys[seat], public[other]), GROUP, "pair", 7)
+            other: chunk_key(pair_secret(keys[participant], public[other]), GROUP, "pair", 7)
             for other in range(len(weights))
-            if other != seat
+            if other != participant
         }
-        add(total, mask(code_N, weight, seat=seat, pairs=pairs, own=chunk_key(seeds[seat], GROUP, "self", 7)))
-    unmask(total, {seat: chunk_key(own, GROUP, "self", 7) for seat, own in seeds.items()})
+        add(
+            total,
+            mask(
+                code_N,
+                weight,
+                participant=participant,
+                pairs=pairs,
+                own=chunk_key(seeds[participant], GROUP, "self", 7),
+            ),
+        )
+    unmask(total, {participant: chunk_key(own, GROUP, "self", 7) for participant, own in seeds.items()})
     assert (total.astype(np.int64) == plain).all()
     assert codes.is_sum(total, sum(weights))
 

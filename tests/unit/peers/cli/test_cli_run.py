@@ -13,7 +13,7 @@ from peers.training.learning_rate import set_rate
 from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
-from swarm.charter.manifest import LEAST_SHARE
+from swarm.charter.manifest import MIN_SHARE
 from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import governed
 from swarm.storage.memory_store import MemoryStore
@@ -42,7 +42,7 @@ def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:
         set_rate(cast(Any, optimizer), CHARTER.training)
         return optimizer.param_groups[0]["lr"]
 
-    assert [rate(number) for number in (20, 22, 24)] == pytest.approx([0.01, 0.005, 0.01 * LEAST_SHARE])
+    assert [rate(number) for number in (20, 22, 24)] == pytest.approx([0.01, 0.005, 0.01 * MIN_SHARE])
     assert with_fields(rules, finish_from=0).last_round == 0, "an amendment that no record has carried sets no round"
 
 

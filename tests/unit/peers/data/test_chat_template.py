@@ -10,7 +10,7 @@ import pytest
 from tokenizers import Tokenizer, normalizers
 
 from peers.data.chat import Cause, ChatTemplate, Conversation, Tally, Tokens, conversation_of
-from peers.data.chat.template import MOST_ANSWERS
+from peers.data.chat.template import MAX_ANSWERS
 from peers.founding.turn_end import tokenizer_with
 from swarm.errors import ModelError
 from tests.long import example_count
@@ -138,7 +138,7 @@ def test_prompts_and_answers_of_weight_zero_are_no_targets(tmp_path: Path, templ
 
 def test_endless_conversations_are_cut_before_they_are_encoded(tmp_path: Path) -> None:
     model = Model(chat_tokenizer(tmp_path, MARKED))
-    assert len(model.targets(turns(*"ab" * 2 * MOST_ANSWERS), 2**20)) == MOST_ANSWERS
+    assert len(model.targets(turns(*"ab" * 2 * MAX_ANSWERS), 2**20)) == MAX_ANSWERS
     assert model.targets(turns("a", "b", "c", "d" * 10**6), 50) == ["b" + END]
     assert model.targets({"prompt": "a", "completion": "d" * 10**6}, 5) == ["dddd"]
     assert model.encode({"prompt": turns("d" * 10**6), "completion": "b"}, 50) is None

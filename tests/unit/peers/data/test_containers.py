@@ -144,7 +144,7 @@ def test_a_huge_cell_is_refused_with_place_and_limit(name: str, monkeypatch: pyt
 
 
 def test_a_long_cell_from_pandas_is_read_up_to_a_number_of_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cells, "MOST_PRINTED_VALUES", 20)
+    monkeypatch.setattr(cells, "MAX_PRINTED_VALUES", 20)
     assert read(written([{"messages": turns("a", "b" * 2**21)}], "a.csv", repr), "a.csv")[0].text_bytes == 2**21 + 1
     with pytest.raises(DataError, match="line 2: more than 20 values"):
         read(written([{"messages": turns(*"abcd")}], "a.csv", repr), "a.csv")

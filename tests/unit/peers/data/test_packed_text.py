@@ -110,8 +110,8 @@ def test_tokens_limits_a_folder(limit: int, found: list[str], tmp_path: Path, mo
 
 
 def test_a_sample_without_spaces_is_limited_and_drawn_from_all_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(vocabulary, "_LEAST_DIFFERENT_BYTES", 200)
-    monkeypatch.setattr(vocabulary, "_MOST_DIFFERENT_BYTES", 200)
+    monkeypatch.setattr(vocabulary, "_MIN_DIFFERENT_BYTES", 200)
+    monkeypatch.setattr(vocabulary, "_MAX_DIFFERENT_BYTES", 200)
     unbroken = vocabulary.within_memory((b"%010d" % number for number in range(1000)), lambda _: None)
     assert len(unbroken) == 20 and min(map(int, unbroken)) < 250 and max(map(int, unbroken)) > 750
     assert len(vocabulary.within_memory(iter([b"same words"] * 1000), lambda _: None)) == 1000

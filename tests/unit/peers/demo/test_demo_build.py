@@ -206,18 +206,18 @@ def test_the_terminal_marks_the_languages_of_a_model() -> None:
 
 
 def test_statements_are_read_as_the_commands_print_them() -> None:
-    seats = [
+    participants = [
         {"peer": "p", "member": "member-eu", "region": "eu", "weight": 1, "rounds": 3},
         {"peer": "q", "member": "member-sea", "region": "sea", "weight": 1, "rounds": 0},
     ]
-    later = [{**seat, "rounds": 4} for seat in seats]
+    later = [{**participant, "rounds": 4} for participant in participants]
     shown = {
         "signer": "12D3",
         "statement": {
             "_type": "x",
             "predicate": {
                 "base": {"run_id": "ab", "run_name": "r", "round": 7, "record": "", "state": "cd", "epoch": 0},
-                "rounds": [{"first": 1, "last": 3, "roster": seats}, {"first": 4, "last": 7, "roster": later}],
+                "rounds": [{"first": 1, "last": 3, "roster": participants}, {"first": 4, "last": 7, "roster": later}],
                 "data": [{"artifact_id": "one", "visibility": "private"}],
                 "stages": [{"name": "cpt", "method": "full", "parent": "", "result": "ef", "data": ["one"]}],
             },

@@ -104,14 +104,14 @@ def test_a_policy_is_only_tightened(name: str, noise: float) -> None:
 
 @pytest.mark.parametrize("dp", [None, DpRules(epsilon=3.5, noise_multiplier=1.0, max_grad_norm=1.0)])
 def test_a_node_refuses_less_privacy_than_the_charter_demands(dp: DpRules | None) -> None:
-    papers = Credentials(
+    credentials = Credentials(
         NodeConfig(join=(), state=".", jurisdiction="DE", dp=dp, restrictions=Restrictions()),
         Path(),
         Identity.generate(),
         print,
     )
     with pytest.raises(PolicyError, match="demands differential privacy"):
-        papers.passport(Run(replace(PRIVATE, admission=Admission(kind="open"))), outlasts_run=True)
+        credentials.passport(Run(replace(PRIVATE, admission=Admission(kind="open"))), outlasts_run=True)
 
 
 @pytest.mark.parametrize(("plan", "days"), [("", 12), ("--rounds 8", 10)])

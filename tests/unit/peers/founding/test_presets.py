@@ -10,7 +10,7 @@ from peers.founding.presets import with_ranges, with_settings
 from peers.founding.recipe import step_seconds
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
-from swarm.charter.manifest import LEAST_SHARE, Charter, Genesis, Reduce, SecureSum
+from swarm.charter.manifest import MIN_SHARE, Charter, Genesis, Reduce, SecureSum
 from swarm.charter.rules import check_charter
 from swarm.diloco.pace import TokenCount
 from swarm.storage.tokens import counted
@@ -96,7 +96,7 @@ def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(p
         shares[peers * step] = share_by_tokens(
             charter.training, charter.lr_decay, rounds + 1, count.estimate(1000 * made)
         )
-    assert [shares[steps] for steps in (0, 800, 1600, 1800, 2000)] == pytest.approx([1 / 200, 1, 1, 0.5, LEAST_SHARE])
+    assert [shares[steps] for steps in (0, 800, 1600, 1800, 2000)] == pytest.approx([1 / 200, 1, 1, 0.5, MIN_SHARE])
     assert share_by_tokens(charter.training, charter.lr_decay, 10**6, 0) == shares[0], "records without updates"
 
 

@@ -9,7 +9,7 @@ from peers.cli.arguments import count
 from peers.founding.options import RunOptions
 from peers.founding.recipe import gpu_seconds, with_recipe
 from peers.training.learning_rate import share_at
-from swarm.charter.manifest import LEAST_SHARE, Charter
+from swarm.charter.manifest import MIN_SHARE, Charter
 from swarm.charter.needs import stated
 from swarm.charter.rules import MAX_RUN_TOKENS, check_charter
 from swarm.errors import UsageError
@@ -64,7 +64,7 @@ def test_warm_up_and_decay_keep_their_shares_of_the_tokens_in_any_swarm(peers: i
         if done < 0.1:
             assert 0 < share <= (0.01 if number == 1 else 1)
         else:
-            assert share == pytest.approx(1 if done <= 0.8 else max(LEAST_SHARE, 5 * (1 - done)))
+            assert share == pytest.approx(1 if done <= 0.8 else max(MIN_SHARE, 5 * (1 - done)))
 
 
 @pytest.mark.parametrize("text", ["1500000", "1,500,000", "1_500_000", "1 500 000", "1.5M", " 1.5 m", "1.5e6", "1500k"])

@@ -32,10 +32,10 @@ def test_only_trainers_are_credited_and_everything_verifies(tmp_path: Path) -> N
     base = verify_base(state, None)  # where a build begins
     steps = list(walk(base.run, state, base.mark.round))
     assert any(step.decided.value.is_empty for step in steps)
-    assert any(seat.is_auxiliary for seat in steps[-1].decided.roster.seats)
+    assert any(participant.is_auxiliary for participant in steps[-1].decided.roster.participants)
     (span,) = spans_of(base.run, steps)
-    assert {seat.peer for seat in span.roster} == {peer_identity(number).peer_id for number in range(3)}
-    assert sum(seat.rounds for seat in span.roster) == sum(len(step.decided.counted) for step in steps)
+    assert {participant.peer for participant in span.roster} == {peer_identity(number).peer_id for number in range(3)}
+    assert sum(participant.rounds for participant in span.roster) == sum(len(step.decided.counted) for step in steps)
     ME.save(tmp_path / "me.key")
     tapestry("lineage", "sign", "--state", state, "--identity", tmp_path / "me.key")
     tapestry("lineage", "verify", state / "shared-base", "--state", state, "--run-id", base.run.id)

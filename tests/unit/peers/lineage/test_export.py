@@ -95,7 +95,7 @@ def test_the_eu_summary_invents_nothing(model: Path, tmp_path: Path) -> None:
     assert "not known" in general["latest date of data acquisition"]
     assert not any("personal data" in question for part in summary.values() for question in part)
     told = read_statement(model / "shared-base" / "statement.dsse.json")[1].predicate.rounds
-    tokens = sum(seat.tokens for span in told for seat in span.roster)
+    tokens = sum(participant.tokens for span in told for participant in span.roster)
     assert tokens > 0 and general["training data size"].startswith(f"{tokens:,} tokens in {ROUNDS} rounds")
     assert general["languages of the data"] == "de" and summary["2. Data source 1"]["language"] == "de"
     assert {"1. General information", "2. List of data sources", "3. Relevant aspects of data processing"} <= set(

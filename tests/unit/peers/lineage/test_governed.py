@@ -56,7 +56,7 @@ async def restarted(sim: Simulation) -> None:
     assert engine is not None
     engine.restart((restarts.encode(document),))
     await sim.until_round(stood + 2, 0)
-    assert last_mark(sim.run_info, sim.peers[0].store.load_record).electorate.term == 1
+    assert last_mark(sim.run_info, sim.peers[0].store.load_record).voter_set.term == 1
 
 
 @pytest.mark.parametrize("play", [amended, restarted], ids=lambda play: play.__name__)
@@ -109,6 +109,6 @@ def test_rounds_that_members_rejected_are_walked_and_counted(tmp_path: Path, key
     make_state(state, charter=charter, rounds=2, scores={0: grows, 1: grows, 2: shrinks})
     lineage = lineage_of(signed(state, key))
     assert [span.rejected for span in lineage.rounds] == [2] and not lineage.evaluation
-    assert {seat.tokens for span in lineage.rounds for seat in span.roster} == {0}
+    assert {participant.tokens for span in lineage.rounds for participant in span.roster} == {0}
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
     assert found["coverage"]["means"] == 2 and found["coverage"]["weights"]

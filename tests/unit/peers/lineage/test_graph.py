@@ -35,7 +35,7 @@ def parent(relation: str, domain: str, name: str) -> Parent:
 @pytest.fixture
 def rebased() -> Statement:
     """A build of two stages of one kind, on another base than they were trained on."""
-    seat = Counted(peer=ME.peer_id, member="acme", region="eu", weight=1, rounds=6)
+    participant = Counted(peer=ME.peer_id, member="acme", region="eu", weight=1, rounds=6)
     lineage = Lineage(
         kind="build",
         made_at=0.0,
@@ -46,7 +46,7 @@ def rebased() -> Statement:
             parent("rebase", "sovereign", BUILD),
         ),
         base=Base(run_id="11" * 32, run_name="run", round=6, record="22" * 32, state="33" * 32, epoch=0),
-        rounds=(Span(first=1, last=6, rejected=0, roster=(seat,)),),
+        rounds=(Span(first=1, last=6, rejected=0, roster=(participant,)),),
         data=(),
         stages=(stage("cpt", "base", "one"), stage("cpt", "one", "two")),
         code=Code(version="0", digest="44" * 32),

@@ -15,7 +15,7 @@ from peers.machine.resources import room_here
 from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
 from tests.long import LONG
-from tests.processes.papers import Papers
+from tests.processes.papers import Credentials
 from tests.simulated_device.nvml import SimulatedNvml
 
 CUDA, ROCM = frozenset({"CUDA"}), frozenset({"ROCm"})
@@ -103,7 +103,7 @@ def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
     device = find(root=root, built_for=CUDA, attempt=never)
     assert device.kind == "cpu" and "NVIDIA card has no device file: install NVIDIA's driver" in device.warning
     planned = Planned(room=room_here(tmp_path, device), anyway=True)
-    assert device.warning in check_fit(Papers(tmp_path / "papers").charter_path, planned)
+    assert device.warning in check_fit(Credentials(tmp_path / "papers").charter_path, planned)
     assert not find("cpu", root=root, built_for=CUDA, attempt=never).warning
 
 

@@ -81,7 +81,7 @@ def test_everything_else_is_refused_and_never_quoted() -> None:
 
 
 def test_silent_clients_lose_their_place_and_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "MOST_CONNECTIONS", 3)
+    monkeypatch.setattr(server, "MAX_CONNECTIONS", 3)
 
     async def test(serving: Server, port: int) -> None:
         serving.show(FILES)

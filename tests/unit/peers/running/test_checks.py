@@ -43,7 +43,7 @@ def texts(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def papers(tmp_path: Path) -> Path:
+def credentials(tmp_path: Path) -> Path:
     """The folder with a valid passport of PEER, and two keys."""
     now_s = unix_s()
     signed = passports.issue(samples.ADA, samples.charter(), PEER.peer_id, "FR", now_s + 86_400, now_s)
@@ -53,14 +53,21 @@ def papers(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_everything_that_is_missing_is_in_one_message(texts: Path, papers: Path) -> None:
-    words = ("--join", "/ip4/127.0.0.1/tcp/1", "--passport", papers / "passport", "--identity", papers / "other.key")
-    code, lines = refused(*words, "--data", texts, "--state", papers / "never")
+def test_everything_that_is_missing_is_in_one_message(texts: Path, credentials: Path) -> None:
+    words = (
+        "--join",
+        "/ip4/127.0.0.1/tcp/1",
+        "--passport",
+        credentials / "passport",
+        "--identity",
+        credentials / "other.key",
+    )
+    code, lines = refused(*words, "--data", texts, "--state", credentials / "never")
     assert code == 2  # as for the first cause alone
     for cause in ("3 things", "does not end in /p2p/", OTHER.peer_id, PEER.peer_id, "has no policy.toml"):
         assert cause in lines[-1]
     assert 'residency = "FR"' in "\n".join(lines[:-1])
-    assert not (papers / "never").exists()
+    assert not (credentials / "never").exists()
 
 
 def test_who_types_nothing_is_told_all(tmp_path: Path) -> None:
@@ -95,7 +102,7 @@ def test_all_keys_that_a_policy_lacks_are_named(texts: Path) -> None:
     [("other.key", None, "wrong peer"), (None, None, "--identity"), ("peer.key", "DE", "says jurisdiction FR")],
 )
 def test_a_passport_that_does_not_fit(
-    texts: Path, papers: Path, identity: str | None, jurisdiction: str | None, cause: str
+    texts: Path, credentials: Path, identity: str | None, jurisdiction: str | None, cause: str
 ) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
 
@@ -103,10 +110,10 @@ def test_a_passport_that_does_not_fit(
         return Options(
             join=[JOIN],
             data=texts,
-            passport=papers / "passport",
-            identity=None if key is None else papers / key,
+            passport=credentials / "passport",
+            identity=None if key is None else credentials / key,
             jurisdiction=jurisdiction,
-            state=papers / "state",
+            state=credentials / "state",
         )
 
     check_ready(typed("peer.key", "FR"))

@@ -147,8 +147,8 @@ def test_files_that_are_left_out_are_named_once_before_the_question(pc: Any, way
 
 def test_a_service_names_them_before_the_question_too(pc: Any, capsys: pytest.CaptureFixture[str]) -> None:
     Path("data/report.odt").write_bytes(bytes(10**6))
-    papers = {"identity": Path("key"), "passport": Path("pass"), "state": Path("state")}
-    options = Options(invite=INVITE, data=Path("data"), memory_gb=64, **papers)
+    credentials = {"identity": Path("key"), "passport": Path("pass"), "state": Path("state")}
+    options = Options(invite=INVITE, data=Path("data"), memory_gb=64, **credentials)
     ask_to_take_part(options, Screen(Console(width=500), Totals(Path("state")), is_detailed=False))
     before, _ = capsys.readouterr().out.split("A month")
     assert "report.odt" in before

@@ -173,7 +173,7 @@ def test_a_slow_hub_is_left_and_asked_again_when_peers_have_nothing(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resolver, "QUICK_S", 1e-9)
-    monkeypatch.setattr(resolver, "LEAST_BPS", 1e15)
+    monkeypatch.setattr(resolver, "MIN_BPS", 1e15)
     assert "it sends less than" in machine.start() and not machine.is_whole
     machine.turn.unlink()
     assert not machine.until(machine.turn.exists) and machine.is_whole

@@ -122,7 +122,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
 
 
 def test_the_output_of_a_script_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.running.supervisor.MOST_OUTPUT_BYTES", 1000)
+    monkeypatch.setattr("peers.running.supervisor.MAX_OUTPUT_BYTES", 1000)
     training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
     with (tmp_path / "output.log").open("a+b", buffering=0) as output:

@@ -3,7 +3,7 @@
 import pytest
 
 from peers.training.learning_rate import share_at
-from swarm.charter.manifest import LEAST_SHARE, RateDecay, Recipe, Training
+from swarm.charter.manifest import MIN_SHARE, RateDecay, Recipe, Training
 
 H = 10
 
@@ -26,7 +26,7 @@ def test_it_falls_in_a_line_to_a_hundredth_and_stays() -> None:
     assert [share_at(PLAIN, falling, number, step) for number, step in ((8, 9), (9, 0))] == [1.0, 1.0]
     assert share_at(PLAIN, falling, 9, 5) == pytest.approx(0.75)
     assert share_at(PLAIN, falling, 10, 0) == pytest.approx(0.5)
-    assert share_at(PLAIN, falling, 11, 0) == share_at(PLAIN, falling, 10**9, 3) == LEAST_SHARE
+    assert share_at(PLAIN, falling, 11, 0) == share_at(PLAIN, falling, 10**9, 3) == MIN_SHARE
 
 
 def test_steps_beyond_the_charters_are_its_last_one() -> None:

@@ -14,7 +14,7 @@ from peers.data.handover import Given
 from peers.running import supervisor
 from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, TrainerLaunch
 from peers.training import launcher
-from peers.training.launcher import MOST_WORDS_BYTES, LastWords, Movement
+from peers.training.launcher import MAX_WORDS_BYTES, LastWords, Movement
 from swarm import events
 from swarm.node.lifecycle.config import NodeConfig
 
@@ -32,7 +32,7 @@ def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
     words = LastWords(process.stderr)
     assert process.wait(60) == 0
     said = words.after_end(60)
-    assert said.endswith(b"x\nno such optimizer\n") and len(said) == MOST_WORDS_BYTES
+    assert said.endswith(b"x\nno such optimizer\n") and len(said) == MAX_WORDS_BYTES
 
 
 def peer_in(folder: Path, *command: str) -> Peer:

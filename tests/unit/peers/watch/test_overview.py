@@ -40,7 +40,7 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
     assert scene.view.remarks == ()
     scene.figures = replace(sound, state="finished", better=sound.curve[1])
     assert "round 4 was better" in as_text(scene.view, "run")
-    scene.take(Decided(round=901, attempt=1, leader="", seats=(), votes=(), voters=1, state_digest=""))
+    scene.take(Decided(round=901, attempt=1, leader="", participants=(), votes=(), voters=1, state_digest=""))
     assert scene.view.remarks == ("the observer's",)
 
 

@@ -78,13 +78,13 @@ def test_without_a_terminal_the_present_state_is_plain_text(options: tuple[str, 
 def test_one_look_at_a_swarm_ends_and_a_failure_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
 
-    async def observe(join: object, take: Callable[[Seen], None], *, looks: int | None, **papers: object) -> None:
+    async def observe(join: object, take: Callable[[Seen], None], *, looks: int | None, **credentials: object) -> None:
         assert looks is not None
         regions = {"eu": ("DE", "FR"), "world": tuple("ABCDEFGHI")}
         words = {"run_id": "", "name": "a\x1b[2J", "admission": "member"}
         take(RunSeen(at=1.0, min_contributors=3, parameters=1, regions=regions, **words))
 
-    async def fail(joins: list[object], take: object, **papers: object) -> None:
+    async def fail(joins: list[object], take: object, **credentials: object) -> None:
         raise NetworkError(f"cannot reach {joins[0]}")
 
     monkeypatch.setattr("swarm.observer.observer.observe", observe)
@@ -120,7 +120,7 @@ def test_it_says_what_it_does_until_it_is_connected(tmp_path: Path, monkeypatch:
         words = {"region": "eu", "member": "ada", "phase": "training", "reach": "direct"}
         return Announced(peer=peer, at=2.0, round=1, tokens_per_s=1.0, **words)
 
-    async def observe(join: object, take: Callable[[Seen], None], **papers: object) -> None:
+    async def observe(join: object, take: Callable[[Seen], None], **credentials: object) -> None:
         (doing,) = source.scene.view.remarks
         assert doing.startswith(f"looking for {address}")
         take(RunSeen(at=1.0, run_id="ab", name="x", admission="member", min_contributors=3, parameters=1, regions={}))

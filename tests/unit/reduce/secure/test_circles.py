@@ -10,7 +10,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Participant
 from swarm.charter.manifest import SecureSum
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -37,11 +37,11 @@ def run_of(across: bool) -> Run:
 def roster_of(members: str, regions: str, weights: tuple[int, ...] | None = None) -> Roster:
     """One peer for each letter of `members`, in the region at the same place of `regions`."""
     ballot = wire.Ballot(1, PeerId("p0"))
-    seats = tuple(
-        Seat(PeerId(f"p{n}"), member, region, True, True, 0)
+    participants = tuple(
+        Participant(PeerId(f"p{n}"), member, region, True, True, 0)
         for n, (member, region) in enumerate(zip(members, regions, strict=True))
     )
-    return Roster(1, ballot, seats, weights or (1,) * len(seats))
+    return Roster(1, ballot, participants, weights or (1,) * len(participants))
 
 
 def givers(across: bool, roster: Roster) -> frozenset[int]:
@@ -65,9 +65,9 @@ def test_three_members_in_two_regions_are_a_circle_only_across_them() -> None:
 
 def test_nobody_counts_who_gives_nothing() -> None:
     made = roster_of("abc", "eee")
-    silent = Seat(PeerId("p2"), "c", "e", False, True, 0)
+    silent = Participant(PeerId("p2"), "c", "e", False, True, 0)
     with pytest.raises(ProtocolError, match="3 distinct members"):
-        givers(True, Roster(1, made.ballot, (*made.seats[:2], silent), (1, 1, 1)))
+        givers(True, Roster(1, made.ballot, (*made.participants[:2], silent), (1, 1, 1)))
 
 
 @pytest.mark.parametrize("across", [False, True])

@@ -45,8 +45,8 @@ def pair_key(group: int, chunk: int, a: int, b: int) -> bytes:
     return bytes([1, group, chunk, min(a, b), max(a, b)])
 
 
-def own_key(group: int, chunk: int, seat: int) -> bytes:
-    return bytes([2, group, chunk, seat, 0])
+def own_key(group: int, chunk: int, participant: int) -> bytes:
+    return bytes([2, group, chunk, participant, 0])
 
 
 @dataclass(frozen=True)
@@ -59,43 +59,51 @@ class Sum:
     has_pairs: bool = True
     has_own: bool = True
 
-    def part(self, codes: Words, seat: int, chunk: int, table: Table) -> Words:
-        pairs = {o: pair_key(self.group, chunk, seat, o) for o in self.members if o != seat and self.has_pairs}
+    def part(self, codes: Words, participant: int, chunk: int, table: Table) -> Words:
+        pairs = {
+            o: pair_key(self.group, chunk, participant, o) for o in self.members if o != participant and self.has_pairs
+        }
 
         def drawn(key: bytes, elements: int) -> Words:
-            is_own = key == own_key(self.group, chunk, seat)
+            is_own = key == own_key(self.group, chunk, participant)
             return np.zeros(elements, np.uint16) if is_own and not self.has_own else table(key, elements)
 
-        own = own_key(self.group, chunk, seat)
-        return masks.mask(codes.copy(), WEIGHTS[seat], seat=seat, pairs=pairs, own=own, stream=drawn)
+        own = own_key(self.group, chunk, participant)
+        return masks.mask(
+            codes.copy(), WEIGHTS[participant], participant=participant, pairs=pairs, own=own, stream=drawn
+        )
 
     def view(self, codes: dict[int, Words], coalition: Sequence[int], table: Table) -> dict[str, bytes]:
         """Everything that these members see of each other member: parts, streams they share, self-masks, results."""
         seen: dict[str, bytes] = {}
         for chunk in self.members:
-            for seat in self.members:
+            for participant in self.members:
                 if chunk in coalition:
-                    seen[f"part {seat} of {chunk}"] = self.part(codes[seat], seat, chunk, table).tobytes()
-                if self.is_revealed or seat in coalition:
-                    seen[f"self {seat} of {chunk}"] = table(own_key(self.group, chunk, seat), ELEMENTS).tobytes()
-                for other in set(coalition) - {seat}:
-                    key = pair_key(self.group, chunk, seat, other)
-                    seen[f"pair {seat} {other} of {chunk}"] = table(key, ELEMENTS).tobytes()
+                    seen[f"part {participant} of {chunk}"] = self.part(
+                        codes[participant], participant, chunk, table
+                    ).tobytes()
+                if self.is_revealed or participant in coalition:
+                    seen[f"self {participant} of {chunk}"] = table(
+                        own_key(self.group, chunk, participant), ELEMENTS
+                    ).tobytes()
+                for other in set(coalition) - {participant}:
+                    key = pair_key(self.group, chunk, participant, other)
+                    seen[f"pair {participant} {other} of {chunk}"] = table(key, ELEMENTS).tobytes()
             if self.is_revealed:
                 seen[f"result {chunk}"] = self.total(codes, chunk, table).tobytes()
         return seen
 
     def total(self, codes: dict[int, Words], chunk: int, table: Table) -> Words:
         total = np.zeros(ELEMENTS, np.uint16)
-        for seat in self.members:
-            masks.add(total, self.part(codes[seat], seat, chunk, table))
-        keys = {seat: own_key(self.group, chunk, seat) for seat in self.members if self.has_own}
+        for participant in self.members:
+            masks.add(total, self.part(codes[participant], participant, chunk, table))
+        keys = {participant: own_key(self.group, chunk, participant) for participant in self.members if self.has_own}
         return masks.unmask(total, keys, stream=table)
 
 
 def updates(seed: int, members: Sequence[int]) -> dict[int, Words]:
     random = np.random.default_rng(seed)
-    return {seat: random.integers(0, 256, ELEMENTS).astype(np.uint16) for seat in members}
+    return {participant: random.integers(0, 256, ELEMENTS).astype(np.uint16) for participant in members}
 
 
 def coalitions(members: Sequence[int]) -> list[tuple[int, ...]]:
@@ -117,7 +125,7 @@ def test_no_coalition_below_all_but_one_learns_more_than_the_sum(n: int) -> None
     members = tuple(range(n))
     sums = Sum(members)
     for coalition in coalitions(members):
-        honest = [seat for seat in members if seat not in coalition]
+        honest = [participant for participant in members if participant not in coalition]
         for giver, taker in combinations(honest, 2):
             codes, table = updates(n, members), Table(1)
             before = sums.view(codes, coalition, table)
@@ -134,12 +142,12 @@ def test_a_false_claim_that_somebody_vanished_tells_nothing_of_its_update(n: int
     """The sum of all is not opened. The other members make another sum of the same updates, without the victim."""
     members = tuple(range(n))
     for coalition in coalitions(members):
-        honest = [seat for seat in members if seat not in coalition]
+        honest = [participant for participant in members if participant not in coalition]
         if len(honest) < 3:
             continue  # the second sum would have but one honest member in it
         victim = honest[0]
         first = Sum(members, group=0, is_revealed=False)
-        second = Sum(tuple(seat for seat in members if seat != victim), group=1)
+        second = Sum(tuple(participant for participant in members if participant != victim), group=1)
         codes, table = updates(n, members), Table(2)
         before = first.view(codes, coalition, table) | {
             f"2 {k}": v for k, v in second.view(codes, coalition, table).items()
@@ -163,7 +171,7 @@ def test_without_self_masks_a_false_claim_gives_the_victims_update_away() -> Non
     first = Sum(members, group=0, is_revealed=False, has_own=False)
     second = Sum((0, 1, 2), group=1, has_own=False)
     view = first.view(codes, (owner,), table)
-    total = sum_of(seen_words(view, f"part {seat} of {owner}") for seat in members)
+    total = sum_of(seen_words(view, f"part {participant} of {owner}") for participant in members)
     without = second.total(codes, owner, table)
     assert ((total - without) == np.uint16(WEIGHTS[victim]) * codes[victim]).all()
 
@@ -191,7 +199,7 @@ def test_all_but_one_together_always_learn_the_last_one() -> None:
     members, victim = (0, 1, 2, 3), 2
     codes, table = updates(8, members), Table(6)
     view = Sum(members).view(codes, (0, 1, 3), table)
-    rest = sum_of(np.uint16(WEIGHTS[seat]) * codes[seat] for seat in (0, 1, 3))
+    rest = sum_of(np.uint16(WEIGHTS[participant]) * codes[participant] for participant in (0, 1, 3))
     assert (seen_words(view, "result 0") - rest == np.uint16(WEIGHTS[victim]) * codes[victim]).all()
 
 

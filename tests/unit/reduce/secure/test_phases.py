@@ -19,14 +19,14 @@ from swarm.reduce.secure.phases import (
     begin,
 )
 
-GIVERS = frozenset(range(4))
+CONTRIBUTORS = frozenset(range(4))
 ME, OWNERS = 0, frozenset({1, 2, 3})
-PHASES = Phases(seat=ME, givers=GIVERS, due=OWNERS)
+PHASES = Phases(participant=ME, givers=CONTRIBUTORS, due=OWNERS)
 
 happenings = st.one_of(
     st.sampled_from([Receipt(owner) for owner in OWNERS]),
-    st.sampled_from([Word(seat) for seat in GIVERS - {ME}]),
-    st.sampled_from([Seed(seat, bytes([seat])) for seat in GIVERS]),
+    st.sampled_from([Word(participant) for participant in CONTRIBUTORS - {ME}]),
+    st.sampled_from([Seed(participant, bytes([participant])) for participant in CONTRIBUTORS]),
     st.sampled_from([Failure(code) for code in Code]),
 )
 
@@ -51,7 +51,7 @@ def test_nothing_is_revealed_before_every_receipt_and_everybodys_word(happened: 
             if isinstance(each, SayAllKept | Reveal):
                 assert {one.owner for one in before if isinstance(one, Receipt)} >= OWNERS
             if isinstance(each, Reveal):
-                assert GIVERS - {ME} <= {one.seat for one in before if isinstance(one, Word)}
+                assert CONTRIBUTORS - {ME} <= {one.participant for one in before if isinstance(one, Word)}
                 assert not any(isinstance(one, Failure) for one in before)
             has_ended = has_ended or isinstance(each, End)
     flat = [each for todo in todos for each in todo]
@@ -88,12 +88,12 @@ def test_two_self_masks_of_one_member_end_the_sum() -> None:
 
 
 def test_who_gives_nothing_says_and_reveals_nothing() -> None:
-    watcher = Phases(seat=None, givers=GIVERS, due=frozenset())
+    watcher = Phases(participant=None, givers=CONTRIBUTORS, due=frozenset())
     _, todos = played([Word(0), Word(1), Word(2), Word(3), Seed(1, b"a")], watcher)
     assert not any(todos)
 
 
 def test_who_sends_its_parts_to_nobody_is_ready_at_once() -> None:
-    owner_of_all = Phases(seat=ME, givers=GIVERS, due=frozenset())
+    owner_of_all = Phases(participant=ME, givers=CONTRIBUTORS, due=frozenset())
     _, todos = played([Word(1), Word(2), Word(3)], owner_of_all)
     assert todos[0] == [SayAllKept()] and todos[-1] == [Reveal()]

@@ -62,7 +62,7 @@ def test_a_lean_step_is_that_of_the_cpu(optimizer: str, precision: str) -> None:
 def test_tensors_in_host_memory_get_the_same_step_through_little_memory(
     optimizer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stepping, "MOST_ELEMENTS", 8192)  # smaller pieces would get more than their share of staging
+    monkeypatch.setattr(stepping, "MAX_ELEMENTS", 8192)  # smaller pieces would get more than their share of staging
     found: list[torch.Tensor] = []
     for home in ("cpu", "sim"):
         model = build(json.dumps(LLAMA))
