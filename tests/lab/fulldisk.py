@@ -77,18 +77,18 @@ def play(folder: Path, say: Callable[[str], None]) -> None:
     """Plays one disk that fills up. Raises AssertionError if a check fails."""
     credentials = Credentials(folder / "papers", model=WIDE_MODEL, chunk_elements=CHUNK_ELEMENTS)
     bootstrap = Bootstrap(credentials, folder / "bootstrap")
-    crew = Fleet(credentials, bootstrap, folder / "crew")
+    fleet = Fleet(credentials, bootstrap, folder / "crew")
     try:
-        crew.muster()
-        crew[SMALL].wait_for_round(ROUNDS_BEFORE)
-        _fill(crew, Ballast(crew[SMALL].state), say)
+        fleet.muster()
+        fleet[SMALL].wait_for_round(ROUNDS_BEFORE)
+        _fill(fleet, Ballast(fleet[SMALL].state), say)
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 
-def _fill(crew: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
-    small, credentials = crew[SMALL], crew.credentials
+def _fill(fleet: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
+    small, credentials = fleet[SMALL], fleet.credentials
     identity, checkpoint_bytes = small.id, 8 * credentials.charter.model.parameters
     ballast.leave(checkpoint_bytes // 2)
     failed = small.wait_for(events.CheckpointFailed)
@@ -103,22 +103,22 @@ def _fill(crew: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
     assert code == 1 and said[-1].startswith("tapestry: cannot "), (code, said)
     assert "No space left on device" in said[-1] and not any("Traceback" in line for line in said), said
     last = max(event.round for event in small.happened(events.RoundCommitted))
-    front = max(crew[name].round for name in OTHERS)
+    front = max(fleet[name].round for name in OTHERS)
     for name in OTHERS:
-        crew[name].wait_for_round(front + ROUNDS_ON)
+        fleet[name].wait_for_round(front + ROUNDS_ON)
     say(f"no room for anything: it ends after round {last} with {said[-1]!r}, the others go on")
 
     ballast.drop()
     on_disk = max(int(path.name) for path in (small.state / "records").iterdir() if path.name.isdecimal())
     assert on_disk >= last, (on_disk, last)
-    again = crew.start(SMALL)
+    again = fleet.start(SMALL)
     ready = again.wait_for(events.StateReady)
     assert isinstance(ready, events.StateReady)
     assert again.id == identity and ready.round >= last, (ready, last)
     counted = again.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
     assert isinstance(counted, events.RoundCommitted)
     say(f"room again: round {on_disk} is on its disk, it stands at {ready.round}, counted again in {counted.round}")
-    _check_one_state_a_round([*crew.peers.values(), small])
+    _check_one_state_a_round([*fleet.peers.values(), small])
 
 
 def play_auxiliary(folder: Path, say: Callable[[str], None]) -> None:

@@ -34,51 +34,51 @@ print(sum(each.numel() for each in model.parameters()))
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as name, small_swarm(Path(name), archive=("ada",)) as (crew, _):
+    with tempfile.TemporaryDirectory() as name, small_swarm(Path(name), archive=("ada",)) as (fleet, _):
         folder = Path(name)
         for peer in ("ada", "bo"):
-            crew[peer].wait_for_round(ROUNDS)
-        ada, bo = (left(crew, peer, folder / f"{peer}.tar") for peer in ("ada", "bo"))
+            fleet[peer].wait_for_round(ROUNDS)
+        ada, bo = (left(fleet, peer, folder / f"{peer}.tar") for peer in ("ada", "bo"))
         assert ada["means"] == ada["round"] >= ROUNDS, "an archive can be replayed from state 0"
         assert 0 < bo["means"] <= KEPT_ROUNDS + 1 < bo["round"], "others keep the newest means and those before"
-        crew.end()
-        crew.bootstrap.kill()
-        checked_alone(crew, folder, {"ada": ada, "bo": bo})
-        restored(crew, folder, ada)
-        goes_on(crew, folder, ada)
+        fleet.end()
+        fleet.bootstrap.kill()
+        checked_alone(fleet, folder, {"ada": ada, "bo": bo})
+        restored(fleet, folder, ada)
+        goes_on(fleet, folder, ada)
     print("leaving: all is as it should be")
 
 
-def left(crew: Fleet, peer: str, bundle: Path) -> dict[str, Any]:
+def left(fleet: Fleet, peer: str, bundle: Path) -> dict[str, Any]:
     """Makes a bundle of a peer at work; returns the command's report."""
-    credentials, state = crew.credentials.of(peer), crew[peer].state
+    credentials, state = fleet.credentials.of(peer), fleet[peer].state
     words = ("--out", bundle, "--identity", credentials.identity, "--passport", credentials.passport, "--json")
     found = said(tapestry("exit", state, *words, limit_s=LIMIT_S))
-    assert crew[peer].is_running and found["records"] == found["round"] and found["ledger_entries"] > 0
+    assert fleet[peer].is_running and found["records"] == found["round"] and found["ledger_entries"] > 0
     assert (found["policies"], found["policies_missing"]) == (1, 0) and found["countersigned_frames"] > 0
     say(f"{peer} left at round {found['round']} with {found['files']} files, {bundle.stat().st_size:,} bytes")
     return found
 
 
-def checked_alone(crew: Fleet, folder: Path, made: dict[str, dict[str, Any]]) -> None:
+def checked_alone(fleet: Fleet, folder: Path, made: dict[str, dict[str, Any]]) -> None:
     """Checks both bundles without a network, and one of them against the heads that another peer holds."""
     for peer, found in made.items():
-        again = said(alone(folder, "-m", "peers", "exit", "verify", folder / f"{peer}.tar", *run_id(crew), "--json"))
+        again = said(alone(folder, "-m", "peers", "exit", "verify", folder / f"{peer}.tar", *run_id(fleet), "--json"))
         assert {key: again[key] for key in ("round", "state_digest", "records", "means", "files", "models")} == {
             key: found[key] for key in ("round", "state_digest", "records", "means", "files", "models")
         }
-    words = ("exit", "verify", folder / "ada.tar", *run_id(crew), "--witness", crew["bo"].state, "--json")
+    words = ("exit", "verify", folder / "ada.tar", *run_id(fleet), "--witness", fleet["bo"].state, "--json")
     witnessed = said(tapestry(*words, limit_s=LIMIT_S))
     assert witnessed["ledger"] == "witnessed" and witnessed["later_heads"] > 0, "ada trained on after it had left"
     say("both bundles hold without a network, for who knows the run id alone; bo's heads witness ada's ledger")
 
 
-def restored(crew: Fleet, folder: Path, found: dict[str, Any]) -> None:
+def restored(fleet: Fleet, folder: Path, found: dict[str, Any]) -> None:
     """The model loads, and its statement leads back to the charter, with every mean replayed."""
-    alone(folder, "-m", "peers", "exit", "restore", folder / "ada.tar", *run_id(crew), "--out", folder / "back")
+    alone(folder, "-m", "peers", "exit", "restore", folder / "ada.tar", *run_id(fleet), "--out", folder / "back")
     state = folder / "back" / "state"
     elements = alone(folder, "-c", LOADS, state / "shared-base").stdout
-    assert int(elements) == crew.credentials.charter.model.parameters
+    assert int(elements) == fleet.credentials.charter.model.parameters
     checked = said(alone(folder, "-m", "peers", "lineage", "verify", state, "--state", state, "--json"))
     rounds = found["round"]
     assert checked["state_digest"] == found["state_digest"]
@@ -94,23 +94,23 @@ def restored(crew: Fleet, folder: Path, found: dict[str, Any]) -> None:
     say(f"{elements.strip()} parameters load; {rounds} of {rounds} means replayed; three exports written")
 
 
-def goes_on(crew: Fleet, folder: Path, found: dict[str, Any]) -> None:
+def goes_on(fleet: Fleet, folder: Path, found: dict[str, Any]) -> None:
     """The same peer goes on from the restored folder, and the others from their own."""
-    crew.folder, before = folder / "back", crew.folder
+    fleet.folder, before = folder / "back", fleet.folder
     (folder / "back" / "state").rename(folder / "back" / "ada")
-    ada = crew.start("ada", "--archive")
-    crew.folder = before
+    ada = fleet.start("ada", "--archive")
+    fleet.folder = before
     for name in ("bo", "cy"):
-        crew.start(name)
-    last = max(crew[name].round for name in ("bo", "cy"))
+        fleet.start(name)
+    last = max(fleet[name].round for name in ("bo", "cy"))
     ada.wait_for(events.RoundCommitted, lambda event: event.round > last and ada.id in event.contributors)
     ready = ada.happened(events.StateReady)[0]
     assert ready.round >= found["round"] and ada.round > found["round"]
     say(f"ada went on from round {found['round']} and is in round {ada.round} with the others")
 
 
-def run_id(crew: Fleet) -> tuple[str, str]:
-    return "--run-id", crew.credentials.run_id
+def run_id(fleet: Fleet) -> tuple[str, str]:
+    return "--run-id", fleet.credentials.run_id
 
 
 def alone(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:

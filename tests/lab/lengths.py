@@ -76,8 +76,8 @@ class Transformer:
 
 def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
     async def play() -> list[Phase]:
-        crew = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH)
-        return await Story(crew, _CROWD, lambda phase: print(phase, flush=True)).play()
+        fleet = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH)
+        return await Story(fleet, _CROWD, lambda phase: print(phase, flush=True)).play()
 
     with memoised(), spoilt_copies() as found:
         phases = run_virtual(play())

@@ -85,18 +85,18 @@ class Natted:
 def natted(folder: Path, *more: str) -> Generator[Natted]:
     """Peers with `more` options, until the block ends. Raises BenchError where no network can be built."""
     with lab.started(TOPOLOGY) as built:
-        crew = Natted(built, Credentials(folder / "papers"), folder)
+        fleet = Natted(built, Credentials(folder / "papers"), folder)
         try:
-            crew.start_all(*more)
-            yield crew
+            fleet.start_all(*more)
+            yield fleet
         finally:
-            crew.end()
+            fleet.end()
 
 
-def together(crew: Natted) -> list[events.RoundCommitted]:
+def together(fleet: Natted) -> list[events.RoundCommitted]:
     """Rounds of the public peer that all three contributed to, so far."""
-    everybody = {peer.id for peer in crew.peers.values()}
-    committed = crew.peers[PUBLIC].happened(events.RoundCommitted)
+    everybody = {peer.id for peer in fleet.peers.values()}
+    committed = fleet.peers[PUBLIC].happened(events.RoundCommitted)
     return [event for event in committed if everybody <= set(event.contributors)]
 
 
@@ -111,17 +111,17 @@ def main() -> None:
 
 def play(rounds: int) -> None:
     """Prints the reports of the three. Raises TapestryError if no network can be built, AssertionError if they hang."""
-    with tempfile.TemporaryDirectory() as folder, natted(Path(folder)) as crew:
-        for peer in crew.peers.values():
+    with tempfile.TemporaryDirectory() as folder, natted(Path(folder)) as fleet:
+        for peer in fleet.peers.values():
             peer.wait_for(events.StateReady)
-        wait_for(f"{rounds} rounds", lambda: len(together(crew)) >= rounds)
-        for peer in crew.peers.values():
+        wait_for(f"{rounds} rounds", lambda: len(together(fleet)) >= rounds)
+        for peer in fleet.peers.values():
             reachable, sent = peer.happened(events.Reachable)[-1], peer.happened(events.BytesOut)[-1].by_kind
             through = (
                 f" through {', '.join(f'…{relay[-8:]}' for relay in reachable.relays)}" if reachable.relays else ""
             )
             print(f"{peer.state.name}: {reachable.how}{through}, seen at {reachable.host}; {sent}")
-        for event in together(crew):
+        for event in together(fleet):
             print(f"round {event.round}: {len(event.contributors)} contributed, {event.seconds:.2f} s")
 
 

@@ -126,8 +126,8 @@ class Watch:
 class Shooting:
     """The kills of one run."""
 
-    def __init__(self, crew: Fleet, watch: Watch, seed: int) -> None:
-        self._fleet = crew
+    def __init__(self, fleet: Fleet, watch: Watch, seed: int) -> None:
+        self._fleet = fleet
         self._watch = watch
         self._random = random.Random(seed)
         self._died_s: dict[str, float] = {}
@@ -214,16 +214,16 @@ def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> d
     """Sends all kills. Raises AssertionError if a check fails."""
     credentials = Credentials(folder / "papers")
     bootstrap = Bootstrap(credentials, folder / "bootstrap")
-    crew = Fleet(credentials, bootstrap, folder / "crew", stand_ins)
+    fleet = Fleet(credentials, bootstrap, folder / "crew", stand_ins)
     watch = Watch(folder / "crew")
     began_s = time.monotonic()
     try:
         for name in NAMES:
-            crew.start(name)
-        shooting = Shooting(crew, watch, seed)
-        _until_all_are_in_one_round(shooting, watch, crew)
+            fleet.start(name)
+        shooting = Shooting(fleet, watch, seed)
+        _until_all_are_in_one_round(shooting, watch, fleet)
         shooting.shoot(count)
-        last = _until_all_are_in_one_round(shooting, watch, crew)
+        last = _until_all_are_in_one_round(shooting, watch, fleet)
         committed = sum(kind == "RoundCommitted" for kind in watch.kinds.elements())
         return {
             "kills": sum(shooting.hits.values()),
@@ -243,17 +243,17 @@ def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> d
             "seconds": round(time.monotonic() - began_s),
         }
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 
-def _until_all_are_in_one_round(shooting: Shooting, watch: Watch, crew: Fleet) -> int:
+def _until_all_are_in_one_round(shooting: Shooting, watch: Watch, fleet: Fleet) -> int:
     """Waits for a round that every peer commits from now on, and returns it; its one digest is checked on the way."""
     since = watch.front
-    ids = {crew.credentials.peers[name].peer_id for name in NAMES}
+    ids = {fleet.credentials.peers[name].peer_id for name in NAMES}
     while True:
         shooting.look()
-        committed = [{event.round for event in _later(crew[name], since, ids)} for name in NAMES]
+        committed = [{event.round for event in _later(fleet[name], since, ids)} for name in NAMES]
         together = set.intersection(*committed)
         if together:
             return max(together)

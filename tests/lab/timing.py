@@ -42,14 +42,14 @@ def pilot(tmp_path: Path) -> Iterator[Fleet]:
         admission="mixed",
     )
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-    crew = Fleet(credentials, bootstrap, tmp_path / "crew")
+    fleet = Fleet(credentials, bootstrap, tmp_path / "crew")
     try:
         for name in ("ada", "bo"):
-            crew.start(name)
-        crew["ada"].wait_for_round(3)
-        yield crew
+            fleet.start(name)
+        fleet["ada"].wait_for_round(3)
+        yield fleet
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 

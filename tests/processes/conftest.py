@@ -134,12 +134,12 @@ def bootstrap(credentials: Credentials, tmp_path_factory: pytest.TempPathFactory
 def shared_fleet(
     credentials: Credentials, bootstrap: Bootstrap, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Fleet]:
-    crew = Fleet(credentials, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("ada", "bo"))
-    yield crew
-    crew.end()
+    fleet = Fleet(credentials, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("ada", "bo"))
+    yield fleet
+    fleet.end()
 
 
 @pytest.fixture
-def crew(shared_fleet: Fleet) -> Fleet:
+def fleet(shared_fleet: Fleet) -> Fleet:
     """Three peers that have just committed a round together. Only cy has the built-in trainer."""
     return shared_fleet.muster()

@@ -12,12 +12,12 @@ from tests.processes.processes import STAND_IN, Peer, tapestry, wait_for
 
 
 def test_a_member_lets_a_waiting_peer_in(shared_fleet: Fleet, tmp_path: Path) -> None:
-    crew = shared_fleet
+    fleet = shared_fleet
     for name in ("ada", "bo"):
-        crew.start(name)
-    crew["ada"].wait_for_round(1)
-    credentials = crew.credentials
-    invite = encode(Invite(credentials.run_id, (crew.bootstrap.start(),)))
+        fleet.start(name)
+    fleet["ada"].wait_for_round(1)
+    credentials = fleet.credentials
+    invite = encode(Invite(credentials.run_id, (fleet.bootstrap.start(),)))
     key, other = tmp_path / "ada.key", tmp_path / "other.key"
     credentials.members["ada"].save(key)
     Identity.generate().save(other)

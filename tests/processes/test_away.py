@@ -25,9 +25,9 @@ from tests.processes.processes import (
 )
 
 
-def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(crew: Fleet, tmp_path: Path) -> None:
-    credentials = observer_credentials(crew.credentials, tmp_path)
-    shown = Dashboard(crew.bootstrap.start(), *credentials.words())
+def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(fleet: Fleet, tmp_path: Path) -> None:
+    credentials = observer_credentials(fleet.credentials, tmp_path)
+    shown = Dashboard(fleet.bootstrap.start(), *credentials.words())
     try:
 
         def has_everything() -> bool:
@@ -42,38 +42,38 @@ def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(crew: Fleet, tm
         seen = shown.view()
         assert not any(row.apart for row in seen.rounds)
         assert {row.region for row in seen.peers} == {"eu", "asia"} and len(seen.peers) == 3
-        assert any(line["kind"] == "observed" for line in crew["ada"].ledger())
-        assert not any(peer.happened(events.FrameRefused) for peer in (crew["ada"], crew["bo"], crew["cy"]))
+        assert any(line["kind"] == "observed" for line in fleet["ada"].ledger())
+        assert not any(peer.happened(events.FrameRefused) for peer in (fleet["ada"], fleet["bo"], fleet["cy"]))
     finally:
         shown.close()
 
 
-def test_a_stopped_node_catches_up_and_the_others_go_on(crew: Fleet) -> None:
-    node = crew["cy"].child("swarm.node")
+def test_a_stopped_node_catches_up_and_the_others_go_on(fleet: Fleet) -> None:
+    node = fleet["cy"].child("swarm.node")
     os.kill(node, signal.SIGSTOP)
     try:
-        stopped_at = crew["cy"].round
+        stopped_at = fleet["cy"].round
         for name in ("ada", "bo"):
-            crew[name].wait_for_round(stopped_at + 3)
+            fleet[name].wait_for_round(stopped_at + 3)
     finally:
         os.kill(node, signal.SIGCONT)
-    crew["cy"].wait_for(events.CaughtUp, lambda event: event.to_round > stopped_at)
-    crew["cy"].wait_for(
+    fleet["cy"].wait_for(events.CaughtUp, lambda event: event.to_round > stopped_at)
+    fleet["cy"].wait_for(
         events.RoundCommitted,
-        lambda event: event.round > stopped_at + 1 and crew["cy"].id in event.contributors,
+        lambda event: event.round > stopped_at + 1 and fleet["cy"].id in event.contributors,
     )
-    digests = digests_of(*(crew[name] for name in ("ada", "bo", "cy")))
+    digests = digests_of(*(fleet[name] for name in ("ada", "bo", "cy")))
     assert all(len(each) == 1 for each in digests.values()), digests
 
 
-def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_met(crew: Fleet) -> None:
+def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_met(fleet: Fleet) -> None:
     """One checkpoint is torn, too. The one before it, and the results since, lead to the same round."""
-    dead = crew.bootstrap.start()
-    peer, identity = crew["cy"], crew["cy"].id
+    dead = fleet.bootstrap.start()
+    peer, identity = fleet["cy"], fleet["cy"].id
     peer.wait_for(events.CheckpointSaved, lambda event: event.round > 1)
-    wait_for("the addresses of two others", lambda: _remembered(peer) >= {crew["ada"].id, crew["bo"].id})
+    wait_for("the addresses of two others", lambda: _remembered(peer) >= {fleet["ada"].id, fleet["bo"].id})
     sockets = _socket_folder(peer)
-    crew.bootstrap.kill()
+    fleet.bootstrap.kill()
     family = descendants(peer.pid)
     peer.process.kill()
     assert peer.end() == -signal.SIGKILL
@@ -83,7 +83,7 @@ def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_
     last = int(_numbered(peer.state / "records")[-1].name)
     snapshots[-1].write_bytes(snapshots[-1].read_bytes()[:-1000])
 
-    peer = crew.start("cy", join=dead)
+    peer = fleet.start("cy", join=dead)
     ready = peer.wait_for(events.StateReady)
     assert peer.id == identity
     assert ready.round >= last, "it has all that it had committed"
@@ -94,8 +94,8 @@ def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_
     peer.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
 
 
-def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_resumes(crew: Fleet) -> None:
-    peer = crew["cy"]
+def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_resumes(fleet: Fleet) -> None:
+    peer = fleet["cy"]
     family = descendants(peer.pid)
     assert all(any(part in command_line(pid) for pid in family) for part in PARTS)
     before, identity = peer.round, peer.id
@@ -104,10 +104,10 @@ def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_re
     peer.process.kill()
     assert peer.end() == -signal.SIGKILL
     wait_for("the end of node, trainer and daemon", lambda: not any(is_alive(pid) for pid in family))
-    crew.others_go_on()
+    fleet.others_go_on()
 
     terminal = Terminal()
-    peer = crew.start("cy", terminal_fd=terminal.fd)
+    peer = fleet.start("cy", terminal_fd=terminal.fd)
     peer.wait_for(events.RoundCommitted, lambda event: peer.id in event.contributors)
     assert peer.id == identity
     assert peer.happened(events.StateReady)[0].round >= before
@@ -123,8 +123,8 @@ def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_re
     assert f"Shared Base of round {saved.round}" in terminal.text
     assert "Traceback" not in terminal.text
 
-    crew.start("cy", *STAND_IN)
-    resumed = crew.muster()["cy"]
+    fleet.start("cy", *STAND_IN)
+    resumed = fleet.muster()["cy"]
     (ready,) = resumed.happened(events.StateReady)
     assert ready.round >= saved.round
     assert first_record.stat().st_mtime_ns == written_ns, "it began anew instead of with its own state folder"

@@ -21,24 +21,24 @@ from tests.processes.processes import tapestry, wait_for
 def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_path: Path) -> None:
     credentials = Credentials(tmp_path / "papers")
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-    crew = Fleet(credentials, bootstrap, tmp_path / "crew", stand_ins=credentials.peers)
+    fleet = Fleet(credentials, bootstrap, tmp_path / "crew", stand_ins=credentials.peers)
     members, di = list(credentials.members.values()), Identity.generate()
     genesis = Rules.genesis(credentials.charter)
     try:
-        crew.muster()
+        fleet.muster()
         with_di = (*credentials.charter.members, Member(name="di", key=di.peer_id))
         admits = amendment(genesis, members, members=with_di, reason="di joins the consortium")
-        (crew["ada"].state / "governance" / "di joins.json").write_bytes(admits)
+        (fleet["ada"].state / "governance" / "di joins.json").write_bytes(admits)
         for name in credentials.members:
-            crew[name].wait_for(events.RulesInForce, lambda event: event.epoch == 1)
-        crew["cy"].wait_for_round(crew["cy"].round + 1)
+            fleet[name].wait_for(events.RulesInForce, lambda event: event.epoch == 1)
+        fleet["cy"].wait_for_round(fleet["cy"].round + 1)
 
         # dee learns them through the bootstrap node, which has the founding charter and got the amendment.
         dee, charter = credentials.peers["dee"].peer_id, plus(genesis, admits).charter
         of_di = passports.issue(di, charter, dee, "DE", charter.run.expires, unix_s(), run=credentials.run_id)
         path = tmp_path / "di.passport"
         write_document(path, passports.encode(of_di), PassportError)
-        newcomer = crew.start("dee", "--passport", path)
+        newcomer = fleet.start("dee", "--passport", path)
         newcomer.wait_for(events.RoundCommitted, lambda event: dee in event.contributors)
         assert newcomer.happened(events.NodeStarted)[-1].member == "di"
         shown = Dashboard(bootstrap.start())
@@ -48,17 +48,17 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
             shown.close()
 
         gone = revocation(credentials.run_id, di.peer_id, [di], passport=passports.digest(of_di))
-        (crew["bo"].state / "governance" / "stolen.json").write_bytes(gone)
+        (fleet["bo"].state / "governance" / "stolen.json").write_bytes(gone)
         assert newcomer.end() == 1
         assert "no longer admits this peer (revoked)" in newcomer.stderr and newcomer.stderr.count("\n") <= 2
-        front = max(crew[name].round for name in credentials.members) + 2
+        front = max(fleet[name].round for name in credentials.members) + 2
         for name in credentials.members:
-            crew[name].wait_for_round(front)
-        rounds = {name: crew[name].happened(events.RoundCommitted) for name in credentials.members}
+            fleet[name].wait_for_round(front)
+        rounds = {name: fleet[name].happened(events.RoundCommitted) for name in credentials.members}
         assert all(dee not in found[-1].peers for found in rounds.values())
         assert len({event.state_digest for found in rounds.values() for event in found if event.round == front}) == 1
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 

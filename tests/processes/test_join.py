@@ -21,7 +21,7 @@ class Open:
     def __init__(self, folder: Path) -> None:
         self.credentials = Credentials(folder / "papers", admission="mixed")
         self.bootstrap = Bootstrap(self.credentials, folder / "bootstrap")
-        self.crew = Fleet(self.credentials, self.bootstrap, folder / "crew", stand_ins=("ada", "bo"))
+        self.fleet = Fleet(self.credentials, self.bootstrap, folder / "crew", stand_ins=("ada", "bo"))
         self.data = write_data(folder / "data", "volunteer")
         self.invite = encode(Invite(self.credentials.run_id, (self.bootstrap.start(),)))
 
@@ -34,11 +34,11 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Open]:
     run = Open(tmp_path_factory.mktemp("open"))
     try:
         for name in ("ada", "bo"):
-            run.crew.start(name)
-        run.crew["ada"].wait_for_round(3)
+            run.fleet.start(name)
+        run.fleet["ada"].wait_for_round(3)
         yield run
     finally:
-        run.crew.end()
+        run.fleet.end()
         run.bootstrap.kill()
 
 
@@ -83,8 +83,8 @@ def test_a_paused_peer_frees_the_machine_and_one_that_slept_comes_back(run: Open
         assert peer.is_running and tapestry("resume", "--state", state).returncode == 0
         assert tapestry("resume", "--state", state).returncode == 1
         wait_for("its first round", lambda: len(peer.happened(events.FirstCounted)) == 2)
-        _sleep_through_rounds(peer, run.crew["ada"])
-        woken_at = run.crew["ada"].round
+        _sleep_through_rounds(peer, run.fleet["ada"])
+        woken_at = run.fleet["ada"].round
         peer.wait_for(events.RoundCommitted, lambda event: event.round > woken_at and peer.id in event.contributors)
         assert peer.end(signal.SIGINT) == 0
     finally:

@@ -93,39 +93,39 @@ def mixed(
     assert sampling_rate < 1
     demand(credentials_of_four, "bo", BO_TIER[0])
     bootstrap = Bootstrap(credentials_of_four, tmp_path_factory.mktemp("bootstrap"))
-    crew = Fleet(credentials_of_four, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("bo", "cy", "dee"))
+    fleet = Fleet(credentials_of_four, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("bo", "cy", "dee"))
     try:
-        crew.muster()
-        ended = crew["ada"].wait_for(events.PrivacyBudgetSpent)
+        fleet.muster()
+        ended = fleet["ada"].wait_for(events.PrivacyBudgetSpent)
         assert isinstance(ended, events.PrivacyBudgetSpent)
         for name in credentials_of_four.members:
-            crew[name].wait_for_round(ended.round + 1)
-        yield crew, bootstrap
+            fleet[name].wait_for_round(ended.round + 1)
+        yield fleet, bootstrap
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 
 def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
     mixed: tuple[Fleet, Bootstrap], sampling_rate: float
 ) -> None:
-    crew, _ = mixed
-    last = crew["ada"].happened(events.PrivacySpent)[-1]
+    fleet, _ = mixed
+    last = fleet["ada"].happened(events.PrivacySpent)[-1]
     theirs = RdpAccountant()
     step = PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(NOISE))
     theirs.compose(SelfComposedDpEvent(step, AFFORDED_STEPS))
     assert last.steps == AFFORDED_STEPS
-    assert last.epsilon == pytest.approx(theirs.get_epsilon(crew.credentials.charter.privacy.delta), rel=0.01)
+    assert last.epsilon == pytest.approx(theirs.get_epsilon(fleet.credentials.charter.privacy.delta), rel=0.01)
     for name, protections in (("ada", ("dp",)), ("bo", BO_TIER), ("cy", ("licence",))):
-        happened = [each for kind in (events.PolicyInForce, events.PrivacySpent) for each in crew[name].happened(kind)]
+        happened = [each for kind in (events.PolicyInForce, events.PrivacySpent) for each in fleet[name].happened(kind)]
         found = peer_privacy(name, happened)
         assert found.protections == protections
         assert (found.spent is not None and found.spent.epsilon == last.epsilon) == (name == "ada")
 
 
 def test_a_spent_budget_is_said_and_nothing_more_leaves_while_the_others_go_on(mixed: tuple[Fleet, Bootstrap]) -> None:
-    crew, _ = mixed
-    ada, cy = crew["ada"], crew["cy"]
+    fleet, _ = mixed
+    ada, cy = fleet["ada"], fleet["cy"]
     ended = ada.happened(events.PrivacyBudgetSpent)[-1]
     assert "the privacy budget is spent" in ada.stderr + ada.stdout
     sent_in = {int(line["permit"].partition("/")[2]) for line in ada.ledger() if line["kind"] == "update"}
@@ -138,8 +138,8 @@ def test_a_spent_budget_is_said_and_nothing_more_leaves_while_the_others_go_on(m
 
 
 def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Bootstrap]) -> None:
-    crew, _ = mixed
-    peers = [crew[name] for name in crew.credentials.members]
+    fleet, _ = mixed
+    peers = [fleet[name] for name in fleet.credentials.members]
     digests: dict[int, set[str]] = {}
     for peer in peers:
         for event in peer.happened(events.RoundCommitted):
@@ -147,15 +147,15 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Boo
     assert digests and all(len(found) == 1 for found in digests.values())
     ledgers = {peer.id: peer.state / "ledger.jsonl" for peer in peers}
     regions = dict.fromkeys(ledgers, "world")
-    seen = masked_wire(ledgers, regions, Grid(crew.credentials.charter.model.parameters, CHUNK_ELEMENTS), {}, ())
+    seen = masked_wire(ledgers, regions, Grid(fleet.credentials.charter.model.parameters, CHUNK_ELEMENTS), {}, ())
     assert seen.masked_parts and seen.self_masks
     assert (seen.other_parts, seen.parts_abroad) == (0, 0)
     assert not any(read_totals(path).get("sum") for path in ledgers.values()), "one region: nothing but masked parts"
 
 
 def test_who_watches_sees_what_was_spent(mixed: tuple[Fleet, Bootstrap], tmp_path: Path) -> None:
-    crew, bootstrap = mixed
-    key, passport = observer(crew.credentials, tmp_path)
+    fleet, bootstrap = mixed
+    key, passport = observer(fleet.credentials, tmp_path)
     watching = Running(
         *("dashboard", bootstrap.start(), "--port", 0, "--json", "--identity", key, "--passport", passport)
     )
@@ -164,9 +164,9 @@ def test_who_watches_sees_what_was_spent(mixed: tuple[Fleet, Bootstrap], tmp_pat
         assert watching.is_running, watching.stderr
         url = json.loads(watching.stdout)["url"]
         wait_for("four peers and an epsilon", lambda: len(told := spent_by_peer(url)) == 4 and any(told.values()))
-        last = crew["ada"].happened(events.PrivacySpent)[-1]
+        last = fleet["ada"].happened(events.PrivacySpent)[-1]
         assert spent_by_peer(url) == {
-            crew[name].id: last.epsilon if name == "ada" else None for name in crew.credentials.members
+            fleet[name].id: last.epsilon if name == "ada" else None for name in fleet.credentials.members
         }
     finally:
         watching.end(signal.SIGINT)

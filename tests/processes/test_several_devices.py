@@ -31,23 +31,23 @@ def rank_of(peer: Peer, number: int) -> int:
 
 
 def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_fleet: Fleet) -> None:
-    crew = shared_fleet
-    crew.stand_ins = ("cy",)
-    crew.start("ada", *TWO, "--split", "parts")
-    crew.start("bo", *TWO, "--split", "whole")
-    crew.start("cy")
-    three = [crew[name] for name in ("ada", "bo", "cy")]
-    everybody = {crew.credentials.peers[name].peer_id for name in ("ada", "bo", "cy")}
+    fleet = shared_fleet
+    fleet.stand_ins = ("cy",)
+    fleet.start("ada", *TWO, "--split", "parts")
+    fleet.start("bo", *TWO, "--split", "whole")
+    fleet.start("cy")
+    three = [fleet[name] for name in ("ada", "bo", "cy")]
+    everybody = {fleet.credentials.peers[name].peer_id for name in ("ada", "bo", "cy")}
     for peer in three:
         peer.wait_for(events.RoundCommitted, lambda event: event.round > 1 and everybody <= set(event.contributors))
     assert all(len(each) == 1 for each in digests_of(*three).values())
     for name, has in (("ada", "a part"), ("bo", "all")):
-        (told, *_) = crew[name].happened(events.TrainerSetUp)
+        (told, *_) = fleet[name].happened(events.TrainerSetUp)
         assert f"each of 2 ranks with {has} of the model" in told.reason and told.name.startswith("2 x ")
 
-    os.kill(rank_of(crew["ada"], 1), signal.SIGKILL)
-    assert crew["ada"].end() == 1
-    assert "rank 1 of the trainer's 2 was killed (SIGKILL)" in crew["ada"].stderr
-    again = crew.start("ada", *TWO, "--split", "parts")
-    again.wait_for(events.RoundCommitted, lambda event: crew.credentials.peers["ada"].peer_id in event.contributors)
+    os.kill(rank_of(fleet["ada"], 1), signal.SIGKILL)
+    assert fleet["ada"].end() == 1
+    assert "rank 1 of the trainer's 2 was killed (SIGKILL)" in fleet["ada"].stderr
+    again = fleet.start("ada", *TWO, "--split", "parts")
+    again.wait_for(events.RoundCommitted, lambda event: fleet.credentials.peers["ada"].peer_id in event.contributors)
     assert again.end(signal.SIGINT) == 0, again.stderr

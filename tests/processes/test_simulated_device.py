@@ -130,21 +130,21 @@ def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Pa
     old = Card(name="Old", memory_bytes=2**32, precisions=("fp16",))
     machine = Machine(tmp_path, [Card(name="New"), old], starts_like_cuda=True)
     with ExitStack() as stack:
-        crew = Fleet(credentials, Bootstrap(credentials, tmp_path / "bootstrap"), tmp_path / "crew", stand_ins=("bo",))
-        stack.callback(crew.bootstrap.kill)
-        stack.callback(crew.end)
-        crew.start("bo")
+        fleet = Fleet(credentials, Bootstrap(credentials, tmp_path / "bootstrap"), tmp_path / "crew", stand_ins=("bo",))
+        stack.callback(fleet.bootstrap.kill)
+        stack.callback(fleet.end)
+        fleet.start("bo")
         machine.fill(old.memory_bytes, card=1)
         words = (
             *credentials.of("ada").words(),
             "--join",
-            crew.bootstrap.start(),
+            fleet.bootstrap.start(),
             "--listen",
             LOOPBACK,
             "--split",
             split,
         )
-        peer = crew.peers["ada"] = Peer(tmp_path / "ada", *words, "--anyway", environment=machine.environment)
+        peer = fleet.peers["ada"] = Peer(tmp_path / "ada", *words, "--anyway", environment=machine.environment)
         for why in ("all of the accelerator's memory", "does not fit into the memory of New / Old"):
             machine.fill(old.memory_bytes, card=1)
             peer.wait_for(events.Note, lambda note, why=why: "the trainer waits" in note.text and why in note.text)
@@ -154,5 +154,5 @@ def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Pa
             peer.wait_for_round(made.round)
         last = peer.happened(events.TrainerSetUp)[-1]
         assert (last.precision, last.memory_bytes, last.micro_batch) == ("fp16", old.memory_bytes, 2)
-        assert all(len(each) == 1 for each in digests_of(peer, crew["bo"]).values())
+        assert all(len(each) == 1 for each in digests_of(peer, fleet["bo"]).values())
         assert peer.end(signal.SIGINT) == 0, peer.stderr

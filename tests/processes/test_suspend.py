@@ -14,14 +14,14 @@ from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, wai
 def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
     credentials: Credentials, bootstrap: Bootstrap, tmp_path: Path, short_folder: Path
 ) -> None:
-    crew = Fleet(credentials, bootstrap, tmp_path, stand_ins=("ada", "bo"))
+    fleet = Fleet(credentials, bootstrap, tmp_path, stand_ins=("ada", "bo"))
     with ExitStack() as stack:
-        stack.callback(crew.end)
+        stack.callback(fleet.end)
         mock = stack.enter_context(MockBus(short_folder))
         mock.owners[KDE] = ":1.2"
         words = (*credentials.of("cy").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN)
-        peer = crew.peers["cy"] = Peer(tmp_path / "cy", *words, environment=mock.environment)
-        crew.muster()
+        peer = fleet.peers["cy"] = Peer(tmp_path / "cy", *words, environment=mock.environment)
+        fleet.muster()
         assert len(mock.inhibitors) == len(mock.locks) == 1
         processes = descendants(peer.pid)
 
@@ -30,7 +30,7 @@ def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
         wait_for("the end of the trainer and the node", lambda: not any(map(is_alive, processes)))
         wait_for("the release of lock and inhibitor", lambda: not mock.locks and not mock.inhibitors)
         assert "other peers vote from now on" in peer.stdout
-        crew.others_go_on()
+        fleet.others_go_on()
 
         mock.prepare_for("Sleep", begins=False)
         wait_for("a counted round after the resume", lambda: len(peer.happened(events.FirstCounted)) == 2)

@@ -31,8 +31,8 @@ def scraped(port: int) -> dict[str, float]:
     return found
 
 
-def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(crew: Fleet) -> None:
-    three = [crew[name] for name in ("ada", "bo", "cy")]
+def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(fleet: Fleet) -> None:
+    three = [fleet[name] for name in ("ada", "bo", "cy")]
     together = max(peer.round for peer in three) + 1
     for peer in three:
         peer.wait_for_round(together)
@@ -48,25 +48,25 @@ def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(crew: Fleet)
         assert all(line["permit"] and line["peer"] for line in lines)
         assert all((line["bytes"] > 0) == (line["kind"] != "decision") for line in lines)
         # A peer alone in its region has no owner there to send its update to: a sum crosses the border.
-        gives = "sum" if peer is crew["cy"] else "update"
+        gives = "sum" if peer is fleet["cy"] else "update"
         assert {gives, "result", "announce"} <= {line["kind"] for line in lines}, reported
         totals = read_totals(peer.state / "ledger.jsonl")
         assert all(totals[kind] >= count for kind, count in reported.items())
         assert not peer.happened(events.FrameRefused)
 
 
-def test_a_peer_says_where_the_time_to_its_first_counted_update_went(crew: Fleet) -> None:
-    counted = crew["cy"].wait_for(events.FirstCounted)
+def test_a_peer_says_where_the_time_to_its_first_counted_update_went(fleet: Fleet) -> None:
+    counted = fleet["cy"].wait_for(events.FirstCounted)
     names = ("imports_s", "daemon_s", "charter_s", "directory_s", "state_s", "steps_s", "round_s")
     parts_s = [getattr(counted, name) for name in names]
     assert min(parts_s) >= 0.0 and counted.seconds == pytest.approx(sum(parts_s)), counted
     assert counted.imports_s > 0.0 and counted.trainer_imports_s > 0.0
     said = rf"first contribution counted.*round {counted.round}, {counted.seconds:.1f} s after the start"
-    wait_for("the line in the terminal", lambda: re.search(said, crew["cy"].stdout) is not None)
+    wait_for("the line in the terminal", lambda: re.search(said, fleet["cy"].stdout) is not None)
 
 
-def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Fleet) -> None:
-    three = [crew[name] for name in ("ada", "bo", "cy")]
+def test_peers_hold_each_others_ledgers_to_what_was_signed(fleet: Fleet) -> None:
+    three = [fleet[name] for name in ("ada", "bo", "cy")]
     for peer in three:
         others = [other.state for other in three if other is not peer]
         ledger = peer.state / "ledger.jsonl"
@@ -86,14 +86,14 @@ def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Fleet) -> None:
 
 
 @LONG
-def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Fleet) -> None:
-    dead = crew.bootstrap.start()
-    crew.bootstrap.kill()
-    crew.others_go_on()
-    front = crew["ada"].round
+def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(fleet: Fleet) -> None:
+    dead = fleet.bootstrap.start()
+    fleet.bootstrap.kill()
+    fleet.others_go_on()
+    front = fleet["ada"].round
     port = free_port()
-    words = ("--json", "--metrics", port, "--join", crew["ada"].address)  # any one of several addresses suffices
-    dee = crew.start("dee", *words, *STAND_IN, join=dead)
+    words = ("--json", "--metrics", port, "--join", fleet["ada"].address)  # any one of several addresses suffices
+    dee = fleet.start("dee", *words, *STAND_IN, join=dead)
     ready = dee.wait_for(events.StateReady)
     assert isinstance(ready, events.StateReady)
     assert (ready.source, ready.round >= front, ready.bytes_received > 0) == ("download", True, True)
@@ -107,13 +107,13 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Fle
     document = json.loads(dee.stdout)
     last = document["rounds_committed"]
     assert last >= front
-    crew["ada"].wait_for_round(last)
-    assert digests_of(crew["ada"], crew["bo"])[last] == {document["base_digest"]}
+    fleet["ada"].wait_for_round(last)
+    assert digests_of(fleet["ada"], fleet["bo"])[last] == {document["base_digest"]}
 
 
 @pytest.mark.parametrize("part", long_after(1, PARTS))
-def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(crew: Fleet, part: str) -> None:
-    peer = crew["cy"]
+def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(fleet: Fleet, part: str) -> None:
+    peer = fleet["cy"]
     parts = [peer.child(name) for name in PARTS]
     os.kill(peer.child(part), signal.SIGKILL)
     assert peer.end() == 1
@@ -122,4 +122,4 @@ def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(crew: Fleet, part
     named = {"swarm.node": "node process", "peers.training.trainer": "trainer process", "p2pd": "p2pd"}[part]
     assert last[0].startswith("tapestry: ") and named in last[0]
     wait_for("the end of its other parts", lambda: not any(is_alive(pid) for pid in parts))
-    crew.others_go_on()
+    fleet.others_go_on()

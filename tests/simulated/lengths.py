@@ -219,7 +219,7 @@ def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
 class Story:
     """Plays the run. `crowd` is the largest number of trainers."""
 
-    crew: Fleet
+    fleet: Fleet
     crowd: int
     say: Callable[[Phase], None] = lambda phase: None
     phases: list[Phase] = field(default_factory=list[Phase])
@@ -234,17 +234,17 @@ class Story:
                 self._shares.append(rms_of(taken.values_n) / most)
             return bounded(inspector, chunk, taken, *more)
 
-        with self.crew.training(), patch.object(Inspector, "bounded", measuring):
+        with self.fleet.training(), patch.object(Inspector, "bounded", measuring):
             await self._play()
-            await self.crew.sim.finish()
-        assert not self.crew.sim.errors and not self.crew.sim.network.errors
+            await self.fleet.sim.finish()
+        assert not self.fleet.sim.errors and not self.fleet.sim.network.errors
         return self.phases
 
     async def _play(self) -> None:
-        crew, once = self.crew, FRAGMENTS
+        fleet, once = self.fleet, FRAGMENTS
         crowd = dict.fromkeys(range(CROWD, CROWD + self.crowd), 2)
         hidden = [number for number in crowd if number % 5 > 1]
-        await crew.start_servers()
+        await fleet.start_servers()
         await self._phase("a laptop warms up, 1 step a round", 2 * once, {LAPTOP: 1})
         await self._phase("a GPU follows in the warm-up, 100 steps", once, {GPU: 100})
         await self._phase("the laptop again", 4 * once, {LAPTOP: 1})
@@ -255,26 +255,26 @@ class Story:
         await self._phase(f"{self.crowd} peers again", once, crowd, hidden)
         few = dict.fromkeys(range(CROWD, CROWD + 2), 2)
         await self._phase("a peer with rare tokens joins two", once + 1, few | {FOREIGNER: 8})
-        await crew.amend(training={"inner_lr": 10 * INNER_LR})
+        await fleet.amend(training={"inner_lr": 10 * INNER_LR})
         await self._phase("ten times the rate", once + 2, few)
-        await crew.amend(training={"inner_lr": INNER_LR, "round_seconds": 10 * ROUND_S})
+        await fleet.amend(training={"inner_lr": INNER_LR, "round_seconds": 10 * ROUND_S})
         await self._phase("the first rate, and rounds ten times as long", once + 2, dict.fromkeys(few, 20))
-        ends = {"from_round": crew.sim.committed(0) + 2, "rounds": once}
-        await crew.amend(training={"round_seconds": ROUND_S}, lr_decay=ends)
+        ends = {"from_round": fleet.sim.committed(0) + 2, "rounds": once}
+        await fleet.amend(training={"round_seconds": ROUND_S}, lr_decay=ends)
         await self._phase("decay to a hundredth", 5 * once, few)
-        await crew.amend(lr_decay={"from_round": 0})
+        await fleet.amend(lr_decay={"from_round": 0})
         await self._phase("the decay is called off", once + 2, few)
-        await crew.roll_back()
+        await fleet.roll_back()
         await self._phase("after a rollback", once, few)
 
     async def _phase(self, name: str, rounds: int, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
-        sim, phase = self.crew.sim, Phase(name, rounds)
+        sim, phase = self.fleet.sim, Phase(name, rounds)
         for peer in sim.peers.values():
             peer.seen.clear()
         self._shares.clear()
-        await self.crew.participant(steps, behind_nat)
+        await self.fleet.participant(steps, behind_nat)
         for _ in range(rounds):
-            await self.crew.rounds(1)
+            await self.fleet.rounds(1)
             phase.most_counted = max(phase.most_counted, len(counted(sim, 0)))
         await asyncio.sleep(1)
         seen = [event for peer in sim.peers.values() for event in peer.seen]

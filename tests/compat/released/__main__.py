@@ -159,11 +159,11 @@ def write_lines(path: Path, line: str, numbers: range) -> None:
 def train(run_of: Stored) -> None:
     """A few rounds of three peers, one of which is killed; under the amendment since the middle."""
     bootstrap = Bootstrap(run_of, run_of.folder / WITNESS)
-    crew = Fleet(run_of, bootstrap, run_of.folder)
+    fleet = Fleet(run_of, bootstrap, run_of.folder)
     try:
-        crew.start("state1", "--archive")
-        crew.muster()
-        archive, killed = crew["state1"], crew["state3"]
+        fleet.start("state1", "--archive")
+        fleet.muster()
+        archive, killed = fleet["state1"], fleet["state3"]
         for name in ("amendment.json", "revocation.json"):
             shutil.copy(name, archive.state / "governance")
         killed.wait_for(events.RulesInForce)
@@ -171,10 +171,10 @@ def train(run_of: Stored) -> None:
         kill_in_a_round(killed)
         archive.wait_for_round(archive.round + 3)
         # In this order nobody commits a round that the archive lacks: it votes with the witness alone, then not at all.
-        for process in (crew["state2"], bootstrap.running, archive):
+        for process in (fleet["state2"], bootstrap.running, archive):
             assert process is not None and process.end(signal.SIGINT) == 0
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 

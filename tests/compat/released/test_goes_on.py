@@ -34,11 +34,11 @@ def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 def fleet_of(left: Stored, states: Path) -> Iterator[Fleet]:
     """The bootstrap node of a release's run, and its peers on the state folders in `states`; none runs yet."""
     bootstrap = Bootstrap(left, left.folder / WITNESS)
-    crew = Fleet(left, bootstrap, states)
+    fleet = Fleet(left, bootstrap, states)
     try:
-        yield crew
+        yield fleet
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 
@@ -48,13 +48,13 @@ def copied(stored: Stored, into: Path) -> Stored:
 
 
 @pytest.fixture(scope="module")
-def crew(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+def fleet(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     """The peers of a release's run, which have just committed a round together."""
     left = copied(stored, tmp_path_factory.mktemp("goes-on"))
-    with fleet_of(left, left.folder) as crew:
-        crew.start("state1", "--archive")
-        crew.start("state3", *IN_FILES)
-        yield crew.muster()
+    with fleet_of(left, left.folder) as fleet:
+        fleet.start("state1", "--archive")
+        fleet.start("state3", *IN_FILES)
+        yield fleet.muster()
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
@@ -65,20 +65,20 @@ def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tm
     assert in_process("exit", "restore", *words).returncode == 0
     (back / "state").rename(back / "state1")
     last = max(stored.committed("state1"))
-    with fleet_of(copied(stored, tmp_path), back) as crew:
-        peer = crew.start("state1")
+    with fleet_of(copied(stored, tmp_path), back) as fleet:
+        peer = fleet.start("state1")
         assert peer.wait_for(events.StateReady).round == last
         assert peer.wait_for(events.RoundCommitted).round == last + 1
         assert peer.end(signal.SIGINT) == 0
 
 
-def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Fleet, stored: Stored) -> None:
+def test_peers_go_on_at_their_rounds_and_on_one_base(fleet: Fleet, stored: Stored) -> None:
     """No peer loses a round, and all reach one chain, whichever of them starts first."""
     committed = stored.committed("state1")
     last = max(committed)
     digests = {number: {digest} for number, digest in committed.items()}
     for name in PEERS:
-        peer = crew[name]
+        peer = fleet[name]
         peer.wait_for_round(last + 2)
         (ready,) = peer.happened(events.StateReady)
         assert ready.round >= max(stored.committed(name))
@@ -88,19 +88,19 @@ def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Fleet, stored: Stored
             digests.setdefault(event.round, set()).add(event.state_digest)
         assert not peer.happened(events.FrameRefused) and not peer.happened(events.LedgerForked)
     assert all(len(each) == 1 for each in digests.values()), digests
-    assert vector_files(crew["state3"])
+    assert vector_files(fleet["state3"])
 
 
-def test_the_ledger_goes_on_under_the_heads_of_then(crew: Fleet, stored: Stored) -> None:
-    state, witness = crew.folder / "state1", crew.folder / "state2"
+def test_the_ledger_goes_on_under_the_heads_of_then(fleet: Fleet, stored: Stored) -> None:
+    state, witness = fleet.folder / "state1", fleet.folder / "state2"
     entries = stored.expected("audit")["entries"]
     wait_for(
         "a newer head at the witness",
         lambda: audit(state / "ledger.jsonl", [witness], None).witnessed_entries > entries,
     )
     for name in PEERS:  # all at once, or the others would train on while one saves its model
-        crew[name].process.send_signal(signal.SIGINT)
-    assert all(crew[name].end() == 0 for name in PEERS)
+        fleet[name].process.send_signal(signal.SIGINT)
+    assert all(fleet[name].end() == 0 for name in PEERS)
     done = in_process("audit", "verify", state, "--witness", witness, "--json")
     found, before = json.loads(done.stdout), stored.expected("audit")
     assert done.returncode == 0 and found["verdict"] == "witnessed", done.stderr
@@ -108,14 +108,14 @@ def test_the_ledger_goes_on_under_the_heads_of_then(crew: Fleet, stored: Stored)
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-def test_a_build_is_put_on_the_newer_shared_base(crew: Fleet, stored: Stored, tmp_path: Path) -> None:
+def test_a_build_is_put_on_the_newer_shared_base(fleet: Fleet, stored: Stored, tmp_path: Path) -> None:
     """The record of a build names its owner's data by absolute paths. Here the data lies elsewhere."""
-    crew["state1"].end(signal.SIGINT)
-    record = crew.folder / "build" / "build.json"
+    fleet["state1"].end(signal.SIGINT)
+    record = fleet.folder / "build" / "build.json"
     then = str(Path(json.loads(record.read_text())["data_folder"]).parent)
-    record.write_text(record.read_text().replace(then, str(crew.folder)))
-    words = ("--base", crew.folder / "state1", "--out", tmp_path / "newer", "--json")
-    done = in_process("build", "rebase", crew.folder / "build", *words)
+    record.write_text(record.read_text().replace(then, str(fleet.folder)))
+    words = ("--base", fleet.folder / "state1", "--out", tmp_path / "newer", "--json")
+    done = in_process("build", "rebase", fleet.folder / "build", *words)
     assert done.returncode == 0, done.stderr
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))

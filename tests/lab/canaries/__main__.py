@@ -33,52 +33,52 @@ def main() -> None:
         file = folder / "canaries.json"
         write_canaries(file, canaries)
         (folder / "exports").mkdir()
-        with tapped(folder, canaries) as crew:
+        with tapped(folder, canaries) as fleet:
             for peer in NAMES:
-                crew.start(peer)
-            for peer in crew.peers.values():
+                fleet.start(peer)
+            for peer in fleet.peers.values():
                 peer.wait_for(events.RoundCommitted, lambda event: event.round >= _ROUNDS)
-            crew.stop_peers()
+            fleet.stop_peers()
             for peer in NAMES:
                 export_all(folder / peer, folder / "exports")
-            nothing_left(crew, canaries)
-            a_leak_is_noticed(crew, canaries[-1])
+            nothing_left(fleet, canaries)
+            a_leak_is_noticed(fleet, canaries[-1])
         gate(folder / NAMES[0] / "shared-base", file, canaries)
     print("canaries: all is as it should be")
 
 
-def nothing_left(crew: Tapped, canaries: tuple[Canary, ...]) -> None:
+def nothing_left(fleet: Tapped, canaries: tuple[Canary, ...]) -> None:
     """Checks that no canary is anywhere, and that there was something to search."""
     secrets = [canary.secret for canary in canaries]
     for place in (*NAMES, "bootstrap", "exports"):
         searched_bytes = 0
-        for name, data in everything_in(crew.folder / place):
+        for name, data in everything_in(fleet.folder / place):
             found = search(data, secrets)
             assert not found, f"{place}/{name}: {found}"
             searched_bytes += len(data)
         _say(f"{place}: nothing in {searched_bytes:,} bytes of files, what its node sent included")
     for peer in NAMES:
-        tapped_bytes = (crew.folder / peer / "tap.bin").stat().st_size
-        on_record_bytes = sum(line["bytes"] for line in crew.peers[peer].ledger())
+        tapped_bytes = (fleet.folder / peer / "tap.bin").stat().st_size
+        on_record_bytes = sum(line["bytes"] for line in fleet.peers[peer].ledger())
         assert tapped_bytes >= on_record_bytes > 100_000, (peer, tapped_bytes, on_record_bytes)
     for host in range(1 + len(NAMES)):
-        data = crew.wire(host).read_bytes()
+        data = fleet.wire(host).read_bytes()
         found = search(data, secrets)
         assert len(data) > 100_000 and not found, (host, len(data), found)
         _say(f"wire of host {host}: nothing in {len(data):,} bytes")
 
 
-def a_leak_is_noticed(crew: Tapped, canary: Canary) -> None:
+def a_leak_is_noticed(fleet: Tapped, canary: Canary) -> None:
     """The negative control: the leak is found in frames, in a log and in a packet."""
     leaker = NAMES[-1]
     for name in NAMES:
-        crew.start(name, leak=canary.text if name == leaker else "")
-    crew.peers[leaker].wait_for(events.RoundCommitted)
-    crew.stop_peers()
+        fleet.start(name, leak=canary.text if name == leaker else "")
+    fleet.peers[leaker].wait_for(events.RoundCommitted)
+    fleet.stop_peers()
     places = {
-        "frame": crew.folder / leaker / "tap.bin",
-        "log": crew.folder / leaker / "careless.log",
-        "packet": crew.wire(1 + NAMES.index(leaker)),
+        "frame": fleet.folder / leaker / "tap.bin",
+        "log": fleet.folder / leaker / "careless.log",
+        "packet": fleet.wire(1 + NAMES.index(leaker)),
     }
     for what, path in places.items():
         found = search(path.read_bytes(), [canary.secret])

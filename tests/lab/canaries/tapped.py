@@ -125,11 +125,11 @@ def _as_rows(data: Path) -> None:
 def tapped(folder: Path, canaries: tuple[Canary, ...]) -> Generator[Tapped]:
     """The crew with its bootstrap node; gone when the block ends. Raises BenchError where no network can be built."""
     with lab.started(TOPOLOGY) as built:
-        crew = Tapped(built, folder, canaries)
+        fleet = Tapped(built, folder, canaries)
         try:
-            yield crew
+            yield fleet
         finally:
-            crew.end()
+            fleet.end()
 
 
 def export_all(state: Path, out: Path) -> None:

@@ -60,8 +60,8 @@ def main() -> int:
     if executable is None:
         print(f"screens: {chromium.MISSING}", file=sys.stderr)
         return 1
-    with tempfile.TemporaryDirectory() as temporary, small_swarm(Path(temporary)) as (crew, address):
-        credentials = observer_credentials(crew.credentials, Path(temporary) / "observer")
+    with tempfile.TemporaryDirectory() as temporary, small_swarm(Path(temporary)) as (fleet, address):
+        credentials = observer_credentials(fleet.credentials, Path(temporary) / "observer")
         shown = Dashboard(address, *credentials.words())
         try:
             with chromium.Browser(executable) as browser:

@@ -54,13 +54,13 @@ def small_swarm(folder: Path, archive: Sequence[str] = ()) -> Iterator[tuple[Fle
     """
     made = Credentials(folder / "papers", model=MODEL, training=TRAINING)
     bootstrap = Bootstrap(made, folder / "bootstrap")
-    crew = Fleet(made, bootstrap, folder / "crew")
+    fleet = Fleet(made, bootstrap, folder / "crew")
     try:
         for name in archive:
-            crew.start(name, "--archive")
-        yield crew.muster(), bootstrap.start()
+            fleet.start(name, "--archive")
+        yield fleet.muster(), bootstrap.start()
     finally:
-        crew.end()
+        fleet.end()
         bootstrap.kill()
 
 

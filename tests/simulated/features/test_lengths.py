@@ -53,9 +53,9 @@ def test_the_same_run_with_an_idle_contiguous_fragment(monkeypatch: pytest.Monke
         return stated(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
 
     async def main() -> None:
-        crew = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH)
-        assert crew.sim.run_info.fragments.layout == "contiguous"
-        phases = await Story(crew, crowd=6).play()
+        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH)
+        assert fleet.sim.run_info.fragments.layout == "contiguous"
+        phases = await Story(fleet, crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
 
     monkeypatch.setattr("tests.simulated.lengths.stated", contiguous)
@@ -75,23 +75,23 @@ class Bent(Walker):
         super().train(number, after_N, rates)
         weights_N += BENDS[self._faults.get(number, "means")](after_N - weights_N)
 
-    def distance(self, crew: Fleet) -> float:
-        return float(np.mean(np.abs(context(crew.sim, 0).head.base_N[:] - self.goal_N)))
+    def distance(self, fleet: Fleet) -> float:
+        return float(np.mean(np.abs(context(fleet.sim, 0).head.base_N[:] - self.goal_N)))
 
 
 def test_peers_are_not_named_for_one_round_of_useless_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     useless: set[int] = set()
 
     async def main() -> None:
-        crew = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
-        with crew.training():
-            await crew.start_servers()
-            await crew.participant(dict.fromkeys(HONEST[:3], STEPS))
+        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        with fleet.training():
+            await fleet.start_servers()
+            await fleet.participant(dict.fromkeys(HONEST[:3], STEPS))
             for later, is_named in (((2, 4), False), ((2, 3), True)):
-                useless.update(crew.sim.committed(0) + each for each in later)
-                await crew.rounds(5)
-                assert warned(crew.sim, 0, "left out as broken") == is_named
-            await end(crew.sim)
+                useless.update(fleet.sim.committed(0) + each for each in later)
+                await fleet.rounds(5)
+                assert warned(fleet.sim, 0, "left out as broken") == is_named
+            await end(fleet.sim)
 
     monkeypatch.setattr("swarm.round.checks.helpers", lambda roster, _: {*roster.peers * (roster.round not in useless)})
     with memoised():
@@ -110,22 +110,22 @@ def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) ->
 
     async def main() -> None:
         learner = Bent(faults)
-        crew = Fleet(learner, CHUNK_ELEMENTS, warmup_steps=0, servers=1)
-        sim = crew.sim
+        fleet = Fleet(learner, CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        sim = fleet.sim
 
         async def gain() -> float:
-            before = learner.distance(crew)
-            await crew.rounds(FRAGMENTS + 1)
-            return before - learner.distance(crew)
+            before = learner.distance(fleet)
+            await fleet.rounds(FRAGMENTS + 1)
+            return before - learner.distance(fleet)
 
-        with crew.training(), faulty_owners() as fault:
-            await crew.start_servers()
-            await crew.participant(dict.fromkeys(HONEST, STEPS))
-            await crew.rounds(1)
+        with fleet.training(), faulty_owners() as fault:
+            await fleet.start_servers()
+            await fleet.participant(dict.fromkeys(HONEST, STEPS))
+            await fleet.rounds(1)
             usual = await gain()
-            await crew.participant(dict.fromkeys((*HONEST, *BROKEN), STEPS))
+            await fleet.participant(dict.fromkeys((*HONEST, *BROKEN), STEPS))
             fault.factors = {sim.peers[number].id: -1000.0 for number, kind in faults.items() if kind == "means"}
-            await crew.rounds(1)
+            await fleet.rounds(1)
             assert await gain() > usual * (0.5 if kinds == "noise" else 0.9)
             service = context(sim, 0).voter_set.service
             assert barred(service).keys() == fault.struck and bool(fault.struck) == ("means" in kinds)
@@ -148,15 +148,15 @@ def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeyp
     monkeypatch.setattr("tests.simulated.lengths.Mean", lambda **_: Mean(guarded=True))
 
     async def main() -> None:
-        crew = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
-        sim = crew.sim
-        with crew.training(), faulty_owners() as fault:
-            await crew.start_servers()
-            await crew.participant(dict.fromkeys(HONEST[:1], STEPS))
+        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        sim = fleet.sim
+        with fleet.training(), faulty_owners() as fault:
+            await fleet.start_servers()
+            await fleet.participant(dict.fromkeys(HONEST[:1], STEPS))
             longest = 0.0
             while not named(sim, HONEST[0]):
                 fault.factors[sim.peers[0].id] = 1.3 ** sim.committed(0)
-                await crew.rounds(1)
+                await fleet.rounds(1)
                 longest = max(longest, *result_lengths(sim, 0, sim.committed(0)))
             reach = INNER_LR * STEPS * FRAGMENTS
             assert reach < longest <= 2 * MAX_REACHES * reach

@@ -88,7 +88,7 @@ def test_rosters(roster: wire.Roster, joins: list[wire.Join]) -> None:
 def test_values_that_everybody_voted_for(value: Value) -> None:
     encoded = wire.encode(value)
     vote = wire.Vote(RUN.id, 1, MADE.ballot, value_digest(encoded))
-    record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in MADE.crew)))
+    record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in MADE.fleet)))
     try:
         decided = verify_record(
             record,

@@ -24,19 +24,19 @@ DEE = MALLORY
 @asynccontextmanager
 async def campus(hub_region: str = "eu", hubs_relay: Relay | None = None) -> AsyncGenerator[tuple[Fleet, Node]]:
     """Bo's proxy lets it reach the hub only. Dee can be dialled by all others."""
-    async with Fleet(hubs_relay) as crew:
-        dee = Node(crew.network, DEE, dialable=True, relay=None)
+    async with Fleet(hubs_relay) as fleet:
+        dee = Node(fleet.network, DEE, dialable=True, relay=None)
         await dee.transport.serve(dee.server.handle)
         entries = ENTRIES | {DEE.peer_id: entry(DEE, dialable=True)}
         entries[HUB.peer_id] = msgspec.structs.replace(ENTRIES[HUB.peer_id], region=hub_region)
         if hubs_relay is not None:
             del entries[HUB.peer_id]
-        for node in (crew.hub, crew.bo, dee):
+        for node in (fleet.hub, fleet.bo, dee):
             node.relayed.announced = lambda: entries
-        below = crew.bo.below
+        below = fleet.bo.below
         below.proxy, below.forwarders, below.unknown = "proxy.example:3128", [HUB.peer_id], {DEE.peer_id}
-        crew.hub.below.connected = [DEE.peer_id]
-        yield crew, dee
+        fleet.hub.below.connected = [DEE.peer_id]
+        yield fleet, dee
 
 
 async def echoes(stream: AuditedStream, words: bytes) -> bool:
@@ -46,29 +46,29 @@ async def echoes(stream: AuditedStream, words: bytes) -> bool:
 
 def test_frames_arrive_unread_and_are_in_every_ledger() -> None:
     async def scenario() -> None:
-        async with campus() as (crew, dee):
+        async with campus() as (fleet, dee):
             passed: list[bytes] = []
-            crew.network.on_frame = lambda source, target, data: passed.append(data)
-            stream = await crew.bo.hello(DEE.peer_id)
+            fleet.network.on_frame = lambda source, target, data: passed.append(data)
+            stream = await fleet.bo.hello(DEE.peer_id)
             assert await echoes(stream, SECRET) and dee.served == [BO.peer_id]
             assert passed and not any(SECRET[:30] in data for data in passed)
-            assert crew.hub.ledger.totals[Kind.RELAYED] > 2 * len(SECRET)
-            for end in (crew.bo, dee):
+            assert fleet.hub.ledger.totals[Kind.RELAYED] > 2 * len(SECRET)
+            for end in (fleet.bo, dee):
                 assert end.ledger.totals[Kind.CHARTER] > len(SECRET) < end.ledger.totals[Kind.RELAYED]
             stream.close()
             await asyncio.sleep(1.0)
-            assert not crew.hub.relay._forwarded and not dee.server._open
+            assert not fleet.hub.relay._forwarded and not dee.server._open
 
     run(scenario)
 
 
 def test_a_stream_outlasts_a_long_silence_and_ends_with_its_peer() -> None:
     async def scenario() -> None:
-        async with campus() as (crew, _):
-            stream = await crew.bo.hello(DEE.peer_id)
+        async with campus() as (fleet, _):
+            stream = await fleet.bo.hello(DEE.peer_id)
             await asyncio.sleep(10 * SEND_LIMIT_S)
             assert await echoes(stream, b"still here")
-            crew.network.kill(DEE.peer_id)
+            fleet.network.kill(DEE.peer_id)
             with pytest.raises(StreamLostError):
                 await stream.receive(wire.CharterIs, PLENTY)
 
@@ -78,21 +78,21 @@ def test_a_stream_outlasts_a_long_silence_and_ends_with_its_peer() -> None:
 @pytest.mark.parametrize("patience_s", [0.02, 0.05, 0.1, 0.2])
 def test_a_caller_that_gives_up_leaves_no_stream_behind(patience_s: float) -> None:
     async def scenario() -> None:
-        async with campus() as (crew, dee):
+        async with campus() as (fleet, dee):
             with suppress(TimeoutError):
-                (await asyncio.wait_for(crew.bo.relayed.open(DEE.peer_id), patience_s)).close()
+                (await asyncio.wait_for(fleet.bo.relayed.open(DEE.peer_id), patience_s)).close()
             await asyncio.sleep(2.0)
-            assert not crew.hub.relay._forwarded and not dee.server._open
+            assert not fleet.hub.relay._forwarded and not dee.server._open
 
     run(scenario)
 
 
 def test_a_relay_dials_nobody_on_request_and_says_so_at_once() -> None:
     async def scenario() -> None:
-        async with campus() as (crew, dee), asyncio.timeout(2.0):
-            crew.hub.below.connected = ()
+        async with campus() as (fleet, dee), asyncio.timeout(2.0):
+            fleet.hub.below.connected = ()
             with pytest.raises(StreamLostError, match="not connected to this relay"):
-                await crew.bo.relayed.open_bulk(DEE.peer_id)
+                await fleet.bo.relayed.open_bulk(DEE.peer_id)
             assert not dee.ledger.totals
 
     run(scenario)
@@ -100,9 +100,9 @@ def test_a_relay_dials_nobody_on_request_and_says_so_at_once() -> None:
 
 def test_a_plain_bootstrap_node_forwards_nothing_and_the_remedy_is_named() -> None:
     async def scenario() -> None:
-        async with campus(hubs_relay=Relay()) as (crew, _):
+        async with campus(hubs_relay=Relay()) as (fleet, _):
             with pytest.raises(StreamLostError, match=r"forwards nothing.*auxiliary peer on port 443"):
-                await crew.bo.relayed.open(DEE.peer_id)
+                await fleet.bo.relayed.open(DEE.peer_id)
 
     run(scenario)
 
@@ -110,13 +110,13 @@ def test_a_plain_bootstrap_node_forwards_nothing_and_the_remedy_is_named() -> No
 @pytest.mark.parametrize("limit", ["MAX_FORWARDED", "MAX_FORWARDED_OF_A_PEER", "MAX_FORWARDED_TO_A_PEER"])
 def test_forwarded_streams_are_bounded(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        async with campus() as (crew, _):
-            first = await crew.bo.hello(DEE.peer_id)
+        async with campus() as (fleet, _):
+            first = await fleet.bo.hello(DEE.peer_id)
             with pytest.raises(StreamLostError, match="too many streams"):
-                await crew.bo.hello(DEE.peer_id)
+                await fleet.bo.hello(DEE.peer_id)
             first.close()
             await asyncio.sleep(1.0)
-            assert await echoes(await crew.bo.hello(DEE.peer_id), b"room again")
+            assert await echoes(await fleet.bo.hello(DEE.peer_id), b"room again")
 
     monkeypatch.setattr(relay, limit, 1)
     run(scenario)
@@ -128,32 +128,32 @@ def test_a_small_sum_is_forwarded_by_no_relay_abroad() -> None:
         permit = gate.check_aggregate(members=2, recipient=DEE.peer_id, recipient_region="eu")
         assert isinstance(permit, Permit)
         result = wire.ChunkResult(0, b"1", memoryview(b"x"))
-        async with campus("eu") as (crew, _):
-            await (await crew.bo.hello(DEE.peer_id)).send(result, permit)
-        async with campus("asia") as (crew, _):
+        async with campus("eu") as (fleet, _):
+            await (await fleet.bo.hello(DEE.peer_id)).send(result, permit)
+        async with campus("asia") as (fleet, _):
             with pytest.raises(StreamLostError, match="outside region eu"):
-                await (await crew.bo.hello(DEE.peer_id)).send(result, permit)
-            assert not crew.bo.ledger.totals[Kind.RESULT]
+                await (await fleet.bo.hello(DEE.peer_id)).send(result, permit)
+            assert not fleet.bo.ledger.totals[Kind.RESULT]
 
     run(scenario)
 
 
 def test_a_forwarded_stream_is_good_for_no_other_name_no_second_relay_and_no_dialling() -> None:
     async def scenario() -> None:
-        async with campus() as (crew, dee):
-            claimed = await crew.hub.caller.open(DEE.peer_id, wire.ForwardFrom(CY.peer_id), 5.0)
+        async with campus() as (fleet, dee):
+            claimed = await fleet.hub.caller.open(DEE.peer_id, wire.ForwardFrom(CY.peer_id), 5.0)
             with pytest.raises((StreamLostError, ProtocolError)):
                 await circuit.call(claimed, HUB, RUN.id, DEE.peer_id)
 
-            nested = await crew.bo.transport.open(DEE.peer_id)
-            await nested.send(crew.bo.caller._hello())
+            nested = await fleet.bo.transport.open(DEE.peer_id)
+            await nested.send(fleet.bo.caller._hello())
             await nested.send(wire.ForwardFrom(BO.peer_id))
             with pytest.raises(StreamLostError):
                 await nested.receive(wire.RelayData, PLENTY)
             assert dee.server.refused == 1
 
             request = wire.ForwardTo(DEE.peer_id, is_bulk=False)
-            punching = await crew.bo.relayed._through([HUB.peer_id], request, punches=True)
+            punching = await fleet.bo.relayed._through([HUB.peer_id], request, punches=True)
             with pytest.raises(StreamLostError):
                 await punching.receive(PLENTY)
             assert not dee.served and not hasattr(dee.below, "arranged")

@@ -167,28 +167,28 @@ def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 def test_frames_of_any_length_arrive_and_the_relay_reads_none() -> None:
     async def scenario() -> None:
-        crew = Fleet()
+        fleet = Fleet()
         passed: list[bytes] = []
-        crew.network.on_frame = lambda source, target, data: passed.append(data)
-        async with crew:
-            stream = await crew.bo.hello(CY.peer_id)
+        fleet.network.on_frame = lambda source, target, data: passed.append(data)
+        async with fleet:
+            stream = await fleet.bo.hello(CY.peer_id)
             for words in (SECRET, b"", b"x"):
                 await stream.send(wire.CharterIs(words))
                 assert (await stream.receive(wire.CharterIs, PLENTY)).charter == words
-            assert crew.cy.served == [BO.peer_id], "as the one that it proved to be"
+            assert fleet.cy.served == [BO.peer_id], "as the one that it proved to be"
             stream.close()
         assert passed and not any(SECRET[:30] in data for data in passed)
-        relayed = crew.hub.ledger.totals[Kind.RELAYED]
+        relayed = fleet.hub.ledger.totals[Kind.RELAYED]
         assert relayed > 2 * len(SECRET), "the relay has on record what passed, both ways"
-        assert crew.bo.ledger.totals[Kind.CHARTER] > len(SECRET) < crew.bo.ledger.totals[Kind.RELAYED]
+        assert fleet.bo.ledger.totals[Kind.CHARTER] > len(SECRET) < fleet.bo.ledger.totals[Kind.RELAYED]
 
     run(scenario)
 
 
 def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
-            below, dialled = crew.bo.below, list[PeerId]()
+        async with Fleet() as fleet:
+            below, dialled = fleet.bo.below, list[PeerId]()
             below.unknown = {HUB.peer_id}
 
             async def dial(peer: PeerId) -> bool:
@@ -197,12 +197,12 @@ def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself()
                 return peer == HUB.peer_id
 
             with pytest.raises(StreamLostError):
-                await crew.bo.relayed.open(HUB.peer_id)
-            crew.bo.relayed.dial = dial
+                await fleet.bo.relayed.open(HUB.peer_id)
+            fleet.bo.relayed.dial = dial
             for _ in range(2):
-                (await crew.bo.hello(HUB.peer_id)).close()
+                (await fleet.bo.hello(HUB.peer_id)).close()
             with pytest.raises(StreamLostError):
-                await crew.bo.relayed.open(MALLORY.peer_id)
+                await fleet.bo.relayed.open(MALLORY.peer_id)
             assert dialled == [HUB.peer_id, MALLORY.peer_id], "only where there was no way"
 
     run(scenario)
@@ -210,32 +210,32 @@ def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself()
 
 def test_the_next_stream_finds_another_parked_one_and_bulk_takes_the_same_way() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
+        async with Fleet() as fleet:
             for _ in range(3):
-                stream = await crew.bo.transport.open_bulk(CY.peer_id)
-                await stream.send(crew.bo.caller._hello())
+                stream = await fleet.bo.transport.open_bulk(CY.peer_id)
+                await stream.send(fleet.bo.caller._hello())
                 await stream.send(wire.GetStatus())
                 await stream.send(wire.CharterIs(b"again"))
                 assert (await stream.receive(wire.CharterIs, PLENTY)).charter == b"again"
                 stream.close()
                 await asyncio.sleep(0.1)
-            assert len(crew.cy.served) == 3
+            assert len(fleet.cy.served) == 3
 
     run(scenario)
 
 
 def test_streams_that_end_together_leave_the_peer_reachable() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
+        async with Fleet() as fleet:
             streams: list[AuditedStream] = []
             for _ in range(3):
-                streams.append(await crew.bo.hello(CY.peer_id))
+                streams.append(await fleet.bo.hello(CY.peer_id))
                 await asyncio.sleep(0.1)
             for stream in streams:
                 stream.close()
             await asyncio.sleep(10.0)
-            assert list(crew.hub.relay._parked) == [CY.peer_id] and not crew.hub.relay._joined
-            last = await crew.bo.hello(CY.peer_id)
+            assert list(fleet.hub.relay._parked) == [CY.peer_id] and not fleet.hub.relay._joined
+            last = await fleet.bo.hello(CY.peer_id)
             await last.send(wire.CharterIs(b"still here"))
             assert (await last.receive(wire.CharterIs, PLENTY)).charter == b"still here"
 
@@ -244,13 +244,13 @@ def test_streams_that_end_together_leave_the_peer_reachable() -> None:
 
 def test_the_loss_of_a_parked_stream_is_told_and_its_use_is_not() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
+        async with Fleet() as fleet:
             told: list[float] = []
-            crew.cy.relayed.lost = lambda: told.append(asyncio.get_running_loop().time())
-            (await crew.bo.hello(CY.peer_id)).close()
+            fleet.cy.relayed.lost = lambda: told.append(asyncio.get_running_loop().time())
+            (await fleet.bo.hello(CY.peer_id)).close()
             await asyncio.sleep(10.0)
             assert told == []
-            crew.network.kill(HUB.peer_id)
+            fleet.network.kill(HUB.peer_id)
             await asyncio.sleep(60.0)
             assert len(told) == 1, "and not again at each try to park anew"
 
@@ -259,40 +259,40 @@ def test_the_loss_of_a_parked_stream_is_told_and_its_use_is_not() -> None:
 
 def test_many_bytes_try_to_go_directly_and_take_the_relay_where_routers_do_not_let_them() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
-            crew.cy.relayed.host, crew.bo.relayed.host = "198.51.100.7", "203.0.113.9"
-            stream = await crew.bo.relayed.open_bulk(CY.peer_id)
+        async with Fleet() as fleet:
+            fleet.cy.relayed.host, fleet.bo.relayed.host = "198.51.100.7", "203.0.113.9"
+            stream = await fleet.bo.relayed.open_bulk(CY.peer_id)
             assert stream.remote == CY.peer_id
             await asyncio.sleep(0.1)
-            assert crew.bo.below.arranged == ["203.0.113.9"]
-            assert crew.cy.below.arranged == ["198.51.100.7", "203.0.113.9"], "over a stream of its own"
-            crew.bo.below.arranged = []
-            await crew.bo.relayed.open_bulk(CY.peer_id)
-            assert crew.bo.below.arranged == [], "what has failed is not tried with every stream"
+            assert fleet.bo.below.arranged == ["203.0.113.9"]
+            assert fleet.cy.below.arranged == ["198.51.100.7", "203.0.113.9"], "over a stream of its own"
+            fleet.bo.below.arranged = []
+            await fleet.bo.relayed.open_bulk(CY.peer_id)
+            assert fleet.bo.below.arranged == [], "what has failed is not tried with every stream"
 
     run(scenario)
 
 
 def test_who_has_parked_nothing_cannot_be_reached_and_the_reason_is_said() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
+        async with Fleet() as fleet:
             with pytest.raises(StreamLostError, match="has parked no stream here"):
-                await crew.cy.transport.open(BO.peer_id)
+                await fleet.cy.transport.open(BO.peer_id)
 
     run(scenario)
 
 
 def test_a_relay_that_dies_is_gone_for_both_and_another_is_found_again_when_it_is_back() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
-            stream = await crew.bo.hello(CY.peer_id)
-            crew.network.kill(HUB.peer_id)
+        async with Fleet() as fleet:
+            stream = await fleet.bo.hello(CY.peer_id)
+            fleet.network.kill(HUB.peer_id)
             with pytest.raises(StreamLostError):
                 await stream.receive(wire.CharterIs, PLENTY)
-            again = Node(crew.network, HUB, dialable=True, relay=None)
+            again = Node(fleet.network, HUB, dialable=True, relay=None)
             await again.transport.serve(again.server.handle)
             await asyncio.sleep(10.0)
-            stream = await crew.bo.hello(CY.peer_id)
+            stream = await fleet.bo.hello(CY.peer_id)
             await stream.send(wire.CharterIs(b"back"))
             assert (await stream.receive(wire.CharterIs, PLENTY)).charter == b"back"
 
@@ -325,20 +325,20 @@ class Forging(Relay):
 def test_a_frame_that_the_relay_alters_ends_the_stream() -> None:
     async def scenario() -> None:
         relay = Forging()
-        async with Fleet(relay) as crew:
-            stream = await crew.bo.hello(CY.peer_id)  # its key, its hello, and the request that is altered
+        async with Fleet(relay) as fleet:
+            stream = await fleet.bo.hello(CY.peer_id)  # its key, its hello, and the request that is altered
             with pytest.raises(StreamLostError):
                 await stream.send(wire.CharterIs(b"x"))
                 await stream.receive(wire.CharterIs, PLENTY)
-            assert relay.frames >= 3 and not crew.cy.served
+            assert relay.frames >= 3 and not fleet.cy.served
 
     run(scenario)
 
 
 def test_a_relay_that_answers_itself_is_found_out() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
-            hub = crew.hub
+        async with Fleet() as fleet:
+            hub = fleet.hub
 
             async def pretend(stream: AuditedStream, request: wire.Park | wire.RelayTo, *, is_observer: bool) -> None:
                 said = wire.decode((await stream.receive(wire.RelayData, PLENTY)).data, wire.Sealed)
@@ -349,33 +349,33 @@ def test_a_relay_that_answers_itself_is_found_out() -> None:
 
             hub.relay.attend = pretend  # type: ignore[method-assign]
             with pytest.raises(StreamLostError, match="not who it should be"):
-                await crew.bo.transport.open(CY.peer_id)
+                await fleet.bo.transport.open(CY.peer_id)
 
     run(scenario)
 
 
 def test_what_one_peer_may_park_and_join_is_bounded() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
+        async with Fleet() as fleet:
             for _ in range(MAX_PARKED - 1):
-                await crew.cy.caller.open(HUB.peer_id, wire.Park(), 5.0)
-            refused = await crew.cy.caller.open(HUB.peer_id, wire.Park(), 5.0)
+                await fleet.cy.caller.open(HUB.peer_id, wire.Park(), 5.0)
+            refused = await fleet.cy.caller.open(HUB.peer_id, wire.Park(), 5.0)
             with pytest.raises(StreamLostError):
                 await refused.receive(wire.RelayFrom, PLENTY)
-            crew.hub.relay._joined[BO.peer_id] = MAX_JOINED_PER_PEER
+            fleet.hub.relay._joined[BO.peer_id] = MAX_JOINED_PER_PEER
             with pytest.raises(StreamLostError, match="too many streams"):
-                await crew.bo.transport.open(CY.peer_id)
+                await fleet.bo.transport.open(CY.peer_id)
 
     run(scenario)
 
 
 def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_observers_get() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
+        async with Fleet() as fleet:
             signed = issue(MEMBER_KEYS[0], RUN.charter, MALLORY.peer_id, "DE", NOW_S + 1000, CREATED_S, "observer")
             hello = wire.Hello(RUN.id, passports.encode(signed))
-            crew.network.transport(MALLORY.peer_id, dialable=False)
-            below = Below(crew.network, MALLORY.peer_id)
+            fleet.network.transport(MALLORY.peer_id, dialable=False)
+            below = Below(fleet.network, MALLORY.peer_id)
             standing = Gate(region="", label=Label.PRIVATE, min_contributors=99).standing
             ledger = Ledger(None, lambda: 0.0)
             watching = Relayed(below, Caller(AuditedTransport(below, ledger, standing), hello), MALLORY, RUN.id)
@@ -385,39 +385,39 @@ def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_
             assert answer == wire.CharterIs(b"")
             with pytest.raises(ProtocolError, match="an observer takes no part"):
                 await caller.ask(CY.peer_id, wire.GetStatus(), wire.Status, PLENTY, 5.0)
-            assert not crew.cy.served and crew.cy.server.refused == 1
-            crew.hub.relay._observing = MAX_JOINED_OBSERVERS
+            assert not fleet.cy.served and fleet.cy.server.refused == 1
+            fleet.hub.relay._observing = MAX_JOINED_OBSERVERS
             with pytest.raises(StreamLostError, match="too many streams"):
                 await watching.open(CY.peer_id)
-            (await crew.bo.hello(CY.peer_id)).close()  # peers that take part have room
+            (await fleet.bo.hello(CY.peer_id)).close()  # peers that take part have room
 
     run(scenario)
 
 
 def test_who_takes_part_waits_for_a_stream_that_somebody_else_has_just_taken() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
-            opening = [asyncio.create_task(crew.bo.hello(CY.peer_id)) for _ in range(4)]
+        async with Fleet() as fleet:
+            opening = [asyncio.create_task(fleet.bo.hello(CY.peer_id)) for _ in range(4)]
             streams = [await each for each in opening]
             for stream in streams:
                 await stream.send(wire.CharterIs(b"still there?"))
                 assert await stream.receive(wire.CharterIs, PLENTY) == wire.CharterIs(b"still there?")
-            assert crew.cy.served == [BO.peer_id] * 4
+            assert fleet.cy.served == [BO.peer_id] * 4
             for stream in streams:
                 stream.close()
-            assert not crew.hub.relay._here[BO.peer_id]
+            assert not fleet.hub.relay._here[BO.peer_id]
 
     run(scenario)
 
 
 def test_a_peer_that_can_be_dialled_is_dialled() -> None:
     async def scenario() -> None:
-        async with Fleet() as crew:
-            stream: Stream = await crew.bo.relayed.open(HUB.peer_id)
+        async with Fleet() as fleet:
+            stream: Stream = await fleet.bo.relayed.open(HUB.peer_id)
             stream.close()
-            assert not crew.bo.ledger.totals[Kind.RELAYED]
+            assert not fleet.bo.ledger.totals[Kind.RELAYED]
             with pytest.raises((StreamLostError, ProtocolError)):
-                await crew.bo.relayed.open(MALLORY.peer_id)
+                await fleet.bo.relayed.open(MALLORY.peer_id)
 
     run(scenario)
 
@@ -441,16 +441,16 @@ def test_a_single_update_goes_through_no_relay_abroad() -> None:
         assert isinstance(permit, Permit) and isinstance(small, Permit) and isinstance(enough, Permit)
         part, result = wire.Part(0, memoryview(b"x")), wire.ChunkResult(0, b"1", memoryview(b"x"))
         for region, may in (("eu", True), ("asia", False), ("", False)):
-            crew = Fleet()
+            fleet = Fleet()
             entries = dict(ENTRIES)
             if region:
                 entries[HUB.peer_id] = msgspec.structs.replace(ENTRIES[HUB.peer_id], region=region)
             else:
                 del entries[HUB.peer_id]
-            crew.bo.relayed.announced = lambda entries=entries: entries
-            async with crew:
-                stream = await crew.bo.hello(CY.peer_id)
-                before = crew.bo.ledger.totals[Kind.UPDATE]
+            fleet.bo.relayed.announced = lambda entries=entries: entries
+            async with fleet:
+                stream = await fleet.bo.hello(CY.peer_id)
+                before = fleet.bo.ledger.totals[Kind.UPDATE]
                 for frame, leave in ((part, permit), (result, small)):
                     if may:
                         await stream.send(frame, leave)
@@ -458,7 +458,7 @@ def test_a_single_update_goes_through_no_relay_abroad() -> None:
                     with pytest.raises(StreamLostError, match="outside region eu"):
                         await stream.send(frame, leave)
                 await stream.send(result, enough)
-                assert (crew.bo.ledger.totals[Kind.UPDATE] > before) == may
+                assert (fleet.bo.ledger.totals[Kind.UPDATE] > before) == may
                 stream.close()
 
     run(scenario)
@@ -468,10 +468,10 @@ def test_requests_that_come_together_keep_the_limit(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("swarm.net.nat.relay.MAX_JOINED_PER_PEER", 3)
 
     async def scenario() -> None:
-        async with Fleet() as crew:
-            opened = await asyncio.gather(*(crew.bo.hello(CY.peer_id) for _ in range(6)), return_exceptions=True)
+        async with Fleet() as fleet:
+            opened = await asyncio.gather(*(fleet.bo.hello(CY.peer_id) for _ in range(6)), return_exceptions=True)
             assert sum("too many streams" in str(each) for each in opened) == 3
             await asyncio.sleep(1)
-            assert crew.cy.served == [BO.peer_id] * 3
+            assert fleet.cy.served == [BO.peer_id] * 3
 
     run(scenario)

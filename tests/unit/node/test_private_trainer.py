@@ -95,7 +95,7 @@ def stating(made: MadeRound, me: Identity, spent: Spent) -> bytes:
         else join
         for join in roster.joins
     )
-    leader = next(one for one in made.crew if one.peer_id == made.value.roster.author)
+    leader = next(one for one in made.fleet if one.peer_id == made.value.roster.author)
     sealed = wire.seal(leader, msgspec.structs.replace(roster, joins=joins))
     value = msgspec.structs.replace(made.value, roster=sealed)
     return wire.encode(Record(wire.encode(value), ()))

@@ -29,11 +29,11 @@ def make_witness() -> Witness:
 def question(made: MadeRound, voters: int, ballot: wire.Ballot | None = None) -> wire.AskVote:
     """Asks for a vote on a made round's value, in its own ballot or a later one, with the votes of so many."""
     ballot = made.ballot if ballot is None else ballot
-    leader = next(one for one in made.crew if one.peer_id == ballot.leader)
-    crew = [leader, *(one for one in made.crew if one is not leader)]
+    leader = next(one for one in made.fleet if one.peer_id == ballot.leader)
+    fleet = [leader, *(one for one in made.fleet if one is not leader)]
     proposal = wire.seal(leader, wire.Proposal(RUN.id, made.value.round, ballot, made.digest))
     vote = vote_for(RUN, made.value.round, ballot, made.digest)
-    return wire.AskVote(proposal, made.encoded, tuple(wire.seal(one, vote) for one in crew[:voters]))
+    return wire.AskVote(proposal, made.encoded, tuple(wire.seal(one, vote) for one in fleet[:voters]))
 
 
 def prepare(witness: Witness, made: MadeRound, asker: Identity | None = None) -> wire.PromiseIs | Elsewhere:
@@ -96,7 +96,7 @@ def test_a_value_that_cannot_follow_its_chain_gets_no_vote() -> None:
     asyncio.run(witness.learn(FIRST.record))
     bent = question(SECOND, 3)
     proposal = wire.unseal(bent.proposal, wire.Proposal)
-    leader = next(one for one in SECOND.crew if one.peer_id == proposal.ballot.leader)
+    leader = next(one for one in SECOND.fleet if one.peer_id == proposal.ballot.leader)
     other = wire.seal(leader, wire.Proposal(RUN.id, 2, proposal.ballot, FIRST.digest))
     with pytest.raises(ProtocolError):
         asyncio.run(witness.vote(wire.AskVote(other, FIRST.encoded, ()), leader.peer_id))

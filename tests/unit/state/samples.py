@@ -77,10 +77,10 @@ def roster_of(run: Run, joins: Sequence[wire.Sealed], leader: Identity, ballot: 
     return wire.seal(leader, wire.Roster(run.id, head.round + 1, ballot, tuple(joins), run.rules.in_force))
 
 
-def sealed_roster(run: Run, head: Head, crew: Sequence[Identity], ballot: wire.Ballot) -> wire.Sealed:
+def sealed_roster(run: Run, head: Head, fleet: Sequence[Identity], ballot: wire.Ballot) -> wire.Sealed:
     """A good roster of a crew, each peer of a member of its own; the ballot's leader is one of them."""
-    joins = [wire.seal(one, join_of(run, head, one, ballot, member=n)) for n, one in enumerate(crew)]
-    leader = next(one for one in crew if one.peer_id == ballot.leader)
+    joins = [wire.seal(one, join_of(run, head, one, ballot, member=n)) for n, one in enumerate(fleet)]
+    leader = next(one for one in fleet if one.peer_id == ballot.leader)
     return roster_of(run, joins, leader, ballot, head)
 
 
@@ -89,7 +89,7 @@ class MadeRound:
     """One committed round, with everything that led to it."""
 
     before: Head
-    crew: tuple[Identity, ...]
+    fleet: tuple[Identity, ...]
     ballot: wire.Ballot
     roster: Roster
     value: Value
@@ -111,16 +111,16 @@ def vote_for(run: Run, round_number: int, ballot: wire.Ballot, digest: bytes) ->
     return wire.Vote(run.id, round_number, ballot, digest)
 
 
-def ballot_of(run: Run, head: Head, crew: Sequence[Identity]) -> wire.Ballot:
+def ballot_of(run: Run, head: Head, fleet: Sequence[Identity]) -> wire.Ballot:
     """The first ballot of the round after `head` that one of the crew leads."""
     ballots = (head.voter_set.ballot(run.id, head.round + 1, attempt) for attempt in count(1))
-    return next(ballot for ballot in ballots if ballot.leader in {one.peer_id for one in crew})
+    return next(ballot for ballot in ballots if ballot.leader in {one.peer_id for one in fleet})
 
 
 async def make_round(
     run: Run,
     head: Head,
-    crew: Sequence[Identity],
+    fleet: Sequence[Identity],
     *,
     seed: int = 0,
     documents: tuple[bytes, ...] = (),
@@ -131,12 +131,12 @@ async def make_round(
     `run` is under the rules after the record before; `documents` come into force with this one.
     """
     before, run = run, run.under(followed(run.rules, documents, head.round + 1))
-    ballot = ballot_of(run, head, crew)
-    sealed = sealed_roster(run, head, crew, ballot)
+    ballot = ballot_of(run, head, fleet)
+    sealed = sealed_roster(run, head, fleet, ballot)
     roster = read_roster(sealed, run, head.state_digest)
     mean_N = np.random.default_rng(seed).standard_normal(run.grid.elements).astype(np.float32)
     results = tuple(run.codec.encode(mean_N[run.grid.bounds(chunk)]) for chunk in range(run.grid.chunks))
-    everyone = roster.bitmap(set(range(len(crew))))
+    everyone = roster.bitmap(set(range(len(fleet))))
     peers, tokens = (
         roster.effective_peers([everyone] * len(results)),
         [participant.tokens for participant in roster.participants],
@@ -162,7 +162,7 @@ async def make_round(
     encoded = wire.encode(value)
     vote = vote_for(run, value.round, ballot, value_digest(encoded))
     record = wire.encode(
-        Record(encoded, tuple(wire.seal(one, vote) for one in voters or crew), head.voter_set.restarts)
+        Record(encoded, tuple(wire.seal(one, vote) for one in voters or fleet), head.voter_set.restarts)
     )
     decided = verify_record(
         record,
@@ -173,17 +173,17 @@ async def make_round(
         base_digest=head.state_digest,
     )
     after = head_after(run, head, successor, decided)
-    return MadeRound(head, tuple(crew), ballot, roster, value, encoded, results, record, after)
+    return MadeRound(head, tuple(fleet), ballot, roster, value, encoded, results, record, after)
 
 
-def make_chain(run: Run, rounds: int, *, crew: int = 3) -> list[MadeRound]:
+def make_chain(run: Run, rounds: int, *, fleet: int = 3) -> list[MadeRound]:
     """Rounds 1 to `rounds`, committed one on the other by the genesis peers."""
 
     async def main() -> list[MadeRound]:
         made: list[MadeRound] = []
         head = zero_head(run)
         for number in range(rounds):
-            made.append(await make_round(run, head, [peer_identity(n) for n in range(crew)], seed=number))
+            made.append(await make_round(run, head, [peer_identity(n) for n in range(fleet)], seed=number))
             head = made[-1].after
         return made
 

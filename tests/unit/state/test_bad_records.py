@@ -37,36 +37,36 @@ RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
 TRUE, NEXT = CHAIN
 OTHER_RUN = Run(small_charter(2))
-OTHER_CHAIN = make_chain(OTHER_RUN, 2, crew=2)
+OTHER_CHAIN = make_chain(OTHER_RUN, 2, fleet=2)
 NO_MEMBER = Identity.from_seed(bytes(range(32)))
-GOOD = passports.decode(passport_of(RUN, TRUE.crew[0]))
+GOOD = passports.decode(passport_of(RUN, TRUE.fleet[0]))
 
 
 def record_with(votes: Sequence[wire.Sealed], made: MadeRound = NEXT) -> bytes:
     return wire.encode(Record(made.encoded, tuple(votes)))
 
 
-def votes_of(crew: Sequence[Identity], made: MadeRound = NEXT) -> list[wire.Sealed]:
-    return [wire.seal(one, vote_for(RUN, made.value.round, made.ballot, made.digest)) for one in crew]
+def votes_of(fleet: Sequence[Identity], made: MadeRound = NEXT) -> list[wire.Sealed]:
+    return [wire.seal(one, vote_for(RUN, made.value.round, made.ballot, made.digest)) for one in fleet]
 
 
 def forged() -> bytes:
     """A record with three votes, the last of which has the signature of another statement."""
-    first, second, third = votes_of(NEXT.crew)
+    first, second, third = votes_of(NEXT.fleet)
     return record_with([first, second, msgspec.structs.replace(third, signature=second.signature)])
 
 
 def with_passport(signed: SignedPassport) -> bytes:
     """A record with the votes of the whole crew. One peer of its roster has this passport."""
-    crew = NEXT.crew
-    joins = [join_of(RUN, NEXT.before, one, NEXT.ballot, member=number) for number, one in enumerate(crew)]
+    fleet = NEXT.fleet
+    joins = [join_of(RUN, NEXT.before, one, NEXT.ballot, member=number) for number, one in enumerate(fleet)]
     joins[0] = msgspec.structs.replace(joins[0], passport=passports.encode(signed))
-    leader = next(one for one in crew if one.peer_id == NEXT.ballot.leader)
-    sealed = [wire.seal(one, join) for one, join in zip(crew, joins, strict=True)]
+    leader = next(one for one in fleet if one.peer_id == NEXT.ballot.leader)
+    sealed = [wire.seal(one, join) for one, join in zip(fleet, joins, strict=True)]
     roster = roster_of(RUN, sealed, leader, NEXT.ballot, NEXT.before)
     encoded = wire.encode(msgspec.structs.replace(NEXT.value, roster=roster))
     vote = vote_for(RUN, 2, NEXT.ballot, value_digest(encoded))
-    return wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in crew)))
+    return wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in fleet)))
 
 
 def signed_by(signer: Identity, **changes: object) -> SignedPassport:
@@ -77,13 +77,13 @@ def signed_by(signer: Identity, **changes: object) -> SignedPassport:
 
 RECORDS: dict[str, tuple[Callable[[], bytes], str]] = {
     "forged signature": (forged, "a signature that is not its author's"),
-    "one signature is missing for a quorum": (lambda: record_with(votes_of(NEXT.crew[:1])), "votes of 1 of 3 voices"),
+    "one signature is missing for a quorum": (lambda: record_with(votes_of(NEXT.fleet[:1])), "votes of 1 of 3 voices"),
     "no signatures": (lambda: record_with([]), "votes of 0 of 3 voices"),
     "signatures of strangers": (
         lambda: record_with(votes_of([peer_identity(number) for number in (70, 71, 72)])),
         "votes of 0 of 3 voices",
     ),
-    "one signature many times": (lambda: record_with(votes_of(NEXT.crew[:1]) * 3), "votes of 1 of 3 voices"),
+    "one signature many times": (lambda: record_with(votes_of(NEXT.fleet[:1]) * 3), "votes of 1 of 3 voices"),
     "passport revoked: its signer is no member": (
         lambda: with_passport(signed_by(NO_MEMBER)),
         "refused: bad_signature",

@@ -27,7 +27,7 @@ from tests.unit.state.samples import make_chain, small_charter, zero_head
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 3)
-OTHER_CHAIN = make_chain(RUN, 1, crew=2)
+OTHER_CHAIN = make_chain(RUN, 1, fleet=2)
 
 
 async def stall(stream: AuditedStream, request: wire.Request) -> bool:

@@ -299,9 +299,9 @@ def test_after_a_change_of_chains_the_state_given_is_the_new_chains(is_further: 
         await booth.move_to(2)
         earlier = await booth.ask(1, 2, 0)
         assert await leaves_of(earlier) == HEADS[2].state_digest
-        crew = [peer_identity(number) for number in range(3)]
-        other = await make_round(RUN, HEADS[1], crew, seed=100)
-        further = await make_round(RUN, other.after, crew, seed=101)
+        fleet = [peer_identity(number) for number in range(3)]
+        other = await make_round(RUN, HEADS[1], fleet, seed=100)
+        further = await make_round(RUN, other.after, fleet, seed=101)
         await keep(booth.store, other)
         await keep(booth.store, further)
         booth.head = further.after if is_further else other.after

@@ -47,17 +47,17 @@ def chain() -> list[MadeRound]:
 
 async def rolled_back(rounds: int) -> list[MadeRound]:
     """The chain after a rollback to `BACK_TO`: two peers go on, then a third comes, and then an amendment."""
-    head, crew = chain()[BACK_TO - 1].after, [peer_identity(number) for number in (0, 1, 5)]
+    head, fleet = chain()[BACK_TO - 1].after, [peer_identity(number) for number in (0, 1, 5)]
     named = restarts.Restart(
-        run_id=RUN.id, term=1, round=BACK_TO, record=head.record_digest.hex(), peers=(crew[0].peer_id,)
+        run_id=RUN.id, term=1, round=BACK_TO, record=head.record_digest.hex(), peers=(fleet[0].peer_id,)
     )
     signed = restarts.sign_restart(restarts.SignedRestart(restart=named), RUN.charter, MEMBER_KEYS[0])
     head = replace(head, voter_set=head.mark.restarted(RUN, [restarts.encode(signed)]).voter_set)
     made = chain()[:BACK_TO]
     for number in range(rounds):
-        run, voters = RUN.under(head.rules), [one for one in crew if one.peer_id in head.voter_set.voters]
+        run, voters = RUN.under(head.rules), [one for one in fleet if one.peer_id in head.voter_set.voters]
         documents = (amendment(head.rules, MEMBER_KEYS[:9], deadlines={"floor_s": 0.5}),) * (number == 9)
-        seated = crew[: 2 if number < 5 else 3]
+        seated = fleet[: 2 if number < 5 else 3]
         made.append(await make_round(run, head, seated, seed=1000 + number, documents=documents, voters=voters))
         head = made[-1].after
     return made
@@ -116,7 +116,7 @@ def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
         for number in range(10, 20):
             ban = revocation(RUN.id, MEMBER_KEYS[0].peer_id, MEMBER_KEYS[:1], peer=peer_identity(number).peer_id)
             head = made[-1].after
-            made.append(await make_round(RUN.under(head.rules), head, made[0].crew, documents=(ban,)))
+            made.append(await make_round(RUN.under(head.rules), head, made[0].fleet, documents=(ban,)))
         return made
 
     made = asyncio.run(banning())
@@ -175,7 +175,7 @@ def test_an_old_record_needs_the_votes_of_a_quorum_and_the_hash_of_the_one_befor
     votes = wire.decode(second.record, Record).votes
     strangers = tuple(wire.seal(peer_identity(n), wire.decode(votes[0].payload, wire.Vote)) for n in (7, 8, 9))
     forged = (votes[0], msgspec.structs.replace(votes[1], signature=votes[2].signature))
-    other = make_chain(RUN, 2, crew=2)[1]
+    other = make_chain(RUN, 2, fleet=2)[1]
     for record, cause in (
         (_with(second.record, votes=votes[:1]), "no quorum"),
         (_with(second.record, votes=votes[:1] * 3), "no quorum"),

@@ -40,7 +40,7 @@ from tests.unit.state.samples import (
 
 RUN = Run(small_charter())
 MADE, NEXT = make_chain(RUN, 2)
-FLEET = MADE.crew
+FLEET = MADE.fleet
 TAMPERED = st.integers(0, len(MADE.record) - 1)
 
 
@@ -197,11 +197,11 @@ def test_a_piece_replaced_anywhere_never_changes_what_was_decided(start: int, le
     assert (decided.digest, decided.value) == (MADE.digest, MADE.value)
 
 
-def value_of(crew: Sequence[Identity], ballot: wire.Ballot) -> bytes:
+def value_of(fleet: Sequence[Identity], ballot: wire.Ballot) -> bytes:
     """The first value with another roster, all of whose peers contribute."""
-    sealed = sealed_roster(RUN, MADE.before, crew, ballot)
+    sealed = sealed_roster(RUN, MADE.before, fleet, ballot)
     roster = read_roster(sealed, RUN, MADE.before.state_digest)
-    everyone = (roster.bitmap(set(range(len(crew)))),) * RUN.grid.chunks
+    everyone = (roster.bitmap(set(range(len(fleet)))),) * RUN.grid.chunks
     return wire.encode(
         msgspec.structs.replace(
             MADE.value, roster=sealed, weights=(), contributors=everyone, service=service_after((), roster, everyone)

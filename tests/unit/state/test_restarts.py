@@ -64,7 +64,7 @@ def test_a_record_carries_its_restart_and_needs_it() -> None:
 
 
 def test_a_record_of_the_old_term_is_refused_once_the_founders_have_restarted() -> None:
-    old = asyncio.run(make_round(RUN, CHAIN[-1].after, CHAIN[-1].crew))
+    old = asyncio.run(make_round(RUN, CHAIN[-1].after, CHAIN[-1].fleet))
     assert MARK.verify(RUN, old.record).digest == old.digest
     restarted = MARK.restarted(RUN, (document(MARK),))
     with pytest.raises(ProtocolError, match="which the founders' restart of term 1 has ended"):

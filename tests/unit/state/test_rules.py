@@ -40,11 +40,11 @@ AMENDED = RUN.under(epochs.plus(RUN.rules, amendment(RUN.rules, MEMBERS, deadlin
 REVOKED = RUN.under(epochs.plus(RUN.rules, revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)))
 
 
-def roster_under(run: Run, crew: tuple[int, ...] = (0, 1, 2), *, joins_under: Run | None = None) -> wire.Sealed:
+def roster_under(run: Run, fleet: tuple[int, ...] = (0, 1, 2), *, joins_under: Run | None = None) -> wire.Sealed:
     head = zero_head(RUN)
     ballot = ballot_of(RUN, head, FLEET[:2])
     joins = []
-    for number in crew:
+    for number in fleet:
         join = join_of(RUN, head, FLEET[number], ballot, member=number)
         join = msgspec.structs.replace(join, rules=(joins_under or run).rules.in_force)
         joins.append(wire.seal(FLEET[number], join))
@@ -76,7 +76,7 @@ def governed(made: MadeRound, **changes: object) -> bytes:
     """The record of a round with a changed value and new votes."""
     value = wire.encode(msgspec.structs.replace(made.value, **changes))
     vote = vote_for(RUN, made.value.round, made.ballot, value_digest(value))
-    return wire.encode(Record(value, tuple(wire.seal(one, vote) for one in made.crew)))
+    return wire.encode(Record(value, tuple(wire.seal(one, vote) for one in made.fleet)))
 
 
 def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alone() -> None:

@@ -91,9 +91,9 @@ def test_from_an_earlier_round_of_a_state_folder(place: Path) -> None:
 def test_a_run_whose_expiry_was_amended_is_restarted_past_the_first_one(tmp_path: Path, is_on_record: bool) -> None:
     run = Run(changed(CHARTER, run={"expires": CREATED_S + 10**6}))
     extended = amendment(run.rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
-    crew = [peer_identity(number) for number in range(3)]
+    fleet = [peer_identity(number) for number in range(3)]
     documents = (extended,) if is_on_record else ()
-    made = asyncio.run(make_round(run, zero_head(run), crew, documents=documents))
+    made = asyncio.run(make_round(run, zero_head(run), fleet, documents=documents))
     place = lay_out(tmp_path, run.charter, [made])
     out, charter = place / "restart.json", ("--charter", place / "charter.toml")
     words = ("new", out, *charter, "--state", place / "state", *SURVIVORS)
