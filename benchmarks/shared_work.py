@@ -15,10 +15,10 @@ from unittest.mock import patch
 from swarm import growing
 from swarm.chain import committee, records, roster
 from swarm.chain.committee import helpers
-from swarm.chain.electorate import VoterSet
 from swarm.chain.lengths import Limits
 from swarm.chain.records import Record, Value
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter import admission, passport
 from swarm.charter.manifest import Charter
 from swarm.identity.key import Identity
@@ -109,7 +109,7 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused)),
         patch("swarm.round.checks.Limits", lru_cache(8)(Limits)),
         patch("swarm.round.checks.helpers", lru_cache(8)(helpers)),
-        patch("swarm.chain.electorate.Electorate.after", lru_cache(256)(VoterSet.after)),
+        patch("swarm.chain.voter_set.Electorate.after", lru_cache(256)(VoterSet.after)),
         patch("swarm.charter.passport.run_id", run_id),
     ):
         yield

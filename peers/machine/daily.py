@@ -16,8 +16,8 @@ from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
 from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
+from swarm.chain.participant import SEAT_BYTES, has_short_seats
 from swarm.chain.run import Run
-from swarm.chain.seat import SEAT_BYTES, has_short_seats
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.node.discovery.announcements import rest_s
@@ -26,7 +26,7 @@ from swarm.node.reporting.evidence import MAX_SHOWN
 from swarm.reduce import cohorts
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Owning, shares
 from swarm.round.due import usual_pause_s
-from swarm.round.seats import HEARTBEAT_S
+from swarm.round.followers import HEARTBEAT_S
 from swarm.storage import write_budget
 from swarm.storage.checkpoints import usual_rounds
 

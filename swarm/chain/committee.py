@@ -19,8 +19,8 @@ vote while the member's own peers can fill a committee.
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from swarm.chain.participant import Participant, Standing, convicted, peers_in
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Participant, Standing, convicted, peers_in
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId

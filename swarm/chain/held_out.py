@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from functools import cache, reduce
 from statistics import median_high, median_low
 
+from swarm.chain.participant import MAX_HELD_OUT_AGE
 from swarm.chain.roster import Roster
-from swarm.chain.seat import MAX_HELD_OUT_AGE
 
 Point = tuple[int, float]
 """A round, and the held-out loss of the state after it."""

@@ -7,7 +7,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from swarm.chain.electorate import VoterSet
 from swarm.chain.records import (
     NO_RECORD,
     Decided,
@@ -25,6 +24,7 @@ from swarm.chain.records import (
 from swarm.chain.restarts import ballot_term, in_force, named_by, read_restart, read_restarts, restarted
 from swarm.chain.roster import Roster, participant_of, read_roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError

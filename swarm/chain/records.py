@@ -14,12 +14,12 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
-from swarm.chain.electorate import VoterSet, check_voters_signed
 from swarm.chain.lengths import Lengths
 from swarm.chain.quality import tally_of
 from swarm.chain.restarts import in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet, check_voters_signed
 from swarm.charter.epochs import Rules, followed
 from swarm.charter.manifest import NoFloor
 from swarm.errors import CharterError, ProtocolError

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
 
-from swarm.chain.electorate import VoterSet, named_members
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet, named_members
 from swarm.charter import restart as documents_of_founders
 from swarm.charter.restart import Restart
 from swarm.compat.charters import restart_ranks

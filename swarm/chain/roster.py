@@ -8,8 +8,7 @@ from statistics import median_high
 
 import blake3
 
-from swarm.chain.run import Run
-from swarm.chain.seat import (
+from swarm.chain.participant import (
     MAX_BPS,
     MAX_HELD_OUT,
     MAX_HELD_OUT_AGE,
@@ -24,6 +23,7 @@ from swarm.chain.seat import (
     unpack,
     vote_weights,
 )
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
 from swarm.charter.epochs import RulesId
@@ -65,7 +65,7 @@ class Roster:
     capped: tuple[str, ...] = ()
     """Members whose claims the charter's cap has lowered."""
     refused: tuple[wire.Sealed, ...] = ()
-    """Verified statements of owners whose means were refused (`swarm.chain.seat`)."""
+    """Verified statements of owners whose means were refused (`swarm.chain.participant`)."""
     format: RecordFormat = field(default_factory=RecordFormat)
     sites: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
     """Under `quorum.spread`, a number for every peer. Peers behind one IP address have the same one."""

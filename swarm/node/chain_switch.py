@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from swarm import events
-from swarm.chain.electorate import few_of
 from swarm.chain.position import ChainPosition, kept_digest, kept_mark
 from swarm.chain.restarts import ballot_term, read_restarts
+from swarm.chain.voter_set import few_of
 from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, StateError

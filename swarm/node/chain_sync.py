@@ -12,9 +12,9 @@ from functools import partial
 from itertools import count
 
 from swarm import events
-from swarm.chain.electorate import few_of
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
+from swarm.chain.voter_set import few_of
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId

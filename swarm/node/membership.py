@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from swarm import events
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.holdings import newest_of
 from swarm.charter.passport import RUN_END, SignedPassport

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from swarm import events
-from swarm.chain.electorate import few_of
 from swarm.chain.restarts import next_term
+from swarm.chain.voter_set import few_of
 from swarm.charter import passport as passports
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of

@@ -15,7 +15,7 @@ import tomli_w
 from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.charter.manifest import Charter, Corpus
 from swarm.clock import monotonic_s
 from swarm.corpora import frozen, mailbox, model_files

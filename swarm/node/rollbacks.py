@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import Sequence
 
 from swarm import events
-from swarm.chain.electorate import few_of
 from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.chain.run import Run
+from swarm.chain.voter_set import few_of
 from swarm.charter import restart as documents_of_founders
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId

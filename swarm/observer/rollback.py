@@ -12,13 +12,13 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
-from swarm.chain.electorate import few_of
 from swarm.chain.held_out import loss_near
 from swarm.chain.position import kept_digest
 from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import few_of
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart

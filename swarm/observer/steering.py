@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from swarm.chain.electorate import few_of
 from swarm.chain.held_out import Curve, curve_at
 from swarm.chain.position import ChainPosition, kept_chain
 from swarm.chain.restarts import next_term
+from swarm.chain.voter_set import few_of
 from swarm.charter import epochs
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm import events
-from swarm.chain.electorate import few_of
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
+from swarm.chain.voter_set import few_of
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError

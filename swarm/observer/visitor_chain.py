@@ -8,10 +8,10 @@ import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
-from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition, kept_end
 from swarm.chain.restarts import ballot_term, named_by, read_restarts
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from swarm import growing
 from swarm.chain.committee import barred
-from swarm.chain.electorate import few_of
 from swarm.chain.run import Run
+from swarm.chain.voter_set import few_of
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.holdings import in_force_now

@@ -22,9 +22,9 @@ import msgspec
 import numpy as np
 
 from swarm.chain.lengths import ZERO_RMS, Limits
+from swarm.chain.participant import is_proof, read_made
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run, quantised
-from swarm.chain.seat import is_proof, read_made
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId

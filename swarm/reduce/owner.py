@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence, Set
 
 import numpy as np
 
-from swarm.chain.seat import is_proof
+from swarm.chain.participant import is_proof
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarm import growing
-from swarm.chain.electorate import VoterSet
+from swarm.chain.voter_set import VoterSet
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot, decode

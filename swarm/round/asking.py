@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from swarm import events
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.charter.admission import Reason
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError

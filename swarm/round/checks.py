@@ -27,10 +27,10 @@ from dataclasses import replace
 from swarm import events
 from swarm.chain.committee import PROVEN_ROUNDS, Service, barred, helpers
 from swarm.chain.lengths import Lengths, Limits, agree
+from swarm.chain.participant import MAX_REFUSED, is_proof, read_refused, rounds_left
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
-from swarm.chain.seat import MAX_REFUSED, is_proof, read_refused, rounds_left
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

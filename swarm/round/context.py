@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from swarm import events
-from swarm.chain.electorate import VoterSet
 from swarm.chain.position import carried_documents, kept_rules
 from swarm.chain.records import Value, value_digest
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import Roster, is_still_admitted, read_roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.epochs import GENESIS_RULES
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -24,10 +24,10 @@ from swarm.round.aggregation import Aggregator
 from swarm.round.checks import HardwareCheck, MeanChecks
 from swarm.round.deadlines import DeadlineBook, Phase, with_size
 from swarm.round.due import Attendance, due_rule
+from swarm.round.followers import Followers
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.quality import QualityFloor
 from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_STEP, News, Replica
-from swarm.round.seats import Followers
 from swarm.round.spreading import Broadcast
 from swarm.storage.head import Head
 

@@ -12,18 +12,18 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Protocol
 
-from swarm.chain.electorate import VoterSet
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import monotonic_s
 from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.deadlines import Phase, with_size
+from swarm.round.followers import Followers
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.round.seats import Followers
 
 FORGOTTEN_AFTER_ROUNDS = 64
 """Rounds after the last absence until a peer that announces nothing is given another chance."""

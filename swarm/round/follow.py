@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import TypeVar
 
 from swarm import events
+from swarm.chain.participant import says_the_same
 from swarm.chain.records import VALUE_LEFT_OUT, Record, value_digest, with_roster
 from swarm.chain.roster import Roster, read_join, read_roster
-from swarm.chain.seat import says_the_same
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, RulesApartError
 from swarm.net import wire
@@ -21,11 +21,11 @@ from swarm.round.asking import ask_documents, told_documents
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import grace_s
+from swarm.round.followers import HEARTBEAT_S
 from swarm.round.handover import NOT_NEEDED, rest
 from swarm.round.joining import sealed_join
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError, Committed, Offer, TrainerLink
-from swarm.round.seats import HEARTBEAT_S
 from swarm.round.shared_steps import Candidate, EarlyStep, begin_reduction, candidate, commit, reduce, vote
 from swarm.sovereignty.permit import Permit
 

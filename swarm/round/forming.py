@@ -19,11 +19,11 @@ from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import RENEWED_WITHIN_S, grace_s, return_s
+from swarm.round.followers import LOOK_S_PER_GUEST, FollowerConnection
 from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
 from swarm.round.replica import AWAITING_STEPS, FORMING
-from swarm.round.seats import LOOK_S_PER_GUEST, FollowerConnection
 from swarm.round.witnesses import ask_promise
 
 _PROBE_EVERY_S = 1.0

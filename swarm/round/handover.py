@@ -18,10 +18,10 @@ from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import VoterSet
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -30,9 +30,9 @@ from swarm.round.asking import ask_status, pause_s
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import TRAINING_PHASES, grace_s, poll_s, return_s
+from swarm.round.followers import FollowerConnection
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import TrainerLink
-from swarm.round.seats import FollowerConnection
 
 NOT_NEEDED = "not_needed"
 """Code of a leader's refusal: the roster has no update, and would change nothing else."""

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Set
 
 import msgspec
 
+from swarm.chain.participant import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 from swarm.chain.records import DIGEST_BYTES
-from swarm.chain.seat import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 from swarm.charter.manifest import NoFloor
 from swarm.compat.charters import stated_release
 from swarm.errors import ProtocolError

@@ -14,8 +14,8 @@ import msgspec
 from swarm import events
 from swarm.chain import records
 from swarm.chain.committee import Service, service_after
-from swarm.chain.electorate import VoterSet, roster_for
 from swarm.chain.roster import Roster, read_join, read_roster
+from swarm.chain.voter_set import VoterSet, roster_for
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -25,11 +25,11 @@ from swarm.reduce.flow import Silence
 from swarm.round import spreading
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
+from swarm.round.followers import LOOK_S_PER_GUEST, FollowerConnection, same_address
 from swarm.round.forming import Forming
 from swarm.round.handover import NOT_NEEDED, is_record_needed, rest
 from swarm.round.joining import sealed_join, to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
-from swarm.round.seats import LOOK_S_PER_GUEST, FollowerConnection, same_address
 from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, hold, reduce, vote
 from swarm.round.witnesses import ask_vote
 from swarm.storage.head import unchanged

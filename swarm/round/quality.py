@@ -30,11 +30,11 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.round.deadlines import DeadlineBook, Phase
+from swarm.round.followers import FollowerConnection
 from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import ComputedState
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
-from swarm.round.seats import FollowerConnection
 from swarm.round.spreading import Broadcast
 from swarm.round.told_votes import ToldVotes, stands
 from swarm.sovereignty.permit import Denied, Permit

@@ -7,13 +7,13 @@ that failed attempts and competing values do not pile up.
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from swarm.chain.electorate import VoterSet
 from swarm.chain.position import news_of
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.schedule import kept_step, next_step
+from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

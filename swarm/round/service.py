@@ -14,9 +14,9 @@ from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
 from swarm.round.asking import ask_documents, told_documents
 from swarm.round.context import Context
+from swarm.round.followers import FollowerConnection
 from swarm.round.joining import check_accepted, with_value
 from swarm.round.replica import MAX_ATTEMPT
-from swarm.round.seats import FollowerConnection
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
 from swarm.vector.turns import Turns

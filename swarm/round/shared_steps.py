@@ -10,10 +10,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm import events
-from swarm.chain.electorate import few_of
 from swarm.chain.records import Record, Value, value_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import few_of
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId

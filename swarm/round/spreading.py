@@ -30,9 +30,9 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.tasks import Signal, all_of
 from swarm.net.transport import StreamLostError
+from swarm.round.followers import FollowerConnection
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.round.seats import FollowerConnection
 
 _HELD = 8
 """A round has up to five: roster, candidate, proposal, certificate and record."""

@@ -4,7 +4,7 @@ A witness follows the chain of records. So it knows the open round, the leader o
 follow. No peer can make it promise a round that is not next, or another peer's ballot.
 
 A witness does not hold the results. So it votes only for values that have votes from more than half of the roster's
-voices (swarm.chain.seat). A majority of the holders then has the results on disk. A value proposed again by a
+voices (swarm.chain.participant). A majority of the holders then has the results on disk. A value proposed again by a
 later attempt needs its leader's vote only: members are missing, and no other value may replace it.
 
 Like an elector, a witness refuses a value if the quality votes that members told it would turn the outcome.

@@ -13,10 +13,10 @@ from typing import Self
 
 import numpy as np
 
-from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec

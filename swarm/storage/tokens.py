@@ -9,8 +9,8 @@ from typing import NamedTuple
 import msgspec
 
 from swarm import growing
+from swarm.chain.participant import Standing, claims_in, standings
 from swarm.chain.records import LoadRecord, Record, Value, value_digest
-from swarm.chain.seat import Standing, claims_in, standings
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId

@@ -22,7 +22,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import MODEL, Credentials
+from tests.processes.credentials import MODEL, Credentials
 from tests.processes.processes import Peer, command_line, descendants, wait_for
 from tests.simulated_device import Card, Machine
 from tests.simulated_device.machine import reserved_bytes

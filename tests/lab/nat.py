@@ -19,7 +19,7 @@ from swarm.errors import TapestryError
 from swarm.identity.key import Identity
 from tests.lab.screens.swarm import observer_credentials
 from tests.processes import watching
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import Peer, Running, wait_for
 
 _MBIT = 1_000_000

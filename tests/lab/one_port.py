@@ -18,7 +18,7 @@ from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from benchmarks.wan.topology import NAT_NETWORK, Host, Topology, host_outer
 from swarm import events
 from swarm.net.router.gateway import Gateway
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, STAND_IN, Peer, digests_of, done, entrance_of, wait_for
 from tests.stand_in_router import Router
 

@@ -19,7 +19,7 @@ from benchmarks.harness import fingerprint, say, to_json
 from swarm import events
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, Peer, digests_of, entrance_of, wait_for
 
 ROUNDS = 5

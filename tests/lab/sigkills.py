@@ -32,7 +32,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import Peer, command_line, descendants, is_alive, wait_for
 from tests.summary import write_summary
 

@@ -15,7 +15,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import MODEL, Credentials
+from tests.processes.credentials import MODEL, Credentials
 from tests.processes.processes import Peer
 from tests.simulated_device import Card, Machine
 from tests.summary import report_bars

@@ -18,7 +18,7 @@ from swarm import events
 from swarm.charter import manifest
 from swarm.net.invite import Invite, encode
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
-from tests.processes.papers import Credentials, write_data
+from tests.processes.credentials import Credentials, write_data
 from tests.processes.processes import Peer, descendants, is_alive, tapestry, wait_for
 from tests.processes.test_wan import filled
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import COMMAND, STAND_IN, Peer, Running, digests_of, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"

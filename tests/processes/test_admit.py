@@ -7,7 +7,7 @@ from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
 from tests.processes.conftest import LOOPBACK, Fleet
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, tapestry, wait_for
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.python_reference import reference_pages
 from swarm import events
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import Peer, digests_of, done
 from tests.processes.test_found import Founded
 

@@ -19,7 +19,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import MODEL, Credentials, write_data
+from tests.processes.credentials import MODEL, Credentials, write_data
 from tests.processes.processes import ENVIRONMENT, Running, in_process, tapestry, wait_for
 
 NOBODY = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import STAND_IN, Peer, Running, digests_of, done, wait_for
 
 FRAGMENTS = 4

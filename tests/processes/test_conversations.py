@@ -9,7 +9,7 @@ import pytest
 from swarm import events
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
 from tests.unit.peers.data.test_packed_conversations import numbered, turns, write
 from tests.unit.peers.leaving.test_bundle import tapestry

@@ -9,7 +9,7 @@ from swarm import events
 from tests.faulty_owner import RealFault
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.processes.processes import STAND_IN, Peer, digests_of, tapestry, wait_for
 from tests.processes.test_found import Founded
 

@@ -16,7 +16,7 @@ from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.storage.name_book import kept_names
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import ENVIRONMENT, STAND_IN, Peer, digests_of, done, entrance_of, in_process, wait_for
 
 

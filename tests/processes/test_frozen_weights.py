@@ -16,7 +16,7 @@ from swarm import events
 from swarm.charter import files
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
 from tests.unit.corpora.weights import flip
 from tests.unit.peers.leaving.test_bundle import tapestry

@@ -14,7 +14,7 @@ from swarm.identity.key import Identity
 from tests.governing import amendment, changed, revocation
 from tests.lab.screens.swarm import Dashboard
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
-from tests.processes.papers import DAY_S, Credentials
+from tests.processes.credentials import DAY_S, Credentials
 from tests.processes.processes import tapestry, wait_for
 
 

@@ -16,7 +16,7 @@ from swarm.sandbox import levels
 from tests.hosts.table import HERE, HOSTS, STAND_IN_DRIVER, Host, on
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, Peer, descendants, done, entrance_of, is_alive, wait_for
 from tests.simulated_device import KIND, Card, Machine
 

@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_model
 from swarm import events
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.processes.processes import Peer, done, entrance_of, in_process, wait_for
 from tests.processes.test_library import VISION
 from tests.processes.test_secure_steering import COUNTRIES, write_text

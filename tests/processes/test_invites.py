@@ -6,7 +6,7 @@ from pathlib import Path
 from swarm import events
 from swarm.net.invite import Invite, decode
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import STAND_IN, Peer, Running, wait_for
 
 

@@ -11,7 +11,7 @@ import pytest
 from swarm import events
 from swarm.net.invite import Invite, encode
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
-from tests.processes.papers import Credentials, write_data
+from tests.processes.credentials import Credentials, write_data
 from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, tapestry, wait_for
 
 

@@ -20,7 +20,7 @@ from swarm.net.invite import Invite, encode
 from tests.long import LAB
 from tests.pages import START
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import LIMIT_S, Running, done, in_process, wait_for
 from tests.processes.reader import Reader
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.processes.credentials import MODEL
 from tests.processes.on_files import IN_FILES, vector_files
-from tests.processes.papers import MODEL
 from tests.processes.processes import ENVIRONMENT, Peer, digests_of, wait_for
 from tests.processes.test_found import Founded
 

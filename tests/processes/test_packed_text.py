@@ -8,7 +8,7 @@ from transformers import AutoTokenizer
 from peers.data.shards.manifest import read_manifest
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import Peer, Running, digests_of, done, wait_for
 
 

@@ -14,7 +14,7 @@ from peers.tools.lineage.weights import holds_base
 from swarm import events
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
 from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.checkpoints import make_checkpoint

@@ -28,7 +28,7 @@ from swarm.identity.key import Identity
 from swarm.sovereignty.ledger import read_totals
 from swarm.vector.grid import Grid
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.papers import TRAINING, Credentials
+from tests.processes.credentials import TRAINING, Credentials
 from tests.processes.processes import LIMIT_S, Running, wait_for
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps

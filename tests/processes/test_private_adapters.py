@@ -17,7 +17,7 @@ from swarm.identity.key import Identity
 from swarm.vector.secure_codes import WORD
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, digests_of, done, wait_for
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint, sentences

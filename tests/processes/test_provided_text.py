@@ -9,7 +9,7 @@ import pytest
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import Peer, Running, digests_of, done, wait_for
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from swarm import events
 from swarm.net.invite import decode
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import STAND_IN, Peer, digests_of, done, wait_for
 
 

@@ -13,7 +13,7 @@ import pytest
 from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.processes.processes import Peer, digests_of, done, entrance_of
 
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES"}

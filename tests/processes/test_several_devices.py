@@ -9,7 +9,7 @@ import pytest
 
 from swarm import events
 from tests.processes.conftest import Fleet
-from tests.processes.papers import TRAINING, Credentials
+from tests.processes.credentials import TRAINING, Credentials
 from tests.processes.processes import Peer, descendants, digests_of
 
 TWO = ("--device", "cpu", "--devices", 2)

@@ -12,7 +12,7 @@ from swarm.charter.signing import run_id
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
-from tests.processes.papers import MODEL, TRAINING, Credentials
+from tests.processes.credentials import MODEL, TRAINING, Credentials
 from tests.processes.processes import Peer, digests_of
 from tests.simulated_device import KIND, Card, Machine
 

@@ -13,7 +13,7 @@ import pytest
 from swarm import events
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
 from tests.processes.test_found import Founded
 

@@ -14,7 +14,7 @@ from swarm.clock import unix_s
 from swarm.sovereignty.trained import read_sessions
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import Peer, digests_of, done, entrance_of, in_process, wait_for
 from tests.processes.test_found import Founded
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from swarm import events
 from tests.mock_bus import KDE, MockBus
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, wait_for
 
 

@@ -7,7 +7,7 @@ import msgspec
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import Peer
 
 PARAMETERS = 10**11

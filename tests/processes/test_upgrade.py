@@ -29,7 +29,7 @@ from tests.extensions import CAN_COMPILE, compile_into
 from tests.lab.screens.swarm import Dashboard, observer_credentials
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of, is_alive, wait_for
 
 ROOT = Path(growing.__file__).parents[1]

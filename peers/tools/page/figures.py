@@ -10,7 +10,7 @@ from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import Choices
 from peers.tools.page.sums import Credit, Point, Sums
 from swarm.chain.held_out import Curve, Jump
-from swarm.chain.seat import Standing
+from swarm.chain.participant import Standing
 from swarm.charter.countries import name_of
 from swarm.charter.epochs import Rules
 from swarm.charter.rules import UNNAMED_JURISDICTION

@@ -20,8 +20,8 @@ from peers.tools.page.figures import Figures
 from peers.tools.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, files_of
 from peers.tools.page.page import Heard, Page, rest_s
 from peers.tools.page.server import Server
-from swarm.chain.electorate import few_of
 from swarm.chain.run import Run
+from swarm.chain.voter_set import few_of
 from swarm.clock import monotonic_s, unix_s
 from swarm.errors import NetworkError, StateError, UsageError
 from swarm.identity.key import Identity

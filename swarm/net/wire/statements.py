@@ -105,7 +105,7 @@ class Join(Frame, frozen=True):
     release: str = ""
     """Set in runs that earlier releases would run on another protocol (`swarm.compat.charters`)."""
     verdicts: bytes | None = None
-    """Only from an examiner: its packed verdicts of audits (`swarm.chain.seat`)."""
+    """Only from an examiner: its packed verdicts of audits (`swarm.chain.participant`)."""
 
 
 class Name(Frame, frozen=True):
@@ -138,7 +138,7 @@ class Roster(Frame, frozen=True):
     rules: RulesId = GENESIS_RULES
     """The rules in force for the roster and every join in it."""
     short_seats: bytes = b""
-    """Further seats, of volunteers, on the leader's word (`swarm.chain.seat`)."""
+    """Further seats, of volunteers, on the leader's word (`swarm.chain.participant`)."""
     refused: tuple[Sealed, ...] = ()
     """`MeanMade` of owners whose means were refused. They own no chunks under this roster if others can."""
     same_address: tuple[tuple[int, ...], ...] = ()

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from swarm.chain.seat import Standing
+from swarm.chain.participant import Standing
 from swarm.identity.peer_id import PeerId
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Vector, squares

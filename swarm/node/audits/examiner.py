@@ -3,7 +3,7 @@
     1. In a round it keeps a few chunks of the peers that are due.
     2. It asks each of them for the sequences that it has trained on. It draws some, and controls from the same shards.
     3. A trainer at another address gets the parts and the shuffled sequences, and answers with gradients' cosines.
-    4. The findings add up to a verdict (`evidence.py`), and this peer's joins put it on record (`swarm.chain.seat`).
+    4. The findings add up to a verdict (`evidence.py`), and this peer's joins put it on record (`swarm.chain.participant`).
 
 The auditor is told neither whose parts it has, nor which sequences are claimed. No round waits for any of this.
 """
@@ -19,10 +19,10 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from swarm import events
+from swarm.chain.participant import MIN_AUDITED, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
 from swarm.chain.records import Decided
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import MIN_AUDITED, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

@@ -15,7 +15,7 @@ from statistics import median_high, median_low
 from typing import NoReturn
 
 from swarm import events
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import CharterError, NetworkError, PassportError
 from swarm.identity.peer_id import PeerId

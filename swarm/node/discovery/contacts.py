@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NoReturn
 from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.errors import TapestryError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

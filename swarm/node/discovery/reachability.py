@@ -19,7 +19,7 @@ from typing import NoReturn, Protocol
 from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import Reaches, host_of, port_of, reach_of, tcp_address, widest_first

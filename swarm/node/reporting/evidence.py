@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm import events
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity

@@ -20,7 +20,7 @@ from typing import Any
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.identity.key import Identity
-from tests.processes.papers import PeerCredentials
+from tests.processes.credentials import PeerCredentials
 
 RELEASES = Path(__file__).parent
 FIRST = "145fccb"

@@ -20,7 +20,7 @@ from swarm.storage.store import DiskStore
 from tests.compat.released.__main__ import LIMIT_S, MODEL, commit_at_work, pack, run
 from tests.compat.released.stored_runs import CHARTER, INVITE, JOB, RUNS, SERVER, SUFFIX, StoredRun, relink
 from tests.paths import ROOT
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import ENVIRONMENT, Peer, entrance_of, is_alive, wait_for
 from tests.unit.peers.models.checkpoints import make_checkpoint
 

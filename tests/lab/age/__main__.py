@@ -31,7 +31,7 @@ from swarm.sovereignty.receipts import Inbox, Receipts
 from swarm.sovereignty.signed import TreeHead
 from swarm.storage.store import DiskStore
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, Running, descendants, done, entrance_of, wait_for
 from tests.summary import write_summary
 

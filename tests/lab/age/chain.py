@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from benchmarks.home import charters
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import VoterSet, roster_for
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Record, Value, packed, value_digest
 from swarm.chain.roster import Roster, read_join
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet, roster_for
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.signing import SignedCharter, sign_charter

@@ -33,7 +33,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from tests.lab.billion.watch import Watch
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, digests_of, wait_for
 
 BARS_GB = {"bootstrap": 2, "join": 10}

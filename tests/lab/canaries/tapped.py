@@ -17,7 +17,7 @@ from peers.privacy.extraction import Canary, new_canaries
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from tests.lab.canaries import sniff, tap
-from tests.processes.papers import MODEL, Credentials
+from tests.processes.credentials import MODEL, Credentials
 from tests.processes.processes import Peer, Running, tapestry, wait_for
 
 _PORT = 31337

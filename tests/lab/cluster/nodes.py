@@ -32,7 +32,7 @@ from swarm.identity.key import Identity
 from tests.lab.billion.__main__ import config_of
 from tests.lab.billion.watch import Watch
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, digests_of, entrance_of, tapestry, wait_for
 from tests.summary import write_summary
 

@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.wan import inside, lab, namespace
 from benchmarks.wan.topology import Host, Topology
 from swarm import events
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of
 
 LINK_MBIT, SERVER_MBIT = 20, 1000

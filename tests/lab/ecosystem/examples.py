@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from swarm import events
 from tests.lab.ecosystem.pair import NAMES, Pair
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 ROUNDS = 2

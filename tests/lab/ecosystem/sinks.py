@@ -21,7 +21,7 @@ from swarm.telemetry.figures import Figures
 from tests.lab.ecosystem.pair import NAMES, Pair
 from tests.lab.ecosystem.stand_in import Received, StandIn
 from tests.processes import processes
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.processes.processes import tapestry
 
 ROUNDS = 3

@@ -30,7 +30,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from swarm.sovereignty.auditing.audit import on_wire_bytes
-from tests.processes.papers import MODEL, Credentials
+from tests.processes.credentials import MODEL, Credentials
 from tests.processes.processes import Peer, Running, command_line, descendants, wait_for
 
 LIMIT = 0.05

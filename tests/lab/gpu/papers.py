@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.processes.papers import write_data
+from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, tapestry, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"

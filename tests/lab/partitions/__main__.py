@@ -26,7 +26,7 @@ from swarm import events
 from swarm.errors import TapestryError
 from tests.lab.partitions.cable import Cable
 from tests.lab.partitions.split_swarm import Swarm, members_credentials, volunteers_credentials
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import Peer, wait_for
 
 WEST, EAST = ("ada", "bo"), ("cy", "dee", "eve")

@@ -14,7 +14,7 @@ from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.identity.key import Identity
 from tests.lab.partitions.cable import HOSTS, Cable
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import Peer, Running, wait_for
 
 PORT = 4801

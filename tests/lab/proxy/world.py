@@ -13,7 +13,7 @@ from benchmarks.wan import inside, lab
 from benchmarks.wan.topology import Host, Topology, host_network, host_outer
 from swarm import events
 from tests.lab.proxy.squid import LOGIN, PORT, Squid
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, STAND_IN, Peer, Running, done, entrance_of, wait_for
 
 SERVER, PROXY, CAMPUS, OPEN, SECOND_CAMPUS, HOME = range(6)

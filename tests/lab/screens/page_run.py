@@ -13,7 +13,7 @@ from peers.tools.page.figures import Figures
 from swarm import events
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.processes.processes import Peer, Running, done, entrance_of, wait_for
 
 MACHINES = (("attic-tower", "DE"), ("kitchen-laptop", "BR"), ("ящик-под-столом", "KZ"))

@@ -16,7 +16,7 @@ from swarm.identity.key import Identity
 from swarm.telemetry.view import View
 from tests.processes import credentials
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.processes.processes import COMMAND, Running, wait_for
 
 MODEL = credentials.MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2}

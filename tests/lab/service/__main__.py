@@ -24,7 +24,7 @@ from swarm import events
 from tests.lab.service.container import UID, USER, Container, Done, call
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, Peer, entrance_of, wait_for
 
 DESCRIPTION = '<script>alert("x")</script> [red]A toy[/red] & **more**'

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S
 from tests.lab.soak.attribution import Attribution
-from tests.lab.soak.crew import Fleet
+from tests.lab.soak.credentials import Credentials
+from tests.lab.soak.fleet import Fleet
 from tests.lab.soak.goodput import Goodput, goodput, longest_gap_s, overlap_s
 from tests.lab.soak.growth import beyond, usage
 from tests.lab.soak.outcome import DESCRIPTORS, KEPT, MEMORY, RECORDS, Outcome, Plan, growth
-from tests.lab.soak.papers import Credentials
 from tests.lab.soak.schedule import PARTS, Join, Kill, Stand, crowded, decide, majority, pause_s
 from tests.lab.soak.watch import Watch
 

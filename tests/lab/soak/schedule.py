@@ -3,7 +3,7 @@
 Six times in ten a peer joins, otherwise one is killed. A join into a full swarm becomes a kill, and a kill that would
 leave the last roster without a quorum becomes a join: losing a majority is one event of its own, not an accident.
 Elders are never killed: growth over time can only be seen in a process that lives on. Voices are counted as the swarm
-counts them (`swarm.chain.electorate`): a member has one, however many peers it brings.
+counts them (`swarm.chain.voter_set`): a member has one, however many peers it brings.
 """
 
 import random
@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
-from swarm.chain.seat import vote_weights
+from swarm.chain.participant import vote_weights
 from swarm.identity.peer_id import PeerId
 
 JOIN_SHARE = 0.6

@@ -118,7 +118,7 @@ def warm_up() -> None:
     from peers.machine import device  # noqa: F401
     from peers.models.model import build
     from swarm.diloco import optimizer  # noqa: F401
-    from tests.processes.papers import MODEL
+    from tests.processes.credentials import MODEL
 
     build(json.dumps(MODEL))
     gc.collect()

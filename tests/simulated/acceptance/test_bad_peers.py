@@ -21,7 +21,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.round.context import Context
-from swarm.round.seats import FollowerConnection
+from swarm.round.followers import FollowerConnection
 from swarm.vector.secure_codes import Words
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.chain.electorate import VoterSet
 from swarm.chain.roster import result_digest
+from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import attempt as gathered

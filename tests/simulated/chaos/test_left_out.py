@@ -12,18 +12,18 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.electorate import VoterSet
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.manifest import Charter, QualityVotes
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.round import joining
+from swarm.round.followers import FollowerConnection
 from swarm.round.outcome import ComputedState
 from swarm.round.quality import QualityFloor, Verdict
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
-from swarm.round.seats import FollowerConnection
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions

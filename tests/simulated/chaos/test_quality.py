@@ -9,10 +9,10 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition
 from swarm.chain.quality import tally
 from swarm.chain.records import Record, Value, read_value, value_digest
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.manifest import Charter, QualityVotes
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId

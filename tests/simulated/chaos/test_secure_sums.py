@@ -22,8 +22,8 @@ from swarm.reduce.secure.standing import Standing
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.aggregation import Masking
 from swarm.round.context import Context
+from swarm.round.followers import FollowerConnection
 from swarm.round.outcome import Offer
-from swarm.round.seats import FollowerConnection
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.privacy import Receipt

@@ -14,7 +14,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Quorum
 from swarm.charter.needs import stated
 from swarm.errors import ProtocolError
-from swarm.round.seats import same_address
+from swarm.round.followers import same_address
 from tests.simulated.home import ROUND_S, end, home_run, more_rounds, voters
 from tests.simulation import REGIONS, clocked, make_charter
 from tests.unit.state.test_committee import roster_of

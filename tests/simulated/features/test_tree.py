@@ -13,7 +13,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.seat import Participant, pack
+from swarm.chain.participant import Participant, pack
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -190,7 +190,7 @@ def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie
                 for participant in participants
             )
 
-        with patch("swarm.chain.electorate.pack", forged):
+        with patch("swarm.chain.voter_set.pack", forged):
             await more_rounds(sim, 1)
         assert counted(sim, 0) == {1, 2, 3, 4, 5} - {victim}
         assert any("seat differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))

@@ -18,7 +18,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from swarm.chain.electorate import VoterSet
+from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
 from swarm.round.acceptor import AcceptorState, accept, highest, may_be_decided, promise

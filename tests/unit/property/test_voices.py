@@ -8,8 +8,8 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.chain.electorate import VoterSet
-from swarm.chain.seat import VoteWeights, vote_weights
+from swarm.chain.participant import VoteWeights, vote_weights
+from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 
 sizes = st.dictionaries(st.sampled_from(["a", "b", "c", "d", "open"]), st.integers(1, 7), min_size=1)

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from peers.founding.pacing import with_codec
 from swarm.chain.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
 from swarm.chain.lengths import MAX_REACHES, Lengths, Limits, agree
+from swarm.chain.participant import BARRED_ROUNDS, MAX_REFUSED, convicted, read_refused
 from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import BARRED_ROUNDS, MAX_REFUSED, convicted, read_refused
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

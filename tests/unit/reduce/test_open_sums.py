@@ -5,9 +5,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import Participant
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

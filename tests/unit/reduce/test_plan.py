@@ -8,8 +8,8 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Participant
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import plan as planning

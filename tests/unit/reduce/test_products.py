@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding.pacing import with_codec
+from swarm.chain.participant import MAX_AGREEMENT
 from swarm.chain.run import Run
-from swarm.chain.seat import MAX_AGREEMENT
 from swarm.charter.manifest import Mean
 from swarm.charter.needs import stated
 from swarm.charter.rules import check_charter

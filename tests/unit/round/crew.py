@@ -5,10 +5,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.chain.participant import Participant
 from swarm.chain.records import Decided, Value
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
-from swarm.chain.seat import Participant
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.delivery import Contribution, Delivery

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.chain.electorate import VoterSet
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.manifest import Deadlines
 from swarm.identity.peer_id import PeerId
 from swarm.round.deadlines import DeadlineBook, Phase, deadline_s

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 from swarm.chain.committee import committee, service_after, unproven
+from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Participant
 from swarm.charter.manifest import Quorum
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError

@@ -1,6 +1,6 @@
 """The choice of the few peers, among many, that are asked."""
 
-from swarm.chain.electorate import few_of
+from swarm.chain.voter_set import few_of
 from swarm.identity.peer_id import PeerId
 
 PEERS = [PeerId(f"peer{number}") for number in range(100)]

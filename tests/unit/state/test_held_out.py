@@ -12,8 +12,8 @@ from random import Random
 import pytest
 
 from swarm.chain.held_out import Curve, Jump, curve_at, loss_in
+from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
-from swarm.chain.seat import Participant
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 

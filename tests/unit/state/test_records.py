@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import VoterSet
 from swarm.chain.records import (
     NO_RECORD,
     Decided,
@@ -23,6 +22,7 @@ from swarm.chain.records import (
 )
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire

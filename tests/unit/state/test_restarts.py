@@ -6,10 +6,10 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from swarm.chain.electorate import VoterSet
 from swarm.chain.position import ChainPosition, kept_mark
 from swarm.chain.records import Record
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.manifest import Admission, Quorum
 from swarm.charter.restart import Restart, SignedRestart, encode, sign_restart
 from swarm.errors import ProtocolError

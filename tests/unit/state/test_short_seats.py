@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import roster_for
+from swarm.chain.participant import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
 from swarm.chain.position import ChainPosition, check_batch
 from swarm.chain.records import Record, Value, packed, value_digest
 from swarm.chain.roster import read_join, read_roster
 from swarm.chain.run import Run
-from swarm.chain.seat import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
+from swarm.chain.voter_set import roster_for
 from swarm.charter import passport as passports
 from swarm.charter.epochs import followed
 from swarm.charter.manifest import Admission, Quorum

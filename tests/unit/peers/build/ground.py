@@ -15,7 +15,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter
 from tests.unit.peers.lineage.folders import save_disk
 

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.models.model import build
 from peers.privacy.extraction import read_canaries
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 
 
 def tapestry(*words: object, code: int = 0) -> tuple[str, str]:

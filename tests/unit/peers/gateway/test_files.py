@@ -19,7 +19,7 @@ from peers.models.model import build
 from peers.models.outline import weightless
 from peers.models.weights import flat
 from swarm.charter.manifest import Deadlines
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 
 ROWS = [Rows.all_of("w", (4, 4))]
 MOE = {"model_type": "qwen3_moe", "num_experts": 11, "num_experts_per_tok": 2, "moe_intermediate_size": 8}

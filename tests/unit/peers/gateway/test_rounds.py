@@ -39,7 +39,7 @@ from swarm.node.training.messages import (
     UpdateMade,
     Warned,
 )
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.processes.processes import wait_for
 from tests.unit.peers.gateway.site import LIMIT_S, Job, Site, tensors_of
 

@@ -14,7 +14,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from swarm.errors import DataError, UsageError
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 from tests.simulation import make_charter
 from tests.unit.peers.data.test_packed_conversations import numbered, turns, write
 from tests.unit.peers.lineage.folders import write_policy

@@ -15,7 +15,7 @@ from peers.machine.resources import room_here
 from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
 from tests.long import LONG
-from tests.processes.papers import Credentials
+from tests.processes.credentials import Credentials
 from tests.simulated_device.nvml import SimulatedNvml
 
 CUDA, ROCM = frozenset({"CUDA"}), frozenset({"ROCm"})

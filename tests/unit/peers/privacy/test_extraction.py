@@ -19,7 +19,7 @@ from peers.privacy.extraction import (
     write_canaries,
 )
 from swarm.errors import DataError, UsageError
-from tests.processes.papers import MODEL
+from tests.processes.credentials import MODEL
 
 CANARY = Canary(prefix="The number is ", secret="271828182845", alphabet="0123456789", suffix=".")
 

@@ -25,7 +25,7 @@ from swarm.node.audits.evidence import PASSING_T, SEQUENCES, t_statistics
 from swarm.node.audits.trainer_side import Audit, AuditFiles, places_of
 from swarm.vector.flatten import gather, named_parameters
 from tests.long import LONG
-from tests.processes.papers import MODEL, write_data
+from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import done
 
 TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)

@@ -8,9 +8,9 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import Participant
 from swarm.charter.manifest import SecureSum
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
 from swarm.chain.committee import Service, committee, service_after
+from swarm.chain.participant import Participant, VoteWeights, has_short_seats, may_be_short, pack, vote_weights
 from swarm.chain.roster import Roster, sites_of
 from swarm.chain.run import Run
-from swarm.chain.seat import Participant, VoteWeights, has_short_seats, may_be_short, pack, vote_weights
 from swarm.charter.admission import Admitted
 from swarm.charter.epochs import GENESIS_RULES, Rules
 from swarm.charter.passport import SignedPassport

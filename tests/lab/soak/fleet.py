@@ -15,8 +15,8 @@ from peers.machine.trainer_memory import Choices
 from peers.training.config import TrainerConfig
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.lattice import Restrictions
+from tests.lab.soak.credentials import Credentials
 from tests.lab.soak.family import NODE, STDERR, TRAINER
-from tests.lab.soak.papers import Credentials
 from tests.lab.soak.schedule import PARTS
 from tests.lab.soak.template import Ended, Ready, Start, Started, Template
 from tests.processes.conftest import LOOPBACK, Bootstrap

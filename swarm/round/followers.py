@@ -8,7 +8,7 @@ import ipaddress
 import re
 from collections.abc import Iterable, Mapping, Set
 
-from swarm.chain.seat import Participant
+from swarm.chain.participant import Participant
 from swarm.charter.epochs import RulesId
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

@@ -16,7 +16,7 @@ from swarm.clock import unix_s
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from tests.processes.papers import DAY_S, MODEL, write_data
+from tests.processes.credentials import DAY_S, MODEL, write_data
 from tests.processes.processes import tapestry
 from tests.state0 import write_state0
 

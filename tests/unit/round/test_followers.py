@@ -1,9 +1,9 @@
 """How long joining took, as the leader's table saw it."""
 
+from swarm.chain.participant import Participant
 from swarm.chain.run import Run
-from swarm.chain.seat import Participant
 from swarm.net import wire
-from swarm.round.seats import FollowerConnection, Followers
+from swarm.round.followers import FollowerConnection, Followers
 from tests.simulation import peer_identity
 from tests.unit.state.samples import join_of, small_charter, zero_head
 
