@@ -30,7 +30,7 @@ PLAIN = {
     *("me", "found.peer_id", "''.join(peers)", "run.id", "posted", "shown.fields['proposal']", "uuids"),
     *("code", "codeor'COUNTRY'", "dataset.residency", "codec", "alike", "running_version()"),
     *("rate", "safe", "most", "context", "port", "rounds", "seeds", "good_round", "1", "jump.before", "os.getuid()"),
-    *("min(hard,65536)", "setup.peers", "setup.outer.lr", "day.MOST_DOWNLOADING", "recipe.CPU_TFLOPS", "_LARGE"),
+    *("min(hard,65536)", "setup.peers", "setup.outer.lr", "day.MAX_DOWNLOADING", "recipe.CPU_TFLOPS", "_LARGE"),
     *("_INDEX", "'--dataFOLDER'*(notfigures.has_text)", "output.py:command", "pausing.py:word"),
     *("run.py:part", "run.py:named", "setting.py:*words"),
 }

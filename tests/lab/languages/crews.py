@@ -32,7 +32,7 @@ class Row:
 
     training: Training
     codec: str
-    fleet: str
+    crew: str
     fault: str
     chunks: int
     without_honest: list[int] = field(default_factory=list[int])
@@ -55,12 +55,12 @@ def rows(training: Training, x_RPN: Vector, chunk_elements: int) -> Iterator[Row
     """Every crew and fault, in both codecs. A seventh peer is German too, and has AdamW among peers with Muon."""
     grid, names = Grid(x_RPN.shape[-1], chunk_elements), (*LANGUAGES, "de-adamw")
     noise_N = np.random.default_rng(0).standard_normal(grid.elements, np.float32)
-    honest = [fleet for fleet in HONEST if max(fleet) < x_RPN.shape[1]]
-    for codec, (fleet, fault) in product(("int8", "int2"), (*product(honest, [""]), *product(BROKEN, FAULTS))):
-        row = Row(training, codec, " ".join(names[peer] for peer in fleet), fault, grid.chunks)
-        judges = [Judge() for _ in fleet]
+    honest = [crew for crew in HONEST if max(crew) < x_RPN.shape[1]]
+    for codec, (crew, fault) in product(("int8", "int2"), (*product(honest, [""]), *product(BROKEN, FAULTS))):
+        row = Row(training, codec, " ".join(names[peer] for peer in crew), fault, grid.chunks)
+        judges = [Judge() for _ in crew]
         for number, all_PN in enumerate(x_RPN, 1):
-            x_PN = [all_PN[peer] for peer in fleet]
+            x_PN = [all_PN[peer] for peer in crew]
             x_PN[-1] = _broken(x_PN[-1], fault, number, noise_N)
             _add_round(row, grid, x_PN, judges)
         yield row
