@@ -269,8 +269,8 @@ class Run:
         return max(by_link_s, self.state_bytes / _MAX_PASS_BYTES_PER_S) if by_link_s else 0.0
 
     def _slowest_s(self, size_bytes: int) -> float:
-        slowest_bps = self.charter.deadlines.slowest_bps
-        return 8 * size_bytes / slowest_bps if slowest_bps else 0.0
+        deadlines = self.charter.deadlines
+        return 8 * size_bytes / deadlines.slowest_bps if deadlines.are_scaled else 0.0
 
     def weights(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[int, ...]:
         """Integer weights by the charter's policy and cap, one per peer. ValueError if the cap cannot be kept."""

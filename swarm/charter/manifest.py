@@ -245,6 +245,15 @@ class Deadlines(_Part, frozen=True, kw_only=True):
     fastest_bps: int = 1_000_000_000
     """Links count as at most this fast when chunks and deadlines are assigned, because CPUs limit faster ones."""
 
+    @property
+    def are_scaled(self) -> bool:
+        """Whether the deadlines grow with the model's size, as they do in every charter that names its slowest link.
+
+        Scaled deadlines may be very long, so in such a run peers also probe whoever they wait for, and drop a silent
+        peer early. With fixed deadlines, only a broken stream or a timeout reveals a dead peer.
+        """
+        return self.slowest_bps > 0
+
 
 MEASURED_DEADLINES = Deadlines(slowest_bps=10_000_000)
 """The deadlines that new charters get."""

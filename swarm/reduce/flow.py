@@ -214,7 +214,7 @@ class Silence:
 
     This tells dead, hanging or disconnected peers from slow or busy ones, within seconds and whatever the size of the
     model. A peer that answers but sends nothing is given up after a while, unless it may have to wait for other peers.
-    Only runs whose charter names the slowest link (`deadlines.slowest_bps`) use this, because their deadlines may be
+    Only runs with scaled deadlines (`Deadlines.are_scaled`) use this, because their deadlines may be
     long.
     """
 

@@ -105,7 +105,7 @@ class Reduction:
         self._caller = caller
         self._chunks = run.grid.chunks
         self._changed = Signal()
-        self._watches = run.charter.deadlines.slowest_bps > 0
+        self._watches = run.charter.deadlines.are_scaled
         self._attempt = Attempt(
             run=run,
             roster=roster,

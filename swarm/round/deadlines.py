@@ -57,7 +57,7 @@ def with_size(run: Run, phase: Phase) -> Deadlines:
     The floor grows too: with one slow machine, peers that begin together end a pass over the state apart, or more.
     """
     rule = run.charter.deadlines
-    if not rule.slowest_bps:
+    if not rule.are_scaled:
         return rule
     more_s = _VECTORS[phase] * run.vector_s + _PASSES[phase] * run.pass_s
     return msgspec.structs.replace(rule, floor_s=rule.floor_s + run.pass_s, ceiling_s=rule.ceiling_s + more_s)
@@ -83,7 +83,7 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     The median of the joins counts, unless the plan's bytes need longer at the rates that the joins give.
     """
     rule = run.charter.deadlines
-    if not rule.slowest_bps:
+    if not rule.are_scaled:
         return within(roster.reduce_s, rule)
     vectors = [plan.vectors_through(participant) for participant in range(len(roster.participants))]
     rates_bps = [min(participant.up_bps, participant.down_bps, rule.fastest_bps) for participant in roster.participants]
@@ -114,7 +114,7 @@ class DeadlineBook:
         guess_s = None
         if phase not in (Phase.JOIN, Phase.SCORE):  # the time to score a model cannot be guessed
             both_ways_s = 2 * run.encoded_bytes_total / _SLOWEST_BYTES_PER_S
-            guess_s = 5 * rule.floor_s + (sized.ceiling_s - rule.ceiling_s if rule.slowest_bps else both_ways_s)
+            guess_s = 5 * rule.floor_s + (sized.ceiling_s - rule.ceiling_s if rule.are_scaled else both_ways_s)
         return self.limit_s(phase, attempt, sized, guess_s)
 
     def limit_s(self, phase: Phase, attempt: int, rule: Deadlines, first_guess_s: float | None = None) -> float:

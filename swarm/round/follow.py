@@ -56,7 +56,7 @@ class Follower:
         self._held: Candidate | None = None
         self.has_voted = False
         rule = ctx.run.charter.deadlines
-        missed = _HEARTBEATS_MISSED_SIZED if rule.slowest_bps else _HEARTBEATS_MISSED
+        missed = _HEARTBEATS_MISSED_SIZED if rule.are_scaled else _HEARTBEATS_MISSED
         self._silence_s = max(rule.floor_s, missed * HEARTBEAT_S, _HEARTBEATS_MISSED * ctx.run.beat_s)
         # A leader waits at most a ceiling before it begins, and another one for its quorum. A follower that left
         # earlier would also be too early for the next leader.

@@ -104,7 +104,7 @@ class Leader:
 
     def _watch(self) -> None:
         """Begins to watch the guests, which owe their votes now: a silent one is given up before the deadline."""
-        if self._watching is None and self._ctx.run.charter.deadlines.slowest_bps:
+        if self._watching is None and self._ctx.run.charter.deadlines.are_scaled:
             hidden = {guest.peer for guest in self._forming.guests if not guest.participant.dialable}
             silence = Silence(self._ctx.peer.caller, self._ctx.voter_set.undialable | hidden, self._give_up)
             self._watching = asyncio.create_task(silence.watch(self._owing))

@@ -138,7 +138,7 @@ async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed)
         return wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers")
     if stream.remote in ctx.voter_set.peers:
         ctx.call_to(join.ballot.attempt)
-    if ctx.run.charter.deadlines.slowest_bps:
+    if ctx.run.charter.deadlines.are_scaled:
         stream.patience_s = None  # a busy voter may read nothing for minutes; lead.py watches it
     guest = FollowerConnection(stream, sealed, join, participant)
     if not ctx.followers.add(guest, monotonic_s()):

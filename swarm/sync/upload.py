@@ -59,8 +59,10 @@ class Upload:
     @property
     def places(self) -> int:
         """Downloads at once that keep this uplink busy; 0 if that is not known."""
-        slowest_bps = 0 if self._run is None else self._run.charter.deadlines.slowest_bps
-        return min(_MAX_PLACES, int(self._link_bps / (_LINKS_A_PLACE * slowest_bps))) if slowest_bps else 0
+        if self._run is None or not self._run.charter.deadlines.are_scaled:
+            return 0
+        slowest_bps = self._run.charter.deadlines.slowest_bps
+        return min(_MAX_PLACES, int(self._link_bps / (_LINKS_A_PLACE * slowest_bps)))
 
     @property
     def _link_bps(self) -> float:

@@ -106,7 +106,7 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
         ("min contributors", f"{reduce.min_contributors} ({crossing})"),
         ("aggregation", _aggregation(charter.aggregation)),
         ("weights", f"{charter.weights.policy}, at most {charter.weights.cap_percent} % per member"),
-        ("deadlines", f"{deadlines.floor_s:g} s to {deadlines.ceiling_s:g} s" + links * bool(deadlines.slowest_bps)),
+        ("deadlines", f"{deadlines.floor_s:g} s to {deadlines.ceiling_s:g} s" + links * deadlines.are_scaled),
         ("quorum", f"{charter.quorum.kind}, {'trains on' if charter.quorum.island else 'waits'} while cut off"),
         ("quality", _quality(charter.quality)),
         ("admission", charter.admission.kind),
