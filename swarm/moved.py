@@ -12,6 +12,7 @@ from types import CodeType, ModuleType
 from typing import Any, cast
 
 MOVED = {
+    "benchmarks.device.rungs": "benchmarks.device.memory_modes",
     "peers.accelerator": "peers.machine.accelerator",
     "peers.accumulation": "peers.training.accumulation",
     "peers.batches": "peers.data.batches",

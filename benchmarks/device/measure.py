@@ -14,8 +14,8 @@ from typing import Any, get_args
 import msgspec
 import torch
 
+from benchmarks.device.memory_modes import Job, RungFacts, compared, measure_apart
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME
-from benchmarks.device.rungs import Job, RungFacts, compared, measure_apart
 from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
 from benchmarks.harness import Machine, Say, fingerprint
 from peers.demo.settings import PILOT_MODEL

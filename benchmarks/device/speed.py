@@ -29,7 +29,7 @@ from peers.machine.needs import needs_of
 from peers.machine.resources import spare_cores
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_percent, in_words
-from peers.training.rungs import Rungs
+from peers.training.memory_modes import Rungs
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s

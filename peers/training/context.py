@@ -13,7 +13,7 @@ from peers.models.packing import PackedText
 from peers.models.reading import Reading
 from peers.training.attempts import Waiting
 from peers.training.frozen_weights import FrozenWeights
-from peers.training.rungs import Rungs
+from peers.training.memory_modes import Rungs
 from swarm import events
 from swarm.charter.manifest import Charter, Training
 from swarm.diloco.buffers import vector_by_config

@@ -44,7 +44,7 @@ from peers.training.inner_optimizer import Updater, inner_optimizer, trained
 from peers.training.lean.optimizer import step_down
 from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
-from peers.training.rungs import Rungs
+from peers.training.memory_modes import Rungs
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
 from peers.training.streamed.parts import NotStreamableError, parts_of, try_chain

@@ -78,7 +78,7 @@ def train(config: TrainerConfig) -> None:
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.held_out import for_votes
     from peers.training.inner_loop import broadcast_path, train_on_tokens
-    from peers.training.rungs import Rungs
+    from peers.training.memory_modes import Rungs
     from peers.training.step import model_for
     from swarm.charter import files
     from swarm.diloco.ranked_end import RankedEnd

@@ -140,7 +140,7 @@ def link(found: Device) -> dict[str, Any]:
 def rungs(found: Device) -> dict[str, Any]:
     """Every rung with AdamW and with Muon, on the same weights and tokens. The last job gets no pinned memory."""
     from benchmarks.device.measure import with_each_optimizer
-    from benchmarks.device.rungs import Job, compared, measure_apart
+    from benchmarks.device.memory_modes import Job, compared, measure_apart
     from tests.lab.sizes.rows import TOLERANCE
 
     training = _training(found)

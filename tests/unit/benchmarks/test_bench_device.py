@@ -10,7 +10,7 @@ from torch import nn
 from typer.testing import CliRunner
 
 from benchmarks.device import measure as bench
-from benchmarks.device import rungs
+from benchmarks.device import memory_modes
 from benchmarks.harness import fingerprint, to_json
 from peers.cli.app import app
 from peers.demo.settings import PILOT_MODEL
@@ -87,18 +87,20 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
 
 
 def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rungs, "available_memory_bytes", lambda: 10**9)
+    monkeypatch.setattr(memory_modes, "available_memory_bytes", lambda: 10**9)
     config = PILOT_MODEL | {"num_hidden_layers": 24, "hidden_size": 4096, "intermediate_size": 11008}
-    found = rungs.measure(rungs.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, rung="lean"), CPU)
+    found = memory_modes.measure(
+        memory_modes.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, rung="lean"), CPU
+    )
     assert "GB of the machine's memory" in found.cause
     assert bench._rung(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
 
 
 def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
-    def measure_apart(job: rungs.Job, say: object) -> rungs.RungFacts:
+    def measure_apart(job: memory_modes.Job, say: object) -> memory_modes.RungFacts:
         if job.rung == "lean":
             raise KeyboardInterrupt
-        return rungs.RungFacts(rung=job.rung, optimizer="adamw", tokens_per_s=1234.0, step_s=1.0)
+        return memory_modes.RungFacts(rung=job.rung, optimizer="adamw", tokens_per_s=1234.0, step_s=1.0)
 
     monkeypatch.setattr(bench, "measure_apart", measure_apart)
     for_people = CliRunner().invoke(app, ["bench", "device", "--device", "cpu"])
@@ -112,9 +114,9 @@ def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch)
 
 @LONG
 def test_a_job_in_its_own_process_shows_progress() -> None:
-    job = rungs.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, rung="float32")
+    job = memory_modes.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, rung="float32")
     said: list[str] = []
-    facts = rungs.measure_apart(job, said.append)
+    facts = memory_modes.measure_apart(job, said.append)
     assert facts.cause == "" and len(facts.losses) == 3
     assert "  step 2 of 3, to compare losses" in said
     assert any(f"{facts.tokens_per_s:,.0f} tokens/s" in line for line in said)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.device.rungs import Job, RungFacts, measure
+from benchmarks.device.memory_modes import Job, RungFacts, measure
 from peers.machine.accelerator import cpu
 from tests.lab.gpu import checks
 from tests.long import LONG
@@ -33,8 +33,8 @@ def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.fixture
 def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("benchmarks.device.measure.WORDS", 512)
-    monkeypatch.setattr("benchmarks.device.rungs.MEASURED_S", 0.0)
-    monkeypatch.setattr("benchmarks.device.rungs.measure_apart", lambda job, say: measure(job, cpu()))
+    monkeypatch.setattr("benchmarks.device.memory_modes.MEASURED_S", 0.0)
+    monkeypatch.setattr("benchmarks.device.memory_modes.measure_apart", lambda job, say: measure(job, cpu()))
 
 
 @pytest.mark.usefixtures("in_this_process")
@@ -55,7 +55,7 @@ def test_a_rung_that_learns_otherwise_fails_and_keeps_its_figures(monkeypatch: p
         losses = (6.0, 5.5 if job.rung == "lean" else 5.0)
         return RungFacts(rung=job.rung, optimizer=job.training.recipe.optimizer, losses=losses)
 
-    monkeypatch.setattr("benchmarks.device.rungs.measure_apart", given)
+    monkeypatch.setattr("benchmarks.device.memory_modes.measure_apart", given)
     found = checks.rungs(cpu())
     assert not found["passed"] and "lean with muon" in found["cause"] and "streamed" not in found["cause"]
     assert found["rungs"][1]["loss_gap"] == pytest.approx(0.1)

@@ -24,7 +24,7 @@ from peers.models.model import build
 from peers.models.reading import Reading
 from peers.training.copies import Copies
 from peers.training.held_out import HeldOutText, for_votes
-from peers.training.rungs import Rungs
+from peers.training.memory_modes import Rungs
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
