@@ -329,7 +329,7 @@ def device(
     largest: Annotated[
         int | None, typer.Option(min=1, help="Begin with a micro-batch of so many sequences, not the trainer's own.")
     ] = None,
-    rung: Annotated[
+    memory_mode: Annotated[
         Literal["all", "float32", "lean", "streamed"], typer.Option(help="Measure only this way to hold the model.")
     ] = "all",
     json: Json = False,
@@ -341,7 +341,7 @@ def device(
     say("loading PyTorch")
     from benchmarks.device.measure import lines, run
 
-    document = run(charter, on, largest, say, () if rung == "all" else (rung,))
+    document = run(charter, on, largest, say, () if memory_mode == "all" else (memory_mode,))
     show(document, lines(document), as_json=json)
     if document.interrupted:
         raise KeyboardInterrupt

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from peers.models.state0_file import new_state0
+from peers.models.state0_file import create_initial_state_file
 from swarm.corpora.model_files import Files
 from swarm.vector.grid import Vector
 
 
 def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None:
     """Writes a base that is in memory as a state 0 file. Raises StateError; nothing half-written is left."""
-    with new_state0(path) as file:
+    with create_initial_state_file(path) as file:
         file.room(base_N.size)[:] = base_N
         file.finish(files or {})

@@ -14,13 +14,13 @@ from typing import Any, get_args
 import msgspec
 import torch
 
-from benchmarks.device.memory_modes import Job, RungFacts, compared, measure_apart
+from benchmarks.device.memory_modes import Job, MemoryModeFacts, compared, measure_apart
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME
 from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
 from benchmarks.harness import Machine, Say, fingerprint
 from peers.demo.settings import PILOT_MODEL
 from peers.founding.recipe import usual_recipe
-from peers.machine.accelerator import Choice, Device, Precision, Rung
+from peers.machine.accelerator import Choice, Device, MemoryMode, Precision
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory
 from peers.machine.discovery import find
 from peers.models.weights import weightless
@@ -88,14 +88,16 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     results: tuple[Throughput, ...]
     optimisers: tuple[OptimiserFacts, ...]
     """Like `results`, they are of the float32 rung, and empty without it."""
-    rungs: tuple[RungFacts, ...] = ()
+    memory_modes: tuple[MemoryModeFacts, ...] = ()
     link: Link | None = None
     """None on a CPU."""
     interrupted: bool = False
     """Whether Ctrl+C ended the benchmark. The document then holds the measurements that had finished."""
 
 
-def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, rungs: Sequence[Rung] = ()) -> Document:
+def run(
+    charter: Path | None, choice: Choice, largest: int | None, say: Say, memory_modes: Sequence[MemoryMode] = ()
+) -> Document:
     """Measures one device of this machine with the charter's model, or with `sample_model` and both optimizers.
 
     Args:
@@ -109,7 +111,7 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, run
     """
     chosen = None if charter is None else charter_model(charter)
     found = find(choice)  # says why a device does not start, and takes none of its memory
-    if found.kind == "cpu" and "streamed" in rungs:
+    if found.kind == "cpu" and "streamed" in memory_modes:
         raise UsageError("the streamed rung needs an accelerator: on a CPU, take --rung float32 or --rung lean")
     config_json, training, source = chosen or sample_model(found)
     with weightless():
@@ -123,15 +125,15 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, run
         vocabulary=len(outline.get_input_embeddings().weight),
     )
     say(f"{found.kind}: {found.name}; {_model_line(model_facts)}")
-    rungs = rungs or (("float32", "lean") if found.kind == "cpu" else get_args(Rung))
+    memory_modes = memory_modes or (("float32", "lean") if found.kind == "cpu" else get_args(MemoryMode))
     jobs = [
-        Job(kind=found.kind, config_json=config_json, training=each, rung=rung)
+        Job(kind=found.kind, config_json=config_json, training=each, memory_mode=memory_mode)
         for each in ((training,) if chosen else with_each_optimizer(training))
-        for rung in rungs
+        for memory_mode in memory_modes
     ]
 
     machine, device = fingerprint(), found
-    of_rungs: list[RungFacts] = []
+    mode_results: list[MemoryModeFacts] = []
     results: list[Throughput] = []
     of_optimisers: tuple[OptimiserFacts, ...] = ()
     link = None
@@ -139,12 +141,12 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, run
     try:
         for number, job in enumerate(jobs, start=1):
             say(f"measurement {number} of {len(jobs)}")
-            of_rungs.append(measure_apart(job, say))
-        working = {each.rung for each in of_rungs if not each.cause}
+            mode_results.append(measure_apart(job, say))
+        working = {each.memory_mode for each in mode_results if not each.cause}
         device = probe(found.kind)  # not earlier, because the driver would take memory from the jobs
         limit_memory(device)
         link = None if device.kind == "cpu" else link_of(device)
-        if "float32" in (working or rungs):
+        if "float32" in (working or memory_modes):
             model = model_for(config_json)
             for precision in device.precisions:
                 # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
@@ -154,7 +156,7 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, run
             say("timing the optimizers")
             of_optimisers = optimisers(model, device, training)
     except KeyboardInterrupt:
-        if not of_rungs:
+        if not mode_results:
             raise
         interrupted = True
     return Document(
@@ -169,7 +171,7 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Say, run
         model=model_facts,
         results=tuple(results),
         optimisers=of_optimisers,
-        rungs=compared(of_rungs),
+        memory_modes=compared(mode_results),
         link=link,
         interrupted=interrupted,
     )
@@ -291,7 +293,7 @@ def lines(document: Document) -> list[str]:
         *(_throughput(result, device.chosen_dtype) for result in document.results),
         *(_optimiser_line(optimiser) for optimiser in document.optimisers),
         *(() if document.link is None else (_link(document.link),)),
-        *(line for facts in document.rungs for line in _rung(facts)),
+        *(line for facts in document.memory_modes for line in _format_memory_mode(facts)),
     ]
 
 
@@ -308,8 +310,8 @@ def _link(link: Link) -> str:
     return f"copies: {pageable}; with pinned memory {link.pinned.up_gb_s:.1f} and {link.pinned.down_gb_s:.1f}"
 
 
-def _rung(facts: RungFacts) -> list[str]:
-    title = f"{facts.rung} rung, {facts.optimizer}"
+def _format_memory_mode(facts: MemoryModeFacts) -> list[str]:
+    title = f"{facts.memory_mode} rung, {facts.optimizer}"
     if facts.cause:
         return [f"{title}: does not run here ({facts.cause})"]
     found = [

@@ -29,7 +29,7 @@ from benchmarks.device.stepping import (
 )
 from benchmarks.harness import Say, available_memory_bytes
 from benchmarks.workers import process_group
-from peers.machine.accelerator import Device, Rung
+from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import NoMemoryError, peak_bytes, probe
 from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
@@ -52,15 +52,15 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     config_json: str
     training: Training
-    rung: Rung
+    memory_mode: MemoryMode
     refuses_pinning: bool = False
     """As WSL and some containers do."""
 
 
-class RungFacts(msgspec.Struct, frozen=True, kw_only=True):
+class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Inner steps on one rung, in the precision that a peer would choose."""
 
-    rung: str
+    memory_mode: str
     optimizer: str
     cause: str = ""
     """Why it does not run here; empty if it does."""
@@ -87,12 +87,12 @@ class RungFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Their largest relative distance from those of the highest rung with this optimizer; None for that rung."""
 
 
-def measure_apart(job: Job, say: Say) -> RungFacts:
+def measure_apart(job: Job, say: Say) -> MemoryModeFacts:
     """As `measure`, in a new process. If that fails, the result names the cause.
 
     The process prints lines of progress, and then its result as the last line.
     """
-    say(f"{job.rung} rung, {job.training.recipe.optimizer}: starting")
+    say(f"{job.memory_mode} rung, {job.training.recipe.optimizer}: starting")
     command = [sys.executable, "-P", "-m", __name__]
     with tempfile.TemporaryFile() as job_file, tempfile.TemporaryFile() as errors:
         job_file.write(msgspec.json.encode(job))
@@ -110,13 +110,13 @@ def measure_apart(job: Job, say: Say) -> RungFacts:
                 process.wait()
                 raise
         if process.returncode == 0:
-            return msgspec.json.decode(last_line, type=RungFacts)
+            return msgspec.json.decode(last_line, type=MemoryModeFacts)
         errors.seek(0)
         said = errors.read().decode(errors="replace").strip().splitlines() if process.returncode > 0 else []
     return _failed(job, said[-1] if said else f"its process ended with {process.returncode}")
 
 
-def measure(job: Job, device: Device, say: Say = quiet) -> RungFacts:
+def measure(job: Job, device: Device, say: Say = quiet) -> MemoryModeFacts:
     needs = _predicted(job, device)
     if needs.trainer_bytes > _host_bytes() + available_memory_bytes():
         return _failed(job, f"it needs about {needs.trainer_bytes / 1e9:.1f} GB of the machine's memory")
@@ -132,11 +132,11 @@ def measure(job: Job, device: Device, say: Say = quiet) -> RungFacts:
     )
 
 
-def compared(results: Sequence[RungFacts]) -> tuple[RungFacts, ...]:
+def compared(results: Sequence[MemoryModeFacts]) -> tuple[MemoryModeFacts, ...]:
     """The same results with their `loss_gap`. Higher rungs must come first."""
     highest = {each.optimizer: each for each in reversed(results) if not each.cause}
 
-    def gap(facts: RungFacts) -> float | None:
+    def gap(facts: MemoryModeFacts) -> float | None:
         if facts.cause or facts is (first := highest[facts.optimizer]):
             return None
         return max(abs(loss / other - 1) for loss, other in zip(facts.losses, first.losses, strict=True))
@@ -144,9 +144,9 @@ def compared(results: Sequence[RungFacts]) -> tuple[RungFacts, ...]:
     return tuple(replace(each, loss_gap=gap(each)) for each in results)
 
 
-def _steps(job: Job, device: Device, say: Say) -> RungFacts:
-    training, model = job.training, model_for(job.config_json, rung=job.rung)
-    step = InnerStep(model, training, device, StepOptions(rung=job.rung, boundary=BOUNDARY))
+def _steps(job: Job, device: Device, say: Say) -> MemoryModeFacts:
+    training, model = job.training, model_for(job.config_json, memory_mode=job.memory_mode)
+    step = InnerStep(model, training, device, StepOptions(memory_mode=job.memory_mode, boundary=BOUNDARY))
     fill_weights(model, device.kind)
     accumulator, tokens_BL = step.accumulator, documents(model, training.batch_size, training.sequence_length)
     losses: list[float] = []
@@ -156,8 +156,8 @@ def _steps(job: Job, device: Device, say: Say) -> RungFacts:
     say("timing whole steps")
     reset_peak(device)  # the attempts that failed have filled the device
     step_s = seconds_of(lambda: step(tokens_BL), device, MEASURED_S)
-    facts = RungFacts(
-        rung=job.rung,
+    facts = MemoryModeFacts(
+        memory_mode=job.memory_mode,
         optimizer=training.recipe.optimizer,
         tokens_per_s=training.batch_size * training.sequence_length / step_s,
         micro_batch=accumulator.micro_batch,
@@ -179,8 +179,8 @@ def _steps(job: Job, device: Device, say: Say) -> RungFacts:
     return replace(facts, optimizer_s=max(0.0, step_s - passes_s), least_bytes=peak_bytes(device))
 
 
-def _failed(job: Job, cause: str) -> RungFacts:
-    return RungFacts(rung=job.rung, optimizer=job.training.recipe.optimizer, cause=cause)
+def _failed(job: Job, cause: str) -> MemoryModeFacts:
+    return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, cause=cause)
 
 
 def _predicted(job: Job, device: Device) -> Needs:
@@ -196,8 +196,10 @@ def _predicted(job: Job, device: Device) -> Needs:
         founders=Founders(keys=(), threshold=1),
         genesis=Genesis(peers=()),
     )
-    is_apart = device.kind != "cpu" or job.rung == "streamed"
-    return needs_of(charter, Choices(on_accelerator=is_apart, device_bytes=device.memory_bytes, rung=job.rung))
+    is_apart = device.kind != "cpu" or job.memory_mode == "streamed"
+    return needs_of(
+        charter, Choices(on_accelerator=is_apart, device_bytes=device.memory_bytes, memory_mode=job.memory_mode)
+    )
 
 
 @contextmanager

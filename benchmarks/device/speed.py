@@ -29,7 +29,7 @@ from peers.machine.needs import needs_of
 from peers.machine.resources import spare_cores
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_percent, in_words
-from peers.training.memory_modes import Rungs
+from peers.training.memory_modes import MemoryModeSelector
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
@@ -62,7 +62,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The number of such devices in this machine. One of them was measured."""
     threads: int
     dtype: str
-    rung: str
+    memory_mode: str
     batch_size: int
     sequence_length: int
     tokens_per_s: float
@@ -113,7 +113,7 @@ def run(model: str | None, choice: Choice, threads: int | None, say: Say) -> Doc
         devices=found.count,
         threads=threads,
         dtype=device.precision,
-        rung=step.rung,
+        memory_mode=step.memory_mode,
         batch_size=charter.training.batch_size,
         sequence_length=charter.training.sequence_length,
         tokens_per_s=tokens_per_s,
@@ -148,10 +148,10 @@ def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
         )
 
     limit_memory(device)
-    rungs = Rungs(charter, choices, device)
-    model = model_for(charter.model.config_json, rung=rungs.rung)
-    is_weightless = rungs.rung != "float32"
-    options = StepOptions(rungs=rungs, host_bytes=rungs.host_bytes, boundary=BOUNDARY)
+    mode_selector = MemoryModeSelector(charter, choices, device)
+    model = model_for(charter.model.config_json, memory_mode=mode_selector.memory_mode)
+    is_weightless = mode_selector.memory_mode != "float32"
+    options = StepOptions(mode_selector=mode_selector, host_bytes=mode_selector.host_bytes, boundary=BOUNDARY)
     step = InnerStep(model, charter.training, device, options)
     if is_weightless:
         fill_weights(model, device.kind)
@@ -194,8 +194,8 @@ def lines(document: Document) -> list[str]:
         f"Compared: {gpu.tflops:g} TFLOP/s, roughly an {gpu.name}: "
         f"{_rate_text(gpu.predicted_tokens_per_s)} tokens/s (predicted, not measured)",
     ]
-    if document.rung != "float32":
-        details.append(f"The model is on the slower {document.rung} rung, which saves memory.")
+    if document.memory_mode != "float32":
+        details.append(f"The model is on the slower {document.memory_mode} rung, which saves memory.")
     if document.device_kind != "cpu":
         details.append("A peer also compiles its steps, which usually makes a GPU faster than this.")
     if document.devices > 1:

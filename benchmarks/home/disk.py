@@ -38,7 +38,7 @@ class Disk(MemoryStore):
         self.record_bytes = 0.0
         charter = scale.real.charter
         needs = needs_of(charter, PC)
-        self._inner_bytes = inner_state_bytes(charter, PC, needs.rung or "float32") * charter.model.parameters
+        self._inner_bytes = inner_state_bytes(charter, PC, needs.memory_mode or "float32") * charter.model.parameters
         self._round_written_bytes = needs.round_written_bytes
         self._filed_state_bytes = (needs.placement.state == "files") * scale.real.state_bytes
         self._inner_saves: Saves | None = None

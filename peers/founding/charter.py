@@ -104,10 +104,10 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
     lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
 
     from peers.founding.first_weights import first_weights  # imports numpy
-    from peers.models.state0_file import new_state0
+    from peers.models.state0_file import create_initial_state_file
     from swarm.chain.run import outer_rule
 
-    with new_state0(state0_beside(out)) as file:
+    with create_initial_state_file(state0_beside(out)) as file:
         charter, start = first_weights(drafted, options, lora, file.room, say)
         charter = without_older_peers(with_spare_days(preset.complete(charter, options), options))
         charter = for_model_files(charter, sum(map(len, start.files.values())))
@@ -118,9 +118,9 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
         # State 0 was hashed for the draft. A preset may have changed its chunks, or the vectors of its outer step.
         has_other_vectors = outer_rule(charter.outer).dtypes != outer_rule(drafted.outer).dtypes
         if has_other_vectors or charter.reduce.chunk_elements != drafted.reduce.chunk_elements:
-            from peers.models.model import state0_digest  # imports torch
+            from peers.models.model import initial_state_digest  # imports torch
 
-            digest = state0_digest(start.base_N, charter.outer, charter.reduce, say)
+            digest = initial_state_digest(start.base_N, charter.outer, charter.reduce, say)
             charter = replace(charter, model=replace(charter.model, state_digest=digest))
         with said_with_options(OPTIONS):
             check_charter(charter)

@@ -28,7 +28,7 @@ from swarm.printable import printable, shell_word
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from peers.models.model import Room, Say, State0
+    from peers.models.model import InitialState, Room, Say
 
 
 @dataclass(frozen=True)
@@ -146,7 +146,7 @@ def _from_file(draft: Charter, path: Path, room: "Room", say: "Say") -> tuple[Ch
     return _with_state(draft, state), FirstWeights(state.base, own.layout.files())
 
 
-def _with_state(draft: Charter, state: "State0") -> Charter:
+def _with_state(draft: Charter, state: "InitialState") -> Charter:
     model = replace(
         draft.model, parameters=state.parameters, schema_digest=state.schema_digest, state_digest=state.state_digest
     )

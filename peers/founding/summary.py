@@ -14,9 +14,9 @@ from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds
 from peers.founding.recipe import DAY_S, MAX_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
 from peers.machine import wear
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.fit import Fit, described
-from peers.machine.needs import Needs, needs_of, rungs_for
+from peers.machine.needs import Needs, available_memory_modes, needs_of
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_time
 from swarm.chain.run import Run
@@ -38,14 +38,17 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     dangers = warnings(charter, options)
     dangers += [line for text in options.corpus or () for line in too_long(text, charter.training.sequence_length)]
     keys = ("accelerator_bytes", "memory_bytes", "without_files_bytes")
-    rungs = [{"rung": rung} | {key: getattr(least, key) for key in keys} for rung, least in _least(charter).items()]
-    fields = {"recipe": document(charter), "rungs": rungs, "enough": asdict(predicted(charter))}
+    memory_modes = [
+        {"rung": memory_mode} | {key: getattr(least, key) for key in keys}
+        for memory_mode, least in _least(charter).items()
+    ]
+    fields = {"recipe": document(charter), "rungs": memory_modes, "enough": asdict(predicted(charter))}
     has_clusters = recipe.is_for_clusters(charter.model, options)
     passes = clusters.document(charter, options) if has_clusters else None
     return fields | {"plan": plan_document(charter, options), "clusters": passes, "warnings": dangers}, [
         *lines(charter, options),
         *plan_lines(charter, options),
-        *(clusters.lines(charter, options) if has_clusters else rungs_lines(charter, options.gpu_gb)),
+        *(clusters.lines(charter, options) if has_clusters else format_memory_modes(charter, options.gpu_gb)),
         *(f"warning: {text}" for text in dangers),
     ]
 
@@ -246,15 +249,17 @@ def _days(charter: Charter) -> int:
     return (charter.run.expires - charter.run.created) // DAY_S
 
 
-def rungs_lines(charter: Charter, gpu_gb: float) -> list[str]:
+def format_memory_modes(charter: Charter, gpu_gb: float) -> list[str]:
     """The rungs down to the one that the smallest card takes."""
     found: list[str] = []
-    for rung, least in _least(charter).items():
+    for memory_mode, least in _least(charter).items():
         memory = f"{in_bytes(least.without_files_bytes)} of memory"
         is_heavy = wear.is_heavy(least, wear.least_round_s(charter, least))
         if is_heavy and least.without_files_bytes > 1.25 * least.memory_bytes:
             memory += f", or {in_bytes(least.memory_bytes)} with vectors in files"
-        found.append(f"on the {rung} rung a PC needs {in_bytes(least.accelerator_bytes)} on its GPU, and {memory}")
+        found.append(
+            f"on the {memory_mode} rung a PC needs {in_bytes(least.accelerator_bytes)} on its GPU, and {memory}"
+        )
         if least.accelerator_bytes <= gpu_gb * 1e9:
             break
     return found
@@ -284,6 +289,9 @@ def small_server_lines(charter: Charter) -> list[str]:
     return [f"a smaller server does with {needs}, since {wear.wear(small, wear.least_round_s(charter, small))}"]
 
 
-def _least(charter: Charter) -> dict[Rung, Needs]:
-    rungs = () if charter.model.is_adapter else rungs_for(charter, Choices(on_accelerator=True))
-    return {rung: needs_of(charter, Choices(on_accelerator=True, rung=rung, memory_bytes=_NO_ROOM)) for rung in rungs}
+def _least(charter: Charter) -> dict[MemoryMode, Needs]:
+    memory_modes = () if charter.model.is_adapter else available_memory_modes(charter, Choices(on_accelerator=True))
+    return {
+        memory_mode: needs_of(charter, Choices(on_accelerator=True, memory_mode=memory_mode, memory_bytes=_NO_ROOM))
+        for memory_mode in memory_modes
+    }

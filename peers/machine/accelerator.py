@@ -21,9 +21,9 @@ Form = Literal["bf16", "nf4"]
 """How a device holds the frozen weights of an adapter run. "bf16" also stands for a float16 checkpoint's own bits."""
 Frozen = Literal["auto", "bf16", "nf4"]
 """A form, or the one that fits."""
-Rung = Literal["float32", "lean", "streamed"]
+MemoryMode = Literal["float32", "lean", "streamed"]
 """How a trainer holds all weights. Each rung needs less of a device than the one before it, and is slower."""
-RungChoice = Literal["auto", "float32", "lean", "streamed"]
+MemoryModeChoice = Literal["auto", "float32", "lean", "streamed"]
 States = Literal["full", "8bit"]
 """The precision of AdamW's states on the float32 rung."""
 GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05

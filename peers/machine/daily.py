@@ -10,7 +10,7 @@ from functools import cached_property
 
 import msgspec
 
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.needs import needs_of, round_traffic
 from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
@@ -132,7 +132,7 @@ class PeerInRun:
         evidence = (sent + small) * (ENTRY_BYTES + DIGEST_BYTES) + (received + small) * DIGEST_BYTES
         record = self._record_bytes()
         growth = evidence + 2 * partners * RECEIPT_BYTES + HEAD_BYTES + PAGE_BYTES * math.ceil(record / PAGE_BYTES)
-        written = growth + self._saved_bytes(round_s, needs.rung or "float32") + PAGE_BYTES * 3 * (partners + 3)
+        written = growth + self._saved_bytes(round_s, needs.memory_mode or "float32") + PAGE_BYTES * 3 * (partners + 3)
         written += needs.round_written_bytes
         entries = (
             min(company.participants, MAX_GROUP_PEERS)
@@ -226,13 +226,13 @@ class PeerInRun:
         )
         return signed * _JOIN_BYTES + (participants - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
 
-    def _saved_bytes(self, round_s: float, rung: Rung) -> float:
+    def _saved_bytes(self, round_s: float, memory_mode: MemoryMode) -> float:
         """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""
         charter, run, parameters = self.charter, self._run, self.charter.model.parameters
         state, results = run.whole.state_bytes, run.encoded_bytes_total
         if not self.choices.has_trainer:
             return results + state / usual_rounds(run)
-        inner = inner_state_bytes(charter, self.choices, rung) * parameters
+        inner = inner_state_bytes(charter, self.choices, memory_mode) * parameters
         inner_s = max(write_budget.pause_s(charter, inner), inner / _INNER_BYTES_PER_S)
         checkpoints = state / max(usual_rounds(run), write_budget.checkpoint_rounds(charter, state, results))
         residual = parameters * write_budget.fits_every_round(charter, parameters)

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from peers.machine.accelerator import Form, Rung, RungChoice
-from peers.machine.needs import Needs, needs_of, rungs_for
+from peers.machine.accelerator import Form, MemoryMode, MemoryModeChoice
+from peers.machine.needs import Needs, available_memory_modes, needs_of
 from peers.machine.resources import Room
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.terminal.figures import in_bytes, in_mbit_s
@@ -124,9 +124,9 @@ class Planned:
         found = {each.fit for each in compare(self.needs(charter), self.room)}
         return next((fit for fit in (Fit.TOO_SMALL, Fit.TIGHT) if fit in found), Fit.GOOD)
 
-    def on(self, rung: RungChoice) -> "Planned":
+    def on(self, memory_mode: MemoryModeChoice) -> "Planned":
         """The same peer with `--rung`."""
-        return replace(self, choices=replace(self.choices, rung=rung))
+        return replace(self, choices=replace(self.choices, memory_mode=memory_mode))
 
 
 def described(gpu_gb: float, memory_gb: float) -> Planned:
@@ -149,7 +149,7 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         rules = files.read(charter).charter
     except CharterError:
         return []  # the node reports the error
-    _check_rung(rules, planned.choices)
+    _check_memory_mode(rules, planned.choices)
     needs = planned.needs(rules)
     if 0 < planned.upload_bps < needs.least_link_bps:
         least = in_mbit_s(needs.least_link_bps)
@@ -166,10 +166,10 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         smaller = replace(planned, choices=replace(planned.choices, frozen="nf4"))
         if smaller.fit(rules) is not Fit.TOO_SMALL:
             short.append("it fits with --frozen nf4")
-    if short and planned.choices.rung != "auto":
+    if short and planned.choices.memory_mode != "auto":
         free = planned.on("auto")
         if free.fit(rules) is not Fit.TOO_SMALL:
-            short.append(f"it fits on the {free.needs(rules).rung} rung: leave out --rung")
+            short.append(f"it fits on the {free.needs(rules).memory_mode} rung: leave out --rung")
     if short and not planned.anyway:
         causes = filter(None, (*short, planned.room.accelerator_warning))
         raise DeviceError(f"{'; '.join(causes)} (--anyway starts all the same)")
@@ -184,8 +184,8 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
     return short + said
 
 
-def _check_rung(charter: Charter, choices: Choices) -> None:
-    if choices.rung == "auto" or choices.rung in rungs_for(charter, choices):
+def _check_memory_mode(charter: Charter, choices: Choices) -> None:
+    if choices.memory_mode == "auto" or choices.memory_mode in available_memory_modes(charter, choices):
         return
     why = "passes layers through an accelerator, and the CPU trains here"
     if charter.model.is_adapter:
@@ -198,7 +198,7 @@ def _check_rung(charter: Charter, choices: Choices) -> None:
         why = "saves nothing on a Mac, whose GPU has no memory of its own"
     elif choices.on_accelerator:
         why = "needs a chain of layers, and the layers of this model take more than the output of the one before"
-    raise UsageError(f"--rung {choices.rung} {why}: leave it out")
+    raise UsageError(f"--rung {choices.memory_mode} {why}: leave it out")
 
 
 def frozen_in_words(form: Form) -> str:
@@ -212,9 +212,12 @@ def traffic(needs: Needs, link_bps: float | None) -> str:
     return f"{size} each way a round, {seconds} at {in_mbit_s(rate_bps)}"
 
 
-def largest(runs: Sequence[Charter], planned: Planned) -> dict[Rung, Charter | None]:
+def largest(runs: Sequence[Charter], planned: Planned) -> dict[MemoryMode, Charter | None]:
     """For each rung that the machine has, the last of `runs` that fits; they are in the order of their sizes."""
-    return {rung: last_that_fits(runs, planned.on(rung)) for rung in rungs_for(runs[0], planned.choices)}
+    return {
+        memory_mode: last_that_fits(runs, planned.on(memory_mode))
+        for memory_mode in available_memory_modes(runs[0], planned.choices)
+    }
 
 
 def last_that_fits(runs: Sequence[Charter], planned: Planned) -> Charter | None:

@@ -8,7 +8,7 @@ import math
 from dataclasses import dataclass
 
 from peers.machine import trainer_memory
-from peers.machine.accelerator import Form, Rung
+from peers.machine.accelerator import Form, MemoryMode
 from peers.machine.step_memory import kept_bytes, shape_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices, Holding, Taken, inner_state_bytes, ranks_of
 from swarm.charter.manifest import Charter, SecureSum
@@ -57,7 +57,7 @@ class Needs:
     """Rounds do not wait for a peer whose link is slower."""
     frozen: Form | None = None
     """The form of the frozen weights that these figures are for, if the peer trains an adapter."""
-    rung: Rung | None = None
+    memory_mode: MemoryMode | None = None
     """The rung that they are for, if the built-in trainer trains all weights."""
     placement: Placement = IN_MEMORY
     round_written_bytes: int = 0
@@ -76,8 +76,8 @@ class Needs:
 
 
 def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
-    has_trainer, rung = choices.has_trainer, rung_of(charter, choices)
-    trainer = _trainer(charter, choices, rung)
+    has_trainer, memory_mode = choices.has_trainer, choose_memory_mode(charter, choices)
+    trainer = _trainer(charter, choices, memory_mode)
     placement = choose(charter, _for_vectors(choices, trainer), has_trainer=choices.has_trainer)
     vectors = footprint(charter, placement, has_trainer=has_trainer)
     in_memory = footprint(charter, IN_MEMORY, has_trainer=has_trainer)
@@ -89,18 +89,18 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
         shared_bytes=vectors.shared_bytes,
         trainer_bytes=trainer.host_bytes,
         accelerator_bytes=trainer.accelerator_bytes,
-        disk_bytes=_saved_bytes(charter, choices, rung) + vectors.file_bytes,
+        disk_bytes=_saved_bytes(charter, choices, memory_mode) + vectors.file_bytes,
         round_bytes=round_bytes,
         least_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
         frozen=holding_of(charter, choices).form if charter.model.is_adapter and has_trainer else None,
-        rung=rung if choices.is_built_in and not charter.model.is_adapter else None,
+        memory_mode=memory_mode if choices.is_built_in and not charter.model.is_adapter else None,
         placement=placement,
         round_written_bytes=vectors.written_bytes,
         without_files_bytes=math.ceil((_NODE_BYTES + trainer.host_bytes + in_memory.memory_bytes) / _USABLE),
     )
 
 
-def rungs_for(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
+def available_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMode, ...]:
     """The rungs that such a peer has in this run, the fastest first."""
     is_plain = charter.training.mode == "diloco" and not (charter.model.is_adapter or choices.is_private)
     wants_parts = choices.split == "parts" and ranks_of(charter, choices) > 1
@@ -110,18 +110,18 @@ def rungs_for(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
     return ("float32", "lean", "streamed") if streams else ("float32", "lean")
 
 
-def rung_of(charter: Charter, choices: Choices) -> Rung:
+def choose_memory_mode(charter: Charter, choices: Choices) -> MemoryMode:
     """The rung that was asked for, if the peer has it; else the fastest that fits, or else the nearest miss."""
-    rungs = rungs_for(charter, choices)
-    if choices.rung != "auto" and choices.rung in rungs:
-        return choices.rung
-    if len(rungs) == 1 or (choices.on_accelerator and not choices.device_bytes):
+    memory_modes = available_memory_modes(charter, choices)
+    if choices.memory_mode != "auto" and choices.memory_mode in memory_modes:
+        return choices.memory_mode
+    if len(memory_modes) == 1 or (choices.on_accelerator and not choices.device_bytes):
         return "float32"
-    taken = {rung: _trainer(charter, choices, rung) for rung in rungs}
+    taken = {memory_mode: _trainer(charter, choices, memory_mode) for memory_mode in memory_modes}
     if choices.on_accelerator:
         # A rung may fill the device: a trainer whose memory runs out steps down.
-        resident: list[Rung] = [each for each in rungs if each != "streamed"]
-        held: list[Rung] = [each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes]
+        resident: list[MemoryMode] = [each for each in memory_modes if each != "streamed"]
+        held: list[MemoryMode] = [each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes]
         # Computing activations twice costs more than lean weights do. Shards are always checkpointed.
         shape, length = shape_of(charter.model), charter.training.sequence_length
         further_bytes = kept_bytes(shape, length) + shape.layers * _scores_bytes(charter, choices)
@@ -129,21 +129,21 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
         is_roomy = taken["float32"].accelerator_bytes + further_bytes <= _USABLE * free_bytes
         if "lean" in held and not (is_roomy or ("float32" in held and _shards_float32(charter, choices))):
             held = ["lean"]
-        rungs = tuple(held) or rungs[-1:]
+        memory_modes = tuple(held) or memory_modes[-1:]
     # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
     for placement in (IN_MEMORY, IN_FILES):
-        for rung in rungs:
-            left_bytes = _for_vectors(choices, taken[rung])
+        for memory_mode in memory_modes:
+            left_bytes = _for_vectors(choices, taken[memory_mode])
             if left_bytes is None or footprint(charter, placement, has_trainer=True).memory_bytes <= left_bytes:
-                return rung
-    return min(rungs, key=lambda rung: taken[rung].host_bytes)
+                return memory_mode
+    return min(memory_modes, key=lambda memory_mode: taken[memory_mode].host_bytes)
 
 
 def headroom_bytes(charter: Charter, choices: Choices) -> int:
     """The accelerator's memory to leave free: a tenth on a shared machine, and on a Mac all that the host needs."""
-    rung = rung_of(charter, choices)
-    left_bytes = _free_bytes(choices) - _trainer(charter, choices, rung).accelerator_bytes
-    for_host = (choices.found_kind == "mps") * (left_bytes - max(0, spare_memory_bytes(charter, choices, rung)))
+    memory_mode = choose_memory_mode(charter, choices)
+    left_bytes = _free_bytes(choices) - _trainer(charter, choices, memory_mode).accelerator_bytes
+    for_host = (choices.found_kind == "mps") * (left_bytes - max(0, spare_memory_bytes(charter, choices, memory_mode)))
     # Never more than half of what the smallest step leaves, or a run that fits the card would wait for ever.
     return max(0, for_host, choices.is_shared * min(choices.device_bytes // 10, left_bytes // 2))
 
@@ -153,21 +153,25 @@ def _free_bytes(choices: Choices) -> int:
     return choices.device_free_bytes + DRIVER_BYTES if choices.device_free_bytes else choices.device_bytes
 
 
-def rungs_below(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
+def fallback_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMode, ...]:
     """The rungs that a running trainer may step down to: the node's vectors stay where they are."""
-    rungs, needs = rungs_for(charter, choices), needs_of(charter, choices)
-    if choices.rung != "auto" or needs.rung is None or is_sharded(charter, choices):
+    memory_modes, needs = available_memory_modes(charter, choices), needs_of(charter, choices)
+    if choices.memory_mode != "auto" or needs.memory_mode is None or is_sharded(charter, choices):
         return ()
     has_memory = not choices.memory_bytes or spare_memory_bytes(charter, choices, "streamed") >= 0
     may_stream = has_memory and ranks_of(charter, choices) == 1
-    return tuple(rung for rung in rungs[rungs.index(needs.rung) + 1 :] if rung != "streamed" or may_stream)
+    return tuple(
+        memory_mode
+        for memory_mode in memory_modes[memory_modes.index(needs.memory_mode) + 1 :]
+        if memory_mode != "streamed" or may_stream
+    )
 
 
-def spare_memory_bytes(charter: Charter, choices: Choices, rung: Rung) -> int:
+def spare_memory_bytes(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> int:
     """The memory that the peer may still take once its trainer is on this rung; negative if it lacks some."""
     planned = needs_of(charter, choices)
     beside_bytes = planned.node_bytes + planned.shared_bytes
-    return choices.memory_bytes - beside_bytes - _trainer(charter, choices, rung).host_bytes
+    return choices.memory_bytes - beside_bytes - _trainer(charter, choices, memory_mode).host_bytes
 
 
 def holding_of(charter: Charter, choices: Choices) -> Holding:
@@ -191,7 +195,7 @@ def holding_of(charter: Charter, choices: Choices) -> Holding:
 
 def is_sharded(charter: Charter, choices: Choices) -> bool:
     """Whether each rank gets a part of the model (FSDP). By default it does if the whole does not fit one device."""
-    return rung_of(charter, choices) == "float32" and _shards_float32(charter, choices)
+    return choose_memory_mode(charter, choices) == "float32" and _shards_float32(charter, choices)
 
 
 def _shards_float32(charter: Charter, choices: Choices) -> bool:
@@ -208,21 +212,21 @@ def _scores_bytes(charter: Charter, choices: Choices) -> int:
     return _SCORE_BYTES * scores if choices.found_kind == "mps" and choices.is_built_in else 0
 
 
-def _trainer(charter: Charter, choices: Choices, rung: Rung) -> Taken:
-    host_bytes, card_bytes = _in_two_memories(charter, choices, rung)
+def _trainer(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> Taken:
+    host_bytes, card_bytes = _in_two_memories(charter, choices, memory_mode)
     card_bytes += 2 * _scores_bytes(charter, choices)  # with their gradient
     is_unified = choices.found_kind == "mps" and card_bytes > 0  # a Mac has one memory, and one allowance for a driver
     return Taken(host_bytes + is_unified * (card_bytes - DRIVER_BYTES), card_bytes)
 
 
-def _in_two_memories(charter: Charter, choices: Choices, rung: Rung) -> Taken:
+def _in_two_memories(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> Taken:
     if not choices.has_trainer:
         return Taken(0, 0)
     if choices.is_gateway:
         return trainer_memory.gateway(charter)
     if charter.model.is_adapter:
         return trainer_memory.with_adapter(charter, choices, holding_of(charter, choices))
-    match rung:
+    match memory_mode:
         case "float32":
             return trainer_memory.in_float32(charter, choices, is_sharded=_shards_float32(charter, choices))
         case "lean":
@@ -236,7 +240,7 @@ def _for_vectors(choices: Choices, trainer: Taken) -> int | None:
     return round(_USABLE * choices.memory_bytes) - _NODE_BYTES - trainer.host_bytes if choices.memory_bytes else None
 
 
-def _saved_bytes(charter: Charter, choices: Choices, rung: Rung) -> int:
+def _saved_bytes(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> int:
     """The state folder's files that outlast the peer."""
     parameters, fragments = charter.model.parameters, charter.training.fragments
     state, result = state_bytes(charter.outer), result_bytes(charter.reduce)
@@ -248,7 +252,7 @@ def _saved_bytes(charter: Charter, choices: Choices, rung: Rung) -> int:
     disk = states * state + results * result + _KEPT_BYTES + FLOAT_BYTES
     if not choices.has_trainer:
         return _LOGS_BYTES + round(disk * parameters)
-    disk += inner_state_bytes(charter, choices, rung)
+    disk += inner_state_bytes(charter, choices, memory_mode)
     disk += choices.is_gateway * FLOAT_BYTES / fragments  # the weights that its job last gave
     return _LOGS_BYTES + round(disk * parameters) + charter.model.adapter.frozen_bytes
 

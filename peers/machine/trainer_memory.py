@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from peers.machine import step_memory
-from peers.machine.accelerator import Choice, Form, Precision, Rung, devices_for
+from peers.machine.accelerator import Choice, Form, MemoryMode, Precision, devices_for
 from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
 from peers.machine.trainer_options import TrainerOptions
 from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
@@ -217,7 +217,7 @@ def _aside_bytes(charter: Charter, scoring: int, in_flight: int) -> float:
     return scoring * isinstance(charter.quality, QualityVotes) + (not training.waits) * in_flight / training.fragments
 
 
-def inner_state_bytes(charter: Charter, choices: Choices, rung: Rung = "float32") -> float:
+def inner_state_bytes(charter: Charter, choices: Choices, memory_mode: MemoryMode = "float32") -> float:
     """Bytes a parameter that the built-in trainer's inner steps keep beside weights and gradients."""
     if choices.own_trainer or choices.is_gateway:
         return 0
@@ -225,7 +225,7 @@ def inner_state_bytes(charter: Charter, choices: Choices, rung: Rung = "float32"
     if charter.training.mode == "gradient":
         return adamw  # as many for the sum of gradients, and the gradient that is being added
     is_muon = charter.training.recipe.optimizer == "muon"
-    if rung != "float32":
+    if memory_mode != "float32":
         shape, of_layers = shape_of(charter.model), _STATE_BYTES * (1 if is_muon else 2)
         return of_layers + (2 * _STATE_BYTES - of_layers) * shape.outside_layers / max(1, shape.parameters)
     of_layers = FLOAT_BYTES if is_muon else 2 if choices.inner_state == "8bit" else adamw

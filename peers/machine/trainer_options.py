@@ -7,10 +7,12 @@ from typing import Annotated, Literal
 
 import typer
 
-from peers.machine.accelerator import Frozen, RungChoice, Split, States
+from peers.machine.accelerator import Frozen, MemoryModeChoice, Split, States
 
 _option = partial(typer.Option, rich_help_panel="Trainer")
-_RUNGS = "float32; lean: bf16, 8-bit states; streamed: layers pass through the GPU; auto: the fastest that fits."
+_MEMORY_MODE_HELP = (
+    "float32; lean: bf16, 8-bit states; streamed: layers pass through the GPU; auto: the fastest that fits."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +31,7 @@ class MachineOptions:
 @dataclass(frozen=True, kw_only=True)
 class TrainerOptions(MachineOptions):
     seed: Annotated[int, _option(help="Seed of the order in which data is drawn.", min=0, rich_help_panel="Data")] = 0
-    rung: Annotated[RungChoice, _option(help=_RUNGS, metavar="RUNG")] = "auto"
+    memory_mode: Annotated[MemoryModeChoice, _option(help=_MEMORY_MODE_HELP, metavar="RUNG")] = "auto"
     split: Annotated[Split, _option(help="whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
     inner_state: Annotated[States, _option(help="Precision of AdamW's state on the float32 rung.")] = "full"
     frozen: Annotated[Frozen, _option(help="The frozen weights of an adapter run; auto: bf16 if that fits.")] = "auto"

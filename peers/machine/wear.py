@@ -2,7 +2,7 @@
 
 import math
 
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.needs import Needs
 from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Charter
@@ -13,7 +13,7 @@ MUCH_BYTES_A_DAY = 100e9
 """From here on files wear a home PC's SSD noticeably, so its owner is asked."""
 HOME_BPS = 20e6
 """The uplink that is assumed where none was measured."""
-RUNGS_IN_WORDS: dict[Rung, str] = {
+MEMORY_MODE_DESCRIPTIONS: dict[MemoryMode, str] = {
     "float32": "all weights lie on the device in float32",
     "lean": "weights are bf16 with a correction byte, and the optimizer's states have 8 bits",
     "streamed": "weights lie in memory, and the layers pass through the GPU",
@@ -21,8 +21,8 @@ RUNGS_IN_WORDS: dict[Rung, str] = {
 _NAMES = {"state": "the Shared Base", "residual": "the residual", "update": "the update"}
 
 
-def rung_in_words(rung: Rung) -> str:
-    return f"it trains on the {rung} rung: {RUNGS_IN_WORDS[rung]}"
+def describe_memory_mode(memory_mode: MemoryMode) -> str:
+    return f"it trains on the {memory_mode} rung: {MEMORY_MODE_DESCRIPTIONS[memory_mode]}"
 
 
 def least_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
@@ -56,5 +56,5 @@ def remedy(needs: Needs) -> str:
 def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:
     """The rung and the placement for the screen, each with its style."""
     placed = wear(needs, round_s) + ("" if needs.placement == IN_MEMORY else f"; {remedy(needs)}")
-    rung = [] if needs.rung is None else [(rung_in_words(needs.rung), "")]
-    return [*rung, (placed, "yellow" if is_heavy(needs, round_s) else "")]
+    memory_mode = [] if needs.memory_mode is None else [(describe_memory_mode(needs.memory_mode), "")]
+    return [*memory_mode, (placed, "yellow" if is_heavy(needs, round_s) else "")]

@@ -37,9 +37,9 @@ from peers.models.model import (
     BYTE_VALUES,
     IN_MEMORY,
     PIECE_ELEMENTS,
+    InitialState,
     Room,
     Say,
-    State0,
     new_base,
     quiet,
     state_from,
@@ -74,7 +74,7 @@ class Checkpoint:
     """Hex BLAKE3 over names and contents of config, weights and tokenizer."""
     tokenizer_digest: str
     """The same over the tokenizer alone; empty where tokens are bytes."""
-    state: State0
+    state: InitialState
     files: dict[str, bytes]
     """The files that every peer gets, by name."""
     licence: str

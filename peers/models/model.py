@@ -42,7 +42,7 @@ _QUICK_ELEMENTS = 2**26
 Say = Callable[[str], None]
 """Gets the current work."""
 Room = Callable[[int], Vector]
-"""Gives room for a base of so many elements, such as `NewState0.room`."""
+"""Gives room for a base of so many elements, such as `InitialStateWriter.room`."""
 IN_MEMORY: Room = partial(np.empty, dtype=np.float32)
 _EXPERTS_NAME = "tapestry"
 _MATRICES = ("gate_up_proj", "up_proj", "down_proj")
@@ -55,7 +55,7 @@ def quiet(text: str) -> None:
 
 
 @dataclass(frozen=True)
-class State0:
+class InitialState:
     """A charter's data about its model, with the base itself."""
 
     base: np.ndarray
@@ -112,7 +112,7 @@ def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
 
 def initial_state(
     config_json: str, seed: int, outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet
-) -> State0:
+) -> InitialState:
     """State 0 of a new run: the weights of `build`. Raises ModelError, or as `room`."""
     outline = Outline(weightless()(partial(build, config_json)))
     base_N, take = new_base(outline.parameters, room, say)
@@ -122,7 +122,7 @@ def initial_state(
 
 def state_of(
     named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet
-) -> State0:
+) -> InitialState:
     """State 0 from a copy of some tensors. Raises ModelError, or as `room`."""
     base_N, take = new_base(named, room, say)
     for name, tensor in named.items():
@@ -143,9 +143,13 @@ def new_base(named: Mapping[str, torch.Tensor], room: Room, say: Say) -> tuple[V
     return base_N, take
 
 
-def state_from(base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, say: Say) -> State0:
+def state_from(
+    base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, say: Say
+) -> InitialState:
     """State 0 from a base that holds these tensors. Raises ModelError."""
-    return State0(base_N, base_N.size, schema_digest(schema(named.items())), state0_digest(base_N, outer, reduce, say))
+    return InitialState(
+        base_N, base_N.size, schema_digest(schema(named.items())), initial_state_digest(base_N, outer, reduce, say)
+    )
 
 
 def vector_parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -171,7 +175,7 @@ def progress(say: Say, work: str, total_elements: int) -> Callable[[int], None]:
     return done
 
 
-def state0_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Say = quiet) -> str:
+def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Say = quiet) -> str:
     """The digest, in hex, of a base with an outer optimizer that has made no step.
 
     Raises:

@@ -34,7 +34,7 @@ _BASE_AT = 2**15
 """The first byte of the base. The header before it has room for some 250 files."""
 
 
-class NewState0:
+class InitialStateWriter:
     """A state 0 file that is being written. Its methods raise StateError."""
 
     def __init__(self, path: Path, hidden: Path, fd: int) -> None:
@@ -76,16 +76,18 @@ class NewState0:
 
 
 @contextmanager
-def new_state0(path: Path) -> Generator[NewState0]:
+def create_initial_state_file(path: Path) -> Generator[InitialStateWriter]:
     """Leaves nothing unless `finish` is called. Raises StateError."""
     with ExitStack() as stack:
         with disk_errors(path, "write"):
             hidden = stack.enter_context(hidden_beside(path, "tapestry")) / path.name
             file = stack.enter_context(hidden.open("w+b"))
-        yield NewState0(path, hidden, file.fileno())
+        yield InitialStateWriter(path, hidden, file.fileno())
 
 
-def state0_from_weights(weights: Path | None, model: Model, state: Path, say: Callable[[str], None]) -> None:
+def write_initial_state_from_weights(
+    weights: Path | None, model: Model, state: Path, say: Callable[[str], None]
+) -> None:
     """Leaves state 0 in a state folder that has no state yet, if `weights` is a whole model folder.
 
     So a new peer need not download it. A process of its own does the work, since the supervisor would keep torch's
@@ -108,7 +110,7 @@ def main(weights: Path, out: Path, *, shares_bias: bool) -> None:
         from peers.models.checkpoint import adopt
 
     try:
-        with new_state0(out) as file:
+        with create_initial_state_file(out) as file:
             # The outer rule and the chunks only change digests, which are not used.
             checkpoint = adopt(weights, Nesterov(momentum=0.0), Reduce(), room=file.room, shares_bias=shares_bias)
             file.finish(checkpoint.files)

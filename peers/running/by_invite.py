@@ -15,7 +15,7 @@ from peers.machine.fit import Planned, check_fit, frozen_in_words
 from peers.machine.wear import HOME_BPS
 from peers.models.hub import cached
 from peers.models.resolver import Hub
-from peers.models.state0_file import state0_from_weights
+from peers.models.state0_file import write_initial_state_from_weights
 from peers.running import cluster, consent, jurisdiction, messages
 from peers.running.messages import sentences
 from peers.running.options import Options, monthly_bytes
@@ -237,7 +237,7 @@ def enter(
     # Weights in the Hugging Face cache help only while peers still have the results that lead on from them.
     is_young = found.round <= Run(charter).kept_rounds
     if charter.model.origin and options.adopt is None and is_young:
-        state0_from_weights(cached(charter.model.origin), charter.model, options.folder, screen.say)
+        write_initial_state_from_weights(cached(charter.model.origin), charter.model, options.folder, screen.say)
     return node
 
 

@@ -55,7 +55,7 @@ def check_ready(typed: Options) -> list[str]:
     typed_name(typed.name)
     memory_limit_bytes(typed.memory_gb)
     monthly_bytes(typed.monthly_gb)
-    _check_rung(typed)
+    _check_memory_mode(typed)
     causes = [*_addresses(typed), *_credentials(typed), *_data(typed), *folder_faults(typed)]
     if not causes:
         script_words(typed.trainer)
@@ -79,16 +79,16 @@ def _given(typed: Options, names: Iterable[str]) -> list[str]:
     return [f"--{name.replace('_', '-')}" for name in names if getattr(typed, name) not in (getattr(Options, name), [])]
 
 
-def _check_rung(typed: Options) -> None:
-    if typed.rung == "auto":
+def _check_memory_mode(typed: Options) -> None:
+    if typed.memory_mode == "auto":
         return
     if typed.trainer:
         raise UsageError("--rung is for the built-in trainer: your script holds its model as it likes")
-    if typed.rung != "float32" and typed.split == "parts":
-        raise UsageError(f"--split parts shards float32 weights: leave it out, or --rung {typed.rung}")
-    if typed.rung == "streamed" and typed.device == "cpu":
+    if typed.memory_mode != "float32" and typed.split == "parts":
+        raise UsageError(f"--split parts shards float32 weights: leave it out, or --rung {typed.memory_mode}")
+    if typed.memory_mode == "streamed" and typed.device == "cpu":
         raise UsageError("--rung streamed passes layers through an accelerator: on a CPU, lean takes least memory")
-    if typed.rung == "streamed" and (typed.devices or 1) > 1:
+    if typed.memory_mode == "streamed" and (typed.devices or 1) > 1:
         raise UsageError("--rung streamed uses one accelerator: leave out --devices")
 
 

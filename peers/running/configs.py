@@ -139,7 +139,9 @@ def for_trainer(
         *map(Path, program(command)),
     ]
     device = find("cpu" if options.no_trainer or options.cluster else options.device, shown)
-    ranks = devices_to_use(device, 1 if options.rung == "streamed" else options.devices, is_own_script=bool(command))
+    ranks = devices_to_use(
+        device, 1 if options.memory_mode == "streamed" else options.devices, is_own_script=bool(command)
+    )
     is_private = text is not None and text.dp is not None
     sandbox = HIGHEST
     if not options.no_trainer:
@@ -180,8 +182,8 @@ def placed(
 ) -> tuple[NodeConfig, TrainerLaunch]:
     """Both settings with the placement and the ranks that suit this charter."""
     needs = planned.needs(charter)
-    if needs.rung == "streamed" and training.options.ranks > 1:
-        training = replace(training, options=replace(training.options, devices=1, rung="streamed"))
+    if needs.memory_mode == "streamed" and training.options.ranks > 1:
+        training = replace(training, options=replace(training.options, devices=1, memory_mode="streamed"))
     return msgspec.structs.replace(node, placement=needs.placement), training
 
 

@@ -22,7 +22,7 @@ from swarm.storage.disk import replace_file
 
 def tell(charter: Charter, planned: Planned, screen: Screen) -> None:
     needs = planned.needs(charter)
-    screen.rung = needs.rung or ""
+    screen.memory_mode = needs.memory_mode or ""
     for text, style in wear.lines(needs, wear.least_round_s(charter, needs, planned.room.link_bps)):
         (screen.say if style else screen.detail)(text, style)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from peers.machine.contention import Contention
 from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
-from peers.models.state0_file import state0_from_weights
+from peers.models.state0_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
 from peers.running.options import Options, monthly_bytes
 from peers.running.pausing import Hours, parse_hours
@@ -122,7 +122,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if text is not None:
             node, training = text.add_to(node, training, screen)
         if training.adopted and has_weights(training.adopted) and (model := _model_of(node, training.hidden)):
-            state0_from_weights(training.adopted, model, state, screen.say)
+            write_initial_state_from_weights(training.adopted, model, state, screen.say)
         ranks = training.options.devices
         if rules := _rules(charter):
             node, training = configs.placed(node, training, planned, rules)

@@ -57,7 +57,7 @@ class Auditing:
     @property
     def _can_audit(self) -> bool:
         """Ranks would have to pass single sequences together, and streamed layers would travel for each of them."""
-        return self._step.options.ranks.count == 1 and self._step.rung != "streamed"
+        return self._step.options.ranks.count == 1 and self._step.memory_mode != "streamed"
 
     def advance(self) -> None:
         """Call it between steps. It passes half a batch, so that the trainer's own update stays on time."""

@@ -13,7 +13,7 @@ from peers.models.packing import PackedText
 from peers.models.reading import Reading
 from peers.training.attempts import Waiting
 from peers.training.frozen_weights import FrozenWeights
-from peers.training.memory_modes import Rungs
+from peers.training.memory_modes import MemoryModeSelector
 from swarm import events
 from swarm.charter.manifest import Charter, Training
 from swarm.diloco.buffers import vector_by_config
@@ -41,7 +41,7 @@ class TrainerContext:
     """Not yet on its device."""
     frozen: FrozenWeights | None = None
     """In an adapter run: puts the model on its device."""
-    rungs: Rungs | None = None
+    mode_selector: MemoryModeSelector | None = None
     """In a run that trains all weights."""
     device: Device
     end: TrainerEnd
@@ -60,7 +60,7 @@ class TrainerContext:
 
     def tell_set_up(self, precision: str, micro_batch: int, reason: str) -> None:
         """Reports how the trainer trains."""
-        weights = self.frozen or self.rungs
+        weights = self.frozen or self.mode_selector
         event = events.TrainerSetUp(
             device=self.device.kind,
             name=self.device.name if self.ranks.count == 1 else f"{self.ranks.count} x {self.device.name}",
@@ -69,7 +69,7 @@ class TrainerContext:
             micro_batch=micro_batch,
             batch=self.charter.training.batch_size,
             reason=reason if weights is None else f"{weights.in_words}; {reason}",
-            rung="float32" if self.rungs is None else self.rungs.rung,
+            memory_mode="float32" if self.mode_selector is None else self.mode_selector.memory_mode,
         )
         self.end.send(SetUp(event))
 

@@ -271,8 +271,8 @@ def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
         boundary=packed.boundary,
         bos=run.reading.bos,
         frozen=run.frozen,
-        rungs=run.rungs,
-        host_bytes=0 if run.rungs is None else run.rungs.host_bytes,
+        mode_selector=run.mode_selector,
+        host_bytes=0 if run.mode_selector is None else run.mode_selector.host_bytes,
     )
 
     def on_change(micro_batch: int, reason: str) -> None:
@@ -289,7 +289,7 @@ def _kept(run: TrainerContext, step: InnerStep) -> StateKeeper:
     files, states = [file.path for file in run.given.trained], run.options.inner_state
     mark = made_with(run.charter, files, states)
     alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
-    size_bytes = inner_state_bytes(run.charter, run.options, step.rung)
+    size_bytes = inner_state_bytes(run.charter, run.options, step.memory_mode)
     pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
     if not run.is_sharded:
         return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)

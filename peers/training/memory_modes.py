@@ -6,7 +6,7 @@ A trainer never steps up again while it runs. So it rather waits for a program t
 from dataclasses import replace
 
 from peers.machine import needs
-from peers.machine.accelerator import Device, Rung
+from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import Shortage, memory_info, release_memory
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.training.attempts import OF_DRIVER_AND_DESKTOP
@@ -17,20 +17,20 @@ _FOR_INPUTS = 1 / 2
 """A share of the machine's spare memory, for the layers' inputs on the streamed rung."""
 
 
-class Rungs:
+class MemoryModeSelector:
     """All ranks make the same calls."""
 
     def __init__(self, charter: Charter, choices: Choices, device: Device, ranks: Ranks = ALONE) -> None:
-        self.rung: Rung = needs.rung_of(charter, choices)
+        self.memory_mode: MemoryMode = needs.choose_memory_mode(charter, choices)
         self.host_bytes = 0
         """The machine's memory for the layers' inputs on the streamed rung."""
         self._charter, self._choices, self._device, self._ranks = charter, choices, device, ranks
-        self._below: list[Rung] = list(needs.rungs_below(charter, choices))
-        if "streamed" in (self.rung, *self._below):
+        self._below: list[MemoryMode] = list(needs.fallback_memory_modes(charter, choices))
+        if "streamed" in (self.memory_mode, *self._below):
             self.host_bytes = max(0, int(_FOR_INPUTS * needs.spare_memory_bytes(charter, choices, "streamed")))
-        if choices.rung == self.rung:
+        if choices.memory_mode == self.memory_mode:
             self._why = "as asked"
-        elif len(needs.rungs_for(charter, choices)) == 1:
+        elif len(needs.available_memory_modes(charter, choices)) == 1:
             self._why = "the only one for this kind of training"
         else:
             self._why = "the fastest that fits"
@@ -38,9 +38,9 @@ class Rungs:
     @property
     def in_words(self) -> str:
         """For the screen."""
-        return f"on the {self.rung} rung, {self._why}"
+        return f"on the {self.memory_mode} rung, {self._why}"
 
-    def lower(self) -> Rung | None:
+    def lower(self) -> MemoryMode | None:
         """The rung to step down to now that memory has run out; None if the trainer should wait or end instead."""
         if not self._below:
             return None
@@ -51,17 +51,17 @@ class Rungs:
         if self._ranks.any(is_so=memory_info(self._device.kind)[0] == 0):
             return None  # another program has taken what the trainer freed, and would take more
         left_bytes = self._device.memory_bytes - self._device.headroom_bytes - held_bytes  # the driver holds some too
-        return next((rung for rung in self._below if self._takes_bytes(rung) <= left_bytes), None)
+        return next((memory_mode for memory_mode in self._below if self._takes_bytes(memory_mode) <= left_bytes), None)
 
-    def step_down(self, rung: Rung, what: str) -> None:
+    def step_down(self, memory_mode: MemoryMode, what: str) -> None:
         """Notes the step, and what did not fit."""
-        self._why = f"since {what} did not fit on the {self.rung} rung (a restart chooses anew)"
-        self.rung, self._below = rung, self._below[self._below.index(rung) + 1 :]
+        self._why = f"since {what} did not fit on the {self.memory_mode} rung (a restart chooses anew)"
+        self.memory_mode, self._below = memory_mode, self._below[self._below.index(memory_mode) + 1 :]
 
-    def rule_out(self, rung: Rung, why: str) -> None:
-        self._below.remove(rung)
+    def rule_out(self, memory_mode: MemoryMode, why: str) -> None:
+        self._below.remove(memory_mode)
         self._why += f" ({why})"
 
-    def _takes_bytes(self, rung: Rung) -> int:
-        predicted = needs.needs_of(self._charter, replace(self._choices, rung=rung))
+    def _takes_bytes(self, memory_mode: MemoryMode) -> int:
+        predicted = needs.needs_of(self._charter, replace(self._choices, memory_mode=memory_mode))
         return predicted.accelerator_bytes - DRIVER_BYTES

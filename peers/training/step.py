@@ -22,7 +22,7 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
-from peers.machine.accelerator import Device, Precision, Rung
+from peers.machine.accelerator import Device, MemoryMode, Precision
 from peers.machine.device import NoMemoryError, keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
 from peers.machine.trainer_options import TrainerOptions
@@ -44,7 +44,7 @@ from peers.training.inner_optimizer import Updater, inner_optimizer, trained
 from peers.training.lean.optimizer import step_down
 from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
-from peers.training.memory_modes import Rungs
+from peers.training.memory_modes import MemoryModeSelector
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
 from peers.training.streamed.parts import NotStreamableError, parts_of, try_chain
@@ -57,9 +57,9 @@ _PROBES_BYTES = 2**17
 T = TypeVar("T")
 
 
-def model_for(config_json: str, *, is_sharded: bool = False, rung: Rung = "float32") -> Any:
+def model_for(config_json: str, *, is_sharded: bool = False, memory_mode: MemoryMode = "float32") -> Any:
     """A model to give to `InnerStep`; without weights unless all of it is to be float32. Raises ModelError."""
-    with weightless() if is_sharded or rung != "float32" else nullcontext():
+    with weightless() if is_sharded or memory_mode != "float32" else nullcontext():
         return build_to_train(config_json)
 
 
@@ -70,8 +70,8 @@ class StepOptions:
     ranks: Ranks = ALONE
     is_sharded: bool = False
     """Whether each rank gets a part of the model (FSDP) instead of all of it."""
-    rung: Rung = "float32"
-    rungs: Rungs | None = None
+    memory_mode: MemoryMode = "float32"
+    mode_selector: MemoryModeSelector | None = None
     """Names the rung instead, and lets the step go to a lower one when memory runs out."""
     host_bytes: int = 0
     """On the streamed rung: host memory for the layers' inputs that the device has no room for."""
@@ -113,19 +113,21 @@ class InnerStep:
         """This rank's sequences of each batch."""
         self._precision: Precision = options.precision or (device.precision if frozen is None else frozen.precision)
         self._on_change = on_change
-        self._set_up_for: Rung | None = None
+        self._set_up_for: MemoryMode | None = None
         self._closed: Any = None
         """A hook that keeps scorers from a model which is between two rungs."""
         keep_within_free(device)
         self._or_in_less(lambda: None)
 
     @property
-    def rung(self) -> Rung:
-        return self.options.rung if self.options.rungs is None else self.options.rungs.rung
+    def memory_mode(self) -> MemoryMode:
+        return (
+            self.options.memory_mode if self.options.mode_selector is None else self.options.mode_selector.memory_mode
+        )
 
     @property
     def may_compile(self) -> bool:
-        return not self.options.is_sharded and self.rung != "streamed"
+        return not self.options.is_sharded and self.memory_mode != "streamed"
 
     def __call__(self, tokens_BL: Tensor) -> Tensor:
         """Makes one step on this rank's sequences, and returns the loss [] of all ranks. The device may still compute.
@@ -164,7 +166,7 @@ class InnerStep:
 
     def _make_states(self) -> None:
         self.updater.make_states()
-        if self.rung == "streamed":
+        if self.memory_mode == "streamed":
             make_gradients(trained(self.model))
 
     # --- smaller forms of the weights ---------------------------------------------------------------------------------
@@ -181,22 +183,24 @@ class InnerStep:
 
     def _step_down(self, what: str) -> bool:
         """Chooses the form for the next `_place`; False if there is no smaller one."""
-        frozen, rungs = self.options.frozen, self.options.rungs
+        frozen, mode_selector = self.options.frozen, self.options.mode_selector
         if frozen is not None and self._set_up_for is not None and frozen.step_down():
             self.accumulator.compiled = None
             self.accumulator.search_anew("memory ran out with the smallest step")
             return True
-        if rungs is None or (lower := rungs.lower()) is None:
+        if mode_selector is None or (lower := mode_selector.lower()) is None:
             return False
-        if lower == "streamed" and self._set_up_for == self.rung:  # else a refusal would end a trainer that can wait
+        if (
+            lower == "streamed" and self._set_up_for == self.memory_mode
+        ):  # else a refusal would end a trainer that can wait
             try:
                 if attempt(self._try_streaming, self.options.ranks) is not None:
                     return False
             except NotStreamableError as refusal:
-                rungs.rule_out(lower, refusal.why)
+                mode_selector.rule_out(lower, refusal.why)
                 self.tell("memory has run out")
                 return False
-        rungs.step_down(lower, what)
+        mode_selector.step_down(lower, what)
         return True
 
     def _try_streaming(self) -> None:
@@ -214,7 +218,7 @@ class InnerStep:
         if self._set_up_for is None:
             self._move_model()
             self._set_up()
-        elif self._set_up_for != self.rung:
+        elif self._set_up_for != self.memory_mode:
             if self._closed is not None:
                 self._closed.remove()
             try:
@@ -228,7 +232,7 @@ class InnerStep:
     @property
     def _home(self) -> str:
         """The kind of device that holds the weights."""
-        return "cpu" if self.rung == "streamed" else self.device.kind
+        return "cpu" if self.memory_mode == "streamed" else self.device.kind
 
     def _move_model(self) -> None:
         model, options = self.model, self.options
@@ -236,7 +240,7 @@ class InnerStep:
         def move() -> None:
             if options.is_sharded:
                 shard(model, self.device.kind, self._precision, options.ranks)
-            elif self.rung == "float32":
+            elif self.memory_mode == "float32":
                 model.to(self.device.kind)
             else:
                 make_lean(model, self._home)
@@ -264,19 +268,19 @@ class InnerStep:
         """Makes all that depends on the rung, for weights that are in their place."""
         model, training, device = self.model, self.training, self.device
         model.train()
-        if self.options.rungs is not None and getattr(model, "is_activation_checkpointing", False):
+        if self.options.mode_selector is not None and getattr(model, "is_activation_checkpointing", False):
             model.activation_checkpointing_disable()  # a higher rung needed it
         loss = self._loss(router=training.router_loss)
         self.loss_of_text = self._loss(router=False) if training.router_loss else loss
         """Without a router's term."""
-        self.accumulator = self._streamed(loss) if self.rung == "streamed" else self._resident(loss)
+        self.accumulator = self._streamed(loss) if self.memory_mode == "streamed" else self._resident(loss)
         self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, self.options.ranks)
         shape = self.rows, training.sequence_length + 1
         self.compiling = Compiling(self.accumulator, self._compiled_loss, model, device, shape)
-        self._set_up_for = self.rung
+        self._set_up_for = self.memory_mode
 
     def _resident(self, loss: Loss) -> Accumulator:
-        options, is_on_cpu, is_lean = self.options, self.device.kind == "cpu", self.rung == "lean"
+        options, is_on_cpu, is_lean = self.options, self.device.kind == "cpu", self.memory_mode == "lean"
         is_short = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
         is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
         # Under FSDP each micro-batch gathers the model, so few large ones are faster.
@@ -300,11 +304,11 @@ class InnerStep:
         is_roomy = not computes_twice and self._precision != "fp32" and self.options.frozen is None
         # Whole logits save a product. Fused and in 16 bits, they take a third of the memory of plain ones.
         loss = self._loss(router=self.training.router_loss, rows=micro_batch / 3 if is_roomy and micro_batch > 1 else 0)
-        is_plain = self.device.kind == "cpu" and self.rung == "float32" and self.options.frozen is None
+        is_plain = self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
         if is_plain and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
             return as_one_graph(loss)
         has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
-        adds_plainly = self.rung == "float32" or self.rows <= PLAIN_TERMS * micro_batch
+        adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
         modules = *self.model.get_decoder().modules(), self.model.get_output_embeddings()
         linear = [each for each in modules if type(each) in (torch.nn.Linear, Bf16Head)]
         linear = [each for each in linear if each.weight not in self.compiling.unused]
@@ -314,7 +318,7 @@ class InnerStep:
         options, tokens = self.options, round((rows or self.rows) * self.training.sequence_length)
         # A model is cut because memory is short, so none of it is spent on whole logits.
         # Beside frozen or lean weights it is short too, unless several `rows` fit.
-        is_short = options.is_sharded or options.frozen is not None or (self.rung != "float32" and not rows)
+        is_short = options.is_sharded or options.frozen is not None or (self.memory_mode != "float32" and not rows)
         loss = loss_for(self.model, tokens, 0 if is_short else self.device.memory_bytes, router=router)
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)

@@ -78,7 +78,7 @@ def train(config: TrainerConfig) -> None:
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.held_out import for_votes
     from peers.training.inner_loop import broadcast_path, train_on_tokens
-    from peers.training.memory_modes import Rungs
+    from peers.training.memory_modes import MemoryModeSelector
     from peers.training.step import model_for
     from swarm.charter import files
     from swarm.diloco.ranked_end import RankedEnd
@@ -116,8 +116,8 @@ def train(config: TrainerConfig) -> None:
     is_sharded = needs.is_sharded(charter, choices)
     if is_sharded and options.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
-    rungs = None if charter.model.is_adapter else Rungs(charter, choices, device, ranks)
-    if rungs is None:
+    mode_selector = None if charter.model.is_adapter else MemoryModeSelector(charter, choices, device, ranks)
+    if mode_selector is None:
         end.send(Busy("the trainer waits for the frozen weights"))
         frozen = broadcast_path(ranks, lambda: await_frozen(link, Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
@@ -127,7 +127,10 @@ def train(config: TrainerConfig) -> None:
         )
     else:
         end.send(Busy("the trainer builds the model"))
-        model, weights = model_for(charter.model.config_json, is_sharded=is_sharded, rung=rungs.rung), None
+        model, weights = (
+            model_for(charter.model.config_json, is_sharded=is_sharded, memory_mode=mode_selector.memory_mode),
+            None,
+        )
     gc.freeze()
     gc.enable()
     packed = packed_among(given.trained)
@@ -170,7 +173,7 @@ def train(config: TrainerConfig) -> None:
         reading=reading,
         model=model,
         frozen=weights,
-        rungs=rungs,
+        mode_selector=mode_selector,
         device=device,
         end=end,
         shared=shared,

@@ -41,7 +41,7 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
         "parameters": credentials.charter.model.parameters,
         "weights_bytes": weights_bytes,
         "card_bytes": set_up.memory_bytes,
-        "rung": set_up.rung,
+        "rung": set_up.memory_mode,
         "reason": set_up.reason,
         "rounds": len(_counted(peer)),
         "losses": losses,

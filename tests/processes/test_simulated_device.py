@@ -91,9 +91,17 @@ def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path
         bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
         stack.callback(bootstrap.kill)
 
-        def start(name: str, rung: str) -> Peer:
-            words = (*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--rung", rung)
-            peer = Peer(tmp_path / name, *words, environment=machine.environment if rung == "streamed" else None)
+        def start(name: str, memory_mode: str) -> Peer:
+            words = (
+                *credentials.of(name).words(),
+                "--join",
+                bootstrap.start(),
+                "--listen",
+                LOOPBACK,
+                "--rung",
+                memory_mode,
+            )
+            peer = Peer(tmp_path / name, *words, environment=machine.environment if memory_mode == "streamed" else None)
             stack.callback(peer.kill)
             return peer
 
@@ -105,17 +113,17 @@ def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path
                 )
 
         rungs = {"ada": "float32", "bo": "lean", "cy": "streamed"}
-        ada, bo, cy = peers = [start(name, rung) for name, rung in rungs.items()]
+        ada, bo, cy = peers = [start(name, memory_mode) for name, memory_mode in rungs.items()]
         await_round_of_all(peers, 2)
-        for peer, rung in zip(peers, rungs.values(), strict=True):
-            assert {each.rung for each in peer.happened(events.TrainerSetUp)} == {rung}
-            assert f"on the {rung} rung, as asked" in peer.stdout
+        for peer, memory_mode in zip(peers, rungs.values(), strict=True):
+            assert {each.memory_mode for each in peer.happened(events.TrainerSetUp)} == {memory_mode}
+            assert f"on the {memory_mode} rung, as asked" in peer.stdout
         assert "pinned memory was refused" in cy.stdout
         assert cy.end(signal.SIGINT) == 0, cy.stderr
         again = start("cy", "float32")
         await_round_of_all([ada, bo, again], cy.round + 1)
         (set_up,) = again.happened(events.TrainerSetUp)
-        assert set_up.rung == "float32" and "the inner optimizer goes on from round" in set_up.reason
+        assert set_up.memory_mode == "float32" and "the inner optimizer goes on from round" in set_up.reason
         untrained = min((peer.happened(events.UpdateReady)[0] for peer in peers), key=lambda made: made.round)
         assert again.happened(events.UpdateReady)[-1].loss < untrained.loss
         assert all(len(each) == 1 for each in digests_of(*peers, again).values())

@@ -52,7 +52,7 @@ def _rows() -> Iterator[tuple[str, str, str]]:
         _basis("network", home.home, "one day at 20 Mbit/s"),
     )
 
-    sizes = {rung: memory.billions(run) for rung, run in largest(llamas(), described(24, 64)).items()}
+    sizes = {memory_mode: memory.billions(run) for memory_mode, run in largest(llamas(), described(24, 64)).items()}
     yield (
         "Largest model on a 24 GB card",
         f"**{sizes['lean']}** parameters, or {sizes['streamed']} when offloading to 64 GB of RAM",

@@ -86,7 +86,7 @@ def doctor(
     run = None if charter is None else files.read(charter).charter
     if config is not None:
         run = run_of_config(compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer)
-    of_run = needs.rungs(llamas(optimizer), planned) if run is None else needs.needs(run, planned)
+    of_run = needs.memory_modes(llamas(optimizer), planned) if run is None else needs.needs(run, planned)
     of_gateway = None
     if run is not None and config is not None:
         of_gateway = gateway.predicted(run, link_bps, checkpoints, is_here=gpu_gb is None)

@@ -51,13 +51,13 @@ def needs(charter: Charter, planned: Planned) -> list[Finding]:
     found, room = planned.needs(charter), planned.room
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
     if planned.fit(charter) is not Fit.TOO_SMALL:
-        if found.rung is not None:
-            held.append(good("rung", wear.rung_in_words(found.rung)))
+        if found.memory_mode is not None:
+            held.append(good("rung", wear.describe_memory_mode(found.memory_mode)))
         placed = wear.wear(found, wear.least_round_s(charter, found, room.link_bps))
         is_in_memory = found.placement == IN_MEMORY
         held.append(good("placement", placed) if is_in_memory else note("placement", placed, wear.remedy(found)))
-    elif found.rung is not None:
-        held.append(note("rung", f"these needs are those of the {found.rung} rung, which comes nearest", ""))
+    elif found.memory_mode is not None:
+        held.append(note("rung", f"these needs are those of the {found.memory_mode} rung, which comes nearest", ""))
     unknown = [good("disk", f"the run needs {in_bytes(found.disk_bytes)} of it")] * (room.disk_bytes is None)
     return [*held, *_compared(found, room), *unknown, good("round", traffic(found, room.link_bps))]
 
@@ -93,15 +93,15 @@ def written_bytes_a_day(charter: Charter, planned: Planned) -> int:
     return place.daily(least_round_s(charter, planned.needs(charter), planned.room.link_bps)).written_bytes
 
 
-def rungs(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
+def memory_modes(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
     """`runs` are in the order of their sizes. The link does not count: a run's founder plans for it."""
     planned, found = replace(planned, room=replace(planned.room, link_bps=None)), list[Finding]()
-    for rung, run in largest(runs, planned).items():
-        check, how = f"{rung} rung", wear.RUNGS_IN_WORDS[rung]
+    for memory_mode, run in largest(runs, planned).items():
+        check, how = f"{memory_mode} rung", wear.MEMORY_MODE_DESCRIPTIONS[memory_mode]
         if run is None:
             found.append(note(check, f"too little room for {in_words(runs[0].model.parameters)} parameters", ""))
             continue
-        there = planned.on(rung)
+        there = planned.on(memory_mode)
         needs = there.needs(run)
         files = "" if needs.placement == IN_MEMORY else "vectors in files and "
         writes = f"{files}{in_bytes(written_bytes_a_day(run, there))} of writes a day"
@@ -121,7 +121,7 @@ def document_of(run: Charter, planned: Planned) -> dict[str, Any]:
     needs, fits = planned.needs(run), planned.fit(run) is not Fit.TOO_SMALL
     return {
         "fits": fits,
-        "rung": needs.rung if fits else None,
+        "rung": needs.memory_mode if fits else None,
         "placement": needs.placement if fits else None,
         "written_gb_per_day": round(written_bytes_a_day(run, planned) / 1e9, 1) if fits else None,
         "needs": needs,

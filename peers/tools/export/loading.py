@@ -27,7 +27,7 @@ from peers.models.lora.frozen import load_frozen
 from peers.models.lora.frozen_sources import frozen_of, require_frozen
 from peers.models.model import initial_state, load_vector, new_base
 from peers.models.reading import write_tokenizer
-from peers.models.state0_file import new_state0
+from peers.models.state0_file import create_initial_state_file
 from peers.models.weights import adopted_buffers, around, load_each, load_model, outline_of, with_settings
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, run_in
@@ -259,14 +259,14 @@ def _places(
 def _seeded(run: Run, fetcher: BaseFetcher) -> Readable:
     """In a file that loses its name at once: the model that is scored takes the memory."""
     charter = run.charter
-    with new_state0(fetcher.scratch / _STATE0_NAME) as file:
+    with create_initial_state_file(fetcher.scratch / _STATE0_NAME) as file:
         return initial_state(charter.model.config_json, 0, charter.outer, charter.reduce, file.room, fetcher.say).base
 
 
 def _adopted(run: Run, folder: Path, fetcher: BaseFetcher) -> Readable:
     """In a file, as `_seeded`."""
     outline = outline_of(folder, shares_bias=run.charter.model.shares_bias)
-    with new_state0(fetcher.scratch / _STATE0_NAME) as file:
+    with create_initial_state_file(fetcher.scratch / _STATE0_NAME) as file:
         base_N, take = new_base(outline.parameters, file.room, fetcher.say)
         load_each(folder, outline, take)
     return base_N

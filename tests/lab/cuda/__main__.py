@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import fingerprint, to_json
-from peers.machine.needs import rung_of
+from peers.machine.needs import choose_memory_mode
 from tests.lab.cuda import cards, driverless
 from tests.lab.cuda.speeds import choices_of, predicted, settled
 from tests.lab.cuda.steps import Case, count
@@ -34,13 +34,20 @@ SLOWER_BAR = 0.05
 
 
 def cases() -> Iterator[Case]:
-    yield Case(is_compiled=True, rung="lean")
+    yield Case(is_compiled=True, memory_mode="lean")
     for form in ("bf16", "nf4"):
         yield Case(layers=1, frozen=form, optimizer="adamw")
     yield Case(is_compiled=True, frozen="nf4", optimizer="adamw", setting=(1, True))
     yield Case(is_compiled=True, setting=(2, False))
-    for rung, optimizer, precision in product(("streamed", "lean", "float32"), ("muon", "adamw"), ("bf16", "fp16")):
-        yield Case(layers=2 if rung == "streamed" else 1, rung=rung, optimizer=optimizer, precision=precision)
+    for memory_mode, optimizer, precision in product(
+        ("streamed", "lean", "float32"), ("muon", "adamw"), ("bf16", "fp16")
+    ):
+        yield Case(
+            layers=2 if memory_mode == "streamed" else 1,
+            memory_mode=memory_mode,
+            optimizer=optimizer,
+            precision=precision,
+        )
 
 
 def checked(case: Case) -> dict[str, Any]:
@@ -57,9 +64,11 @@ def checked(case: Case) -> dict[str, Any]:
 
 def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
     """Without the streamed rung, which does the work of a checkpointed, uncompiled lean rung and copies besides."""
-    for rung in ("float32", "lean"):
-        if case := settled(run, card, rung):
-            row = predicted(case, card) | {"is_chosen": rung == rung_of(cards.RUNS[run], choices_of(card))}
+    for memory_mode in ("float32", "lean"):
+        if case := settled(run, card, memory_mode):
+            row = predicted(case, card) | {
+                "is_chosen": memory_mode == choose_memory_mode(cards.RUNS[run], choices_of(card))
+            }
             print(row, file=sys.stderr)
             yield row
 

@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import patch
 
 from peers.machine import needs
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.step_memory import shape_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.training import compiling
@@ -54,15 +54,15 @@ def _chosen_loss(case: Case) -> Any:
     return loss
 
 
-def settled(run: str, card: Card, rung: Rung) -> Case | None:
+def settled(run: str, card: Card, memory_mode: MemoryMode) -> Case | None:
     """Follows the trainer's search for a micro-batch; None if nothing fits."""
-    headroom_bytes = needs.headroom_bytes(RUNS[run], replace(choices_of(card), rung=rung))
+    headroom_bytes = needs.headroom_bytes(RUNS[run], replace(choices_of(card), memory_mode=memory_mode))
     room_bytes = card.memory_bytes - DRIVER_BYTES - headroom_bytes
-    with step_of(Case(run=run, rung=rung, layers=1)) as step:
+    with step_of(Case(run=run, memory_mode=memory_mode, layers=1)) as step:
         most = step.accumulator.micro_batch
     for is_checkpointed in (False, True):
         for halvings in range(most.bit_length()):
-            case = Case(run=run, rung=rung, setting=(most >> halvings, is_checkpointed))
+            case = Case(run=run, memory_mode=memory_mode, setting=(most >> halvings, is_checkpointed))
             compiled = _on_card(replace(case, is_compiled=True), card)
             if peak_bytes(compiled if _SEARCHES_COMPILED else case) <= room_bytes:
                 return compiled if peak_bytes(compiled) <= room_bytes else case
@@ -88,7 +88,7 @@ def predicted(case: Case, card: Card) -> dict[str, Any]:
     return {
         "run": case.run,
         "card": card.name,
-        "rung": case.rung,
+        "rung": case.memory_mode,
         "micro_batch": case.setting[0],
         "is_checkpointed": case.setting[1],
         "is_compiled": case.is_compiled,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from torch._dynamo.eval_frame import _debug_get_cache_entry_list
 from torch._subclasses.fake_tensor import FakeTensorMode
 
-from peers.machine.accelerator import Device, Form, Precision, Rung
+from peers.machine.accelerator import Device, Form, MemoryMode, Precision
 from peers.machine.trainer_memory import Holding
 from peers.models.lora import frozen
 from peers.models.lora.adapter import add_adapter
@@ -35,7 +35,7 @@ _FAKE = FakeTensorMode(allow_non_fake_inputs=True)
 class Case:
     run: str = "default"
     layers: int = 3
-    rung: Rung = "float32"
+    memory_mode: MemoryMode = "float32"
     frozen: Form | None = None
     """With a form, an adapter is trained."""
     optimizer: str = ""
@@ -69,10 +69,10 @@ def step_of(case: Case) -> Generator[InnerStep]:
         add_adapter(model, TRACKED[0].charter.model.adapter)
         weights = FrozenWeights(model, Holding(case.frozen, case.precision, computes_twice=True), card)
     with _FAKE, METER, patch.object(frozen, "MOVED_AT_ONCE", 2**40), patch.object(frozen, "forget_pages"):
-        if case.rung == "float32":
+        if case.memory_mode == "float32":
             with torch.device("cuda"):
                 fake_weights(model)
-        options = StepOptions(rung=case.rung, boundary=0, frozen=weights)
+        options = StepOptions(memory_mode=case.memory_mode, boundary=0, frozen=weights)
         yield InnerStep(model, replace(run.training, recipe=recipe), card, options)
 
 

@@ -16,7 +16,7 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
-from peers.machine.accelerator import Device, Rung
+from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import DTYPES, peak_bytes, probe, release_memory, wait_for
 from peers.machine.discovery import LIMIT_S, find
 from swarm.charter.manifest import Training
@@ -146,22 +146,22 @@ def rungs(found: Device) -> dict[str, Any]:
     training = _training(found)
     config_json = json.dumps(_config(_sizes(found)[0], training.sequence_length))
     jobs = [
-        Job(kind=found.kind, config_json=config_json, training=each, rung=rung)
+        Job(kind=found.kind, config_json=config_json, training=each, memory_mode=memory_mode)
         for each in with_each_optimizer(training)
-        for rung in get_args(Rung)
+        for memory_mode in get_args(MemoryMode)
     ]
     jobs.append(replace(jobs[2], refuses_pinning=True))
     results = compared([measure_apart(job, lambda line: None) for job in jobs])
     faults: list[str] = []
     for job, each in zip(jobs, results, strict=True):
-        name = f"{each.rung} with {each.optimizer}"
+        name = f"{each.memory_mode} with {each.optimizer}"
         if each.cause:
             faults.append(f"{name}: {each.cause}")
             continue
         if not (each.losses[-1] < each.losses[0] and (each.loss_gap or 0.0) < _LOSS_GAP):
             faults.append(f"{name}: its losses do not fall like float32's")
         # The float32 rung spends a larger card's memory on whole logits: `memory` checks that rung.
-        if each.rung != "float32" and (each.least_bytes or 0) > (1 + TOLERANCE) * each.predicted_bytes:
+        if each.memory_mode != "float32" and (each.least_bytes or 0) > (1 + TOLERANCE) * each.predicted_bytes:
             faults.append(f"{name}: its smallest step takes more of the device than predicted")
         if job.refuses_pinning and found.kind != "cpu" and not each.pinning_refusal:
             faults.append(f"{name}: it does not say that pinned memory was refused")

@@ -24,7 +24,7 @@ from tests.summary import write_summary
 
 BAR = 0.95
 NAMES = ("scratch", "open", "micro", "muon")
-_RUNGS: tuple[Way, ...] = ("lean", "streamed")
+_MEMORY_MODES: tuple[Way, ...] = ("lean", "streamed")
 
 
 def _measure(case: Case, rungs: tuple[Way, ...]) -> dict[str, Any]:
@@ -75,7 +75,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path)
     parser.add_argument("--cases", nargs="+", choices=(*NAMES, "deep", "deep-open"), default=NAMES)
-    parser.add_argument("--rungs", nargs="*", choices=(*_RUNGS, RESIDUAL), default=_RUNGS)
+    parser.add_argument("--rungs", nargs="*", choices=(*_MEMORY_MODES, RESIDUAL), default=_MEMORY_MODES)
     options, machine = parser.parse_args(), fingerprint()
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as scratch:

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from peers.founding.recipe import usual_decay
-from peers.machine.accelerator import Device, Rung
+from peers.machine.accelerator import Device, MemoryMode
 from peers.models.model import build
 from peers.models.weights import around
 from peers.training.learning_rate import share_at
@@ -24,7 +24,7 @@ CONTROL = "plain bf16"
 """The float32 rung's code with bfloat16 matrices: no correction, and torch's own optimizer."""
 RESIDUAL = "bf16 residual"
 """The float32 rung with the residual stream of an NVIDIA card's compiled passes. Here it is rounded more often."""
-Way = Rung | Literal["plain bf16", "bf16 residual"]
+Way = MemoryMode | Literal["plain bf16", "bf16 residual"]
 _DEVICE = Device("cpu", "a CPU that computes in bf16", 2**33, ("bf16", "fp32"))
 _SCORED_TOKENS = 512
 
@@ -98,14 +98,14 @@ def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
 
 def _inner_step(case: Case, way: Way) -> InnerStep:
     if way == CONTROL:
-        rung, model = "float32", build(case.start.config_json)
+        memory_mode, model = "float32", build(case.start.config_json)
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16() if parameter.ndim > 1 else parameter.data
     elif way == RESIDUAL:
-        rung, model = "float32", model_for(case.start.config_json)
+        memory_mode, model = "float32", model_for(case.start.config_json)
     else:
-        rung, model = way, model_for(case.start.config_json, rung=way)
-    step = InnerStep(model, case.training, _DEVICE, StepOptions(rung=rung, precision="bf16"))
+        memory_mode, model = way, model_for(case.start.config_json, memory_mode=way)
+    step = InnerStep(model, case.training, _DEVICE, StepOptions(memory_mode=memory_mode, precision="bf16"))
     if way == RESIDUAL:
         model.get_input_embeddings().register_forward_hook(bf16_embeddings)
     step.accumulator.setting = (case.micro_batch, step.accumulator.setting[1])

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from peers.founding.first_model import Optimizer, planned_run
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.fit import Planned, described
 from peers.machine.needs import Needs
 from peers.machine.trainer_memory import DRIVER_BYTES, lean_bytes
@@ -16,12 +16,12 @@ class Case:
     like: str
     gpu_gb: int
     memory_gb: int
-    rung: Rung
+    memory_mode: MemoryMode
     """The one that the machine should choose."""
     optimizer: Optimizer = "adamw"
 
     def __str__(self) -> str:
-        return f"{self.like} with {self.optimizer} on {self.gpu_gb} GB, {self.rung}"
+        return f"{self.like} with {self.optimizer} on {self.gpu_gb} GB, {self.memory_mode}"
 
     @property
     def charter(self) -> Charter:
@@ -34,7 +34,7 @@ class Case:
 
     @property
     def needs(self) -> Needs:
-        return self.planned.on(self.rung).needs(self.charter)
+        return self.planned.on(self.memory_mode).needs(self.charter)
 
     @property
     def device_bytes(self) -> int:
@@ -44,7 +44,7 @@ class Case:
     @property
     def host_bytes(self) -> int:
         """The predicted weights, gradients and optimizer state in the machine's memory."""
-        return lean_bytes(self.charter) if self.rung == "streamed" else 0
+        return lean_bytes(self.charter) if self.memory_mode == "streamed" else 0
 
 
 CASES = (

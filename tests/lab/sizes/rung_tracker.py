@@ -14,7 +14,7 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.distributed._tools.mem_tracker import MemTracker
 
-from peers.machine.accelerator import Device, Rung
+from peers.machine.accelerator import Device, MemoryMode
 from peers.training.held_out import HeldOutText
 from peers.training.lean import stepping
 from peers.training.step import InnerStep, StepOptions, model_for
@@ -40,12 +40,12 @@ class _NoModules(nullcontext[None]):
     def clear_user_hooks(self) -> None: ...
 
 
-def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
+def tracked(charter: Charter, memory_mode: MemoryMode, card_bytes: int) -> Tracked:
     """The peak of a whole step with its optimizer, one sequence at a time, and of the scoring after it."""
-    model = model_for(charter.model.config_json, rung=rung)
+    model = model_for(charter.model.config_json, memory_mode=memory_mode)
     assert sum(each.numel() for each in model.parameters()) == charter.model.parameters
     card = Device("cpu", "a card without room for a second sequence", card_bytes, ("bf16",), free_bytes=1)
-    options = StepOptions(rung=rung, precision="bf16", boundary=0)
+    options = StepOptions(memory_mode=memory_mode, precision="bf16", boundary=0)
     tokens_BL = np.ones((_MICRO_BATCHES, charter.training.sequence_length + 1), np.int64)
     with (
         FakeTensorMode(allow_non_fake_inputs=True),
@@ -58,7 +58,7 @@ def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
         tracker: Any = MemTracker()
         tracker.track_external(*_held(step))
         tracker._mod_tracker = _NoModules()
-        host_bytes = _total(tracker, "current") if rung == "streamed" else 0
+        host_bytes = _total(tracker, "current") if memory_mode == "streamed" else 0
         with tracker:
             step(torch.from_numpy(tokens_BL))
             assert HeldOutText(tokens_BL[:1], step).loss_of(model) is not None

@@ -21,8 +21,8 @@ def main() -> int:
     rows: list[dict[str, object]] = []
     worst = 0.0
     for case in CASES:
-        found = tracked(case.charter, case.rung, case.gpu_gb * 10**9)
-        row: dict[str, object] = {"like": case.like, "optimizer": case.optimizer, "rung": case.rung}
+        found = tracked(case.charter, case.memory_mode, case.gpu_gb * 10**9)
+        row: dict[str, object] = {"like": case.like, "optimizer": case.optimizer, "rung": case.memory_mode}
         for place, counted, predicted in zip(
             ("device", "host"), found, (case.device_bytes, case.host_bytes), strict=True
         ):

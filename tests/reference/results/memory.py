@@ -3,7 +3,7 @@
 from typing import get_args
 
 from peers.founding.first_model import llamas
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.daily import PeerInRun
 from peers.machine.fit import Fit, described, largest
 from peers.machine.needs import needs_of
@@ -32,14 +32,14 @@ def machines() -> Rows:
     links, with sequences of 2,048 tokens and a vocabulary of 32,000. "With files" means that the node keeps vectors on
     disk because memory is short, which wears an SSD. `tapestry doctor` makes the same calculation for your machine.
     """
-    yield "GPU", "memory", *get_args(Rung)
+    yield "GPU", "memory", *get_args(MemoryMode)
     for gpu_gb, memory_gb in _PCS:
-        pc, cells = described(gpu_gb, memory_gb), dict.fromkeys(get_args(Rung), "")
-        for rung, run in largest(llamas(), pc).items():
+        pc, cells = described(gpu_gb, memory_gb), dict.fromkeys(get_args(MemoryMode), "")
+        for memory_mode, run in largest(llamas(), pc).items():
             assert run is not None
-            files = "" if pc.on(rung).needs(run).placement == IN_MEMORY else " with files"
-            written_gb = round(written_bytes_a_day(run, pc.on(rung)), -10) // 10**9
-            cells[rung] = f"**{billions(run)}**, {written_gb} GB{files}"
+            files = "" if pc.on(memory_mode).needs(run).placement == IN_MEMORY else " with files"
+            written_gb = round(written_bytes_a_day(run, pc.on(memory_mode)), -10) // 10**9
+            cells[memory_mode] = f"**{billions(run)}**, {written_gb} GB{files}"
         yield f"{gpu_gb} GB" if gpu_gb else "none", f"{memory_gb} GB", *cells.values()
 
 
@@ -77,13 +77,17 @@ def tracked_rungs() -> Rows:
         *("host tensors: tracked", "predicted", "whole peer: predicted", "fits"),
     )
     for case, row in zip(CASES, read("rungs/sizes.json")["rows"], strict=True):
-        assert (case.like, case.optimizer, case.rung) == (row["like"], row["optimizer"], row["rung"])
+        assert (case.like, case.optimizer, case.memory_mode) == (row["like"], row["optimizer"], row["rung"])
         needs, gpu_bytes = case.needs, row["device"]["tracked_bytes"] + DRIVER_BYTES
         sizes = (gpu_bytes, needs.accelerator_bytes, row["host"]["tracked_bytes"], case.host_bytes, needs.memory_bytes)
         fits = gpu_bytes <= case.gpu_gb * 1e9 and case.planned.fit(case.charter) is not Fit.TOO_SMALL
         yield (
             *(case.like, "AdamW" if case.optimizer == "adamw" else "Muon", f"{case.gpu_gb}, {case.memory_gb} GB"),
-            *(case.rung, *(f"{size / 1e9:.1f} GB" if size else "" for size in sizes), "yes" if fits else "**no**"),
+            *(
+                case.memory_mode,
+                *(f"{size / 1e9:.1f} GB" if size else "" for size in sizes),
+                "yes" if fits else "**no**",
+            ),
         )
     yield Source("rungs/sizes.json")
 

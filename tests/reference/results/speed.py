@@ -67,13 +67,13 @@ def rung_speeds() -> Rows:
     """
     yield "model", "rung", "operations a step", "GB over PCIe", "predicted seconds", "predicted tokens/s"
     for row in (MODELS[name] for name in ("Llama-3.2-1B", "Llama-3.2-3B", "Llama-2-7B")):
-        for rung, step in (
+        for memory_mode, step in (
             ("float32 or lean", speeds.resident(row, computes_twice=False)),
             ("the same with activation checkpointing", speeds.resident(row, computes_twice=True)),
             ("streamed", speeds.streamed(row)),
         ):
             work = f"{step.operations / 1e15:.2f} x 10¹⁵", f"{step.copied_bytes / 1e9:.0f}", f"{step.seconds:.0f}"
-            yield row.like, rung, *work, f"{round(speeds.SEQUENCES * LENGTH / step.seconds, -1):,.0f}"
+            yield row.like, memory_mode, *work, f"{round(speeds.SEQUENCES * LENGTH / step.seconds, -1):,.0f}"
     tflops, gb_s = speeds.OPERATIONS_PER_S / 1e12, speeds.COPIED_BYTES_PER_S / 1e9
     yield f"The card is assumed to compute {tflops:.0f} TFLOP/s, and to copy {gb_s:.0f} GB/s."
     yield f"A step has {speeds.SEQUENCES} sequences of {LENGTH:,} tokens, and a pass has {speeds.IN_A_PASSAGE}."

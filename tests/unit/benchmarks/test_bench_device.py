@@ -90,17 +90,19 @@ def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pyt
     monkeypatch.setattr(memory_modes, "available_memory_bytes", lambda: 10**9)
     config = PILOT_MODEL | {"num_hidden_layers": 24, "hidden_size": 4096, "intermediate_size": 11008}
     found = memory_modes.measure(
-        memory_modes.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, rung="lean"), CPU
+        memory_modes.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, memory_mode="lean"), CPU
     )
     assert "GB of the machine's memory" in found.cause
-    assert bench._rung(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
+    assert bench._format_memory_mode(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
 
 
 def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
-    def measure_apart(job: memory_modes.Job, say: object) -> memory_modes.RungFacts:
-        if job.rung == "lean":
+    def measure_apart(job: memory_modes.Job, say: object) -> memory_modes.MemoryModeFacts:
+        if job.memory_mode == "lean":
             raise KeyboardInterrupt
-        return memory_modes.RungFacts(rung=job.rung, optimizer="adamw", tokens_per_s=1234.0, step_s=1.0)
+        return memory_modes.MemoryModeFacts(
+            memory_mode=job.memory_mode, optimizer="adamw", tokens_per_s=1234.0, step_s=1.0
+        )
 
     monkeypatch.setattr(bench, "measure_apart", measure_apart)
     for_people = CliRunner().invoke(app, ["bench", "device", "--device", "cpu"])
@@ -114,7 +116,7 @@ def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch)
 
 @LONG
 def test_a_job_in_its_own_process_shows_progress() -> None:
-    job = memory_modes.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, rung="float32")
+    job = memory_modes.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, memory_mode="float32")
     said: list[str] = []
     facts = memory_modes.measure_apart(job, said.append)
     assert facts.cause == "" and len(facts.losses) == 3

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.device.memory_modes import Job, RungFacts, measure
+from benchmarks.device.memory_modes import Job, MemoryModeFacts, measure
 from peers.machine.accelerator import cpu
 from tests.lab.gpu import checks
 from tests.long import LONG
@@ -43,7 +43,9 @@ def test_every_rung_learns_like_float32_with_both_optimizers() -> None:
     found = checks.rungs(cpu())
     assert "cause" not in found, found
     pairs = {(each["rung"], each["optimizer"]) for each in found["rungs"]}
-    assert pairs == {(rung, name) for rung in ("float32", "lean", "streamed") for name in ("adamw", "muon")}
+    assert pairs == {
+        (memory_mode, name) for memory_mode in ("float32", "lean", "streamed") for name in ("adamw", "muon")
+    }
     for each in found["rungs"]:
         assert each["tokens_per_s"] > 0 and each["host_bytes"] > 0 and each["predicted_host_bytes"] > 0
         assert (each["loss_gap"] is None) == (each["rung"] == "float32")
@@ -51,9 +53,9 @@ def test_every_rung_learns_like_float32_with_both_optimizers() -> None:
 
 
 def test_a_rung_that_learns_otherwise_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
-    def given(job: Job, say: object) -> RungFacts:
-        losses = (6.0, 5.5 if job.rung == "lean" else 5.0)
-        return RungFacts(rung=job.rung, optimizer=job.training.recipe.optimizer, losses=losses)
+    def given(job: Job, say: object) -> MemoryModeFacts:
+        losses = (6.0, 5.5 if job.memory_mode == "lean" else 5.0)
+        return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, losses=losses)
 
     monkeypatch.setattr("benchmarks.device.memory_modes.measure_apart", given)
     found = checks.rungs(cpu())

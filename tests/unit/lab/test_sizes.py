@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.trainer_memory import DRIVER_BYTES
 from tests.lab.sizes import rung_tracker
 from tests.lab.sizes.cases import Case
@@ -27,10 +27,10 @@ def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
 
 
 @LONG
-@pytest.mark.parametrize("rung", ["lean", "streamed"])
-def test_the_lower_rungs_take_the_predicted_memory(rung: Rung, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("memory_mode", ["lean", "streamed"])
+def test_the_lower_rungs_take_the_predicted_memory(memory_mode: MemoryMode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two layers of Llama-3.2-1B; `make lab NAME=rung_sizes` counts whole models."""
     monkeypatch.setitem(MODELS, "shallow", replace(MODELS["Llama-3.2-1B"], layers=2, words=65_536))
-    case = Case("shallow", 12, 16, rung)
-    found = rung_tracker.tracked(case.charter, rung, 12 * 10**9)
+    case = Case("shallow", 12, 16, memory_mode)
+    found = rung_tracker.tracked(case.charter, memory_mode, 12 * 10**9)
     assert (case.device_bytes, case.host_bytes) == pytest.approx(tuple(found), rel=TOLERANCE)

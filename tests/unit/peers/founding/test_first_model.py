@@ -32,7 +32,7 @@ def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
     needed = described(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8).needs(charter)
     assert needed.accelerator_bytes < gpu_gb * 1e9 and needed.parameters > least
-    assert needed.rung != "streamed" and needed.placement == IN_MEMORY
+    assert needed.memory_mode != "streamed" and needed.placement == IN_MEMORY
 
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:

@@ -14,7 +14,7 @@ from peers.cluster.engine import Layer
 from peers.gateway.tensors import Tensors
 from peers.models.model import build
 from peers.models.outline import weightless
-from peers.models.state0_file import state0_from_weights
+from peers.models.state0_file import write_initial_state_from_weights
 from peers.models.weights import flat, load_model, save_model
 from peers.tools.lineage.weights import is_base
 from peers.training.step import model_for
@@ -76,6 +76,6 @@ def test_a_newcomer_makes_the_first_weights_from_its_own_copy(tmp_path: Path, me
     weights = make_model("deepseek_v3", tmp_path / "model")
     done("found", tmp_path / "run", "--name=r", "--adopt", weights, *members)
     (state := tmp_path / "state").mkdir()
-    state0_from_weights(weights, files.read(tmp_path / "run/charter.toml").charter.model, state, print)
+    write_initial_state_from_weights(weights, files.read(tmp_path / "run/charter.toml").charter.model, state, print)
     founded = load_file(tmp_path / "run/charter.state0.safetensors")
     assert torch.equal(load_file(state / BROUGHT_NAME)["base"], founded["base"])

@@ -13,7 +13,7 @@ from peers.machine import drivers
 from peers.machine.device import is_out_of_memory
 from peers.machine.discovery import find
 from peers.machine.fit import Fit, described
-from peers.machine.needs import headroom_bytes, rung_of, rungs_for
+from peers.machine.needs import available_memory_modes, choose_memory_mode, headroom_bytes
 from peers.machine.resources import spare_cores
 from peers.machine.sandboxed import SandboxResult
 from peers.machine.trainer_memory import DRIVER_BYTES
@@ -24,10 +24,12 @@ RX_7900, RX_6700, OF_RYZEN, RADEON_780M = (192, 110000), (80, 100301), (4, 10030
 
 
 @pytest.mark.parametrize(
-    ("gpu_gb", "free_gb", "rung"), [(8.2, 0, "lean"), (12.5, 11, "lean"), (17, 16, "float32"), (17, 10, "lean")]
+    ("gpu_gb", "free_gb", "memory_mode"), [(8.2, 0, "lean"), (12.5, 11, "lean"), (17, 16, "float32"), (17, 10, "lean")]
 )
-def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int, rung: str) -> None:
-    assert rung_of(RUN, replace(described(gpu_gb, 32).choices, device_free_bytes=free_gb * GB)) == rung
+def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int, memory_mode: str) -> None:
+    assert (
+        choose_memory_mode(RUN, replace(described(gpu_gb, 32).choices, device_free_bytes=free_gb * GB)) == memory_mode
+    )
 
 
 def test_headroom_is_for_shared_cards_and_never_keeps_a_step_out() -> None:
@@ -42,7 +44,7 @@ def test_a_macs_memory_counts_once() -> None:
     mac = replace(pc, choices=replace(pc.choices, found_kind="mps"))
     assert pc.on("float32").fit(RUN) is Fit.GOOD and mac.on("float32").fit(RUN) is not Fit.GOOD
     needs = mac.needs(RUN)
-    assert needs.rung == "lean" and "streamed" not in rungs_for(RUN, mac.choices)
+    assert needs.memory_mode == "lean" and "streamed" not in available_memory_modes(RUN, mac.choices)
     assert needs.accelerator_bytes > pc.needs(RUN).accelerator_bytes, "attention keeps its scores"
     host_bytes = needs.memory_bytes - (needs.accelerator_bytes - DRIVER_BYTES)
     torch_bytes = 12.7 * GB - headroom_bytes(RUN, mac.choices)

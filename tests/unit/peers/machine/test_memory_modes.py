@@ -13,7 +13,7 @@ from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.fit import Fit, check_fit, described, largest
-from peers.machine.needs import is_sharded, needs_of, rung_of, rungs_below
+from peers.machine.needs import choose_memory_mode, fallback_memory_modes, is_sharded, needs_of
 from peers.machine.resources import room_here
 from peers.machine.trainer_memory import Choices
 from swarm import events
@@ -33,11 +33,11 @@ BILLION, THREE, SEVEN = (Case(like, 0, 0, "lean").charter for like in ("a plain 
 @pytest.mark.parametrize("case", [each for each in CASES if each.like != "Llama-3.1-8B"], ids=str)
 def test_gaming_pcs_take_open_models(case: Case) -> None:
     assert case.planned.fit(case.charter) is not Fit.TOO_SMALL
-    assert rung_of(case.charter, case.planned.choices) == case.rung
+    assert choose_memory_mode(case.charter, case.planned.choices) == case.memory_mode
 
 
 @pytest.mark.parametrize(
-    ("gpu_gb", "memory_gb", "rung", "has_files"),
+    ("gpu_gb", "memory_gb", "memory_mode", "has_files"),
     [
         (32, 32, "float32", False),
         (24, 32, "lean", False),  # float32 would compute activations twice
@@ -49,16 +49,18 @@ def test_gaming_pcs_take_open_models(case: Case) -> None:
         (0, 10, "lean", True),
     ],
 )
-def test_the_fastest_rung_that_fits(gpu_gb: int, memory_gb: int, rung: str, has_files: bool) -> None:
+def test_the_fastest_rung_that_fits(gpu_gb: int, memory_gb: int, memory_mode: str, has_files: bool) -> None:
     pc = described(gpu_gb, memory_gb)
     needs = pc.needs(BILLION)
-    assert (needs.rung, needs.placement != IN_MEMORY) == (rung, has_files) and pc.fit(BILLION) is not Fit.TOO_SMALL
+    assert (needs.memory_mode, needs.placement != IN_MEMORY) == (memory_mode, has_files) and pc.fit(
+        BILLION
+    ) is not Fit.TOO_SMALL
 
 
 def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
     def way(gpu_gb: float) -> tuple[str, bool]:
         cards = replace(described(gpu_gb, 128).choices, devices=2)
-        return rung_of(BILLION, cards), is_sharded(BILLION, cards)
+        return choose_memory_mode(BILLION, cards), is_sharded(BILLION, cards)
 
     ways = [way(gpu_gb) for gpu_gb in (32, 12, 9.5, 6)]
     assert ways == [("float32", False), ("float32", True), ("lean", False), ("streamed", False)]
@@ -69,7 +71,7 @@ def test_vectors_go_to_files_one_after_another_and_the_disk_counts_them() -> Non
     assert tuple(dict.fromkeys(each.placement for each in found)) == PLACEMENTS
     roomy, tight = found[0], found[-1]
     assert tight.disk_bytes - roomy.disk_bytes > 6 * roomy.parameters and not roomy.round_written_bytes
-    enough = Choices(on_accelerator=True, rung="lean", memory_bytes=tight.without_files_bytes)
+    enough = Choices(on_accelerator=True, memory_mode="lean", memory_bytes=tight.without_files_bytes)
     assert needs_of(BILLION, enough).placement == IN_MEMORY
     assert needs_of(BILLION, replace(enough, memory_bytes=enough.memory_bytes - 10)).placement != IN_MEMORY
 
@@ -77,7 +79,7 @@ def test_vectors_go_to_files_one_after_another_and_the_disk_counts_them() -> Non
 def test_a_small_server_keeps_a_large_model() -> None:
     for charter in (BILLION, SEVEN):
         needs = needs_of(charter, Choices(has_trainer=False, memory_bytes=2 * GB))
-        assert needs.memory_bytes < 2 * GB and needs.placement.state == "files" and needs.rung is None
+        assert needs.memory_bytes < 2 * GB and needs.placement.state == "files" and needs.memory_mode is None
 
 
 def test_a_days_writes_count_the_files() -> None:
@@ -92,16 +94,18 @@ def test_a_days_writes_count_the_files() -> None:
 
 
 def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
-    assert rungs_below(BILLION, described(32, 32).choices) == ("lean", "streamed")
-    assert rungs_below(BILLION, described(32, 20.3).choices) == ("lean",), "the node's vectors stay in memory"
-    assert rungs_below(BILLION, described(32, 32).on("float32").choices) == ()
+    assert fallback_memory_modes(BILLION, described(32, 32).choices) == ("lean", "streamed")
+    assert fallback_memory_modes(BILLION, described(32, 20.3).choices) == ("lean",), "the node's vectors stay in memory"
+    assert fallback_memory_modes(BILLION, described(32, 32).on("float32").choices) == ()
 
 
 def test_other_trainers_stay_in_float32() -> None:
     small = described(8, 64).choices
     summed = msgspec.structs.replace(BILLION, training=msgspec.structs.replace(BILLION.training, mode="gradient"))
-    assert rung_of(summed, small) == rung_of(BILLION, replace(small, is_private=True)) == "float32"
-    assert needs_of(BILLION, replace(small, own_trainer=True)).rung is None
+    assert (
+        choose_memory_mode(summed, small) == choose_memory_mode(BILLION, replace(small, is_private=True)) == "float32"
+    )
+    assert needs_of(BILLION, replace(small, own_trainer=True)).memory_mode is None
 
 
 def test_a_typed_rung_or_limit_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
@@ -143,16 +147,16 @@ def test_the_largest_model_of_a_rung_is_the_last_that_fits() -> None:
     runs, pc = llamas(), described(16, 64)
     found = largest(runs, pc)
     assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest(runs, described(0, 64))
-    for rung, run in found.items():
-        assert run is not None and pc.on(rung).fit(run) is not Fit.TOO_SMALL
-        assert pc.on(rung).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
+    for memory_mode, run in found.items():
+        assert run is not None and pc.on(memory_mode).fit(run) is not Fit.TOO_SMALL
+        assert pc.on(memory_mode).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
     assert not any(largest(runs, described(0.5, 64)).values())
 
 
 def test_a_founder_reads_which_cards_train_the_model() -> None:
-    float32, lean, streamed = summary.rungs_lines(SEVEN, 16)
+    float32, lean, streamed = summary.format_memory_modes(SEVEN, 16)
     assert "float32 rung" in float32 and "lean rung" in lean and "with vectors in files" in streamed
-    assert len(summary.rungs_lines(BILLION, 24)) == 1 and not summary.small_pc_warnings(BILLION, 12)
+    assert len(summary.format_memory_modes(BILLION, 24)) == 1 and not summary.small_pc_warnings(BILLION, 12)
     assert (
         "of writes a day" in summary.small_pc_warnings(THREE, 12)[0]
         and "too much" in summary.small_pc_warnings(SEVEN, 12)[0]
@@ -169,6 +173,6 @@ def test_a_model_whose_layers_are_no_chain_is_refused_before_its_download(field:
 
     small = described(6, 32)
     assert small.fit(gemma(0)) is Fit.GOOD and small.fit(gemma(8)) is Fit.TOO_SMALL
-    assert rungs_below(gemma(8), described(32, 32).choices) == ("lean",)
+    assert fallback_memory_modes(gemma(8), described(32, 32).choices) == ("lean",)
     with pytest.raises(UsageError, match="layers of this model take more"):
         check_fit(written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)), small.on("streamed"))

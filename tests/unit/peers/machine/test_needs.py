@@ -76,7 +76,7 @@ def test_activations_grow_with_the_batch_and_an_accelerator_can_do_with_one_sequ
 
 def test_needs_are_of_each_device_and_count_only_ranks_that_work() -> None:
     charter = ROWS[-1].charter
-    cards = Choices(devices=8, on_accelerator=True, device_bytes=24 * 2**30, rung="float32")
+    cards = Choices(devices=8, on_accelerator=True, device_bytes=24 * 2**30, memory_mode="float32")
     parts, whole = needs_of(charter, cards), needs_of(charter, replace(cards, device_bytes=200 * 2**30))
     assert is_sharded(charter, cards) and parts.accelerator_bytes < 24e9 < 130e9 < whole.accelerator_bytes
     assert whole.trainer_bytes - parts.trainer_bytes == 8 * 4 * parts.parameters, "each rank builds its replica"

@@ -17,7 +17,7 @@ from peers.models import model, shard_writer
 from peers.models.checkpoint import adopt
 from peers.models.model import build, initial_state
 from peers.models.outline import Outline, weightless
-from peers.models.state0_file import new_state0
+from peers.models.state0_file import create_initial_state_file
 from peers.models.weights import flat, load_model, save_model
 from peers.tools.lineage.weights import is_base
 from swarm.charter.manifest import Nesterov, Reduce
@@ -122,7 +122,10 @@ def test_a_disk_without_room_is_refused_before_any_weight_is_made(
 ) -> None:
     usage = shutil.disk_usage(tmp_path)._replace(free=10**8)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    with pytest.raises(StateError, match=r"needs 169 MB of disk space.*make room"), new_state0(tmp_path / "s") as file:
+    with (
+        pytest.raises(StateError, match=r"needs 169 MB of disk space.*make room"),
+        create_initial_state_file(tmp_path / "s") as file,
+    ):
         initial_state(LARGE, 0, OUTER, REDUCE, file.room)
     assert not any(tmp_path.iterdir())
 
@@ -160,15 +163,15 @@ def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_
     monkeypatch.setattr(model, "_QUICK_ELEMENTS", 0)
     save_model(model_of(small := config_of("llama")), initial_state(small, 0, OUTER, REDUCE).base, None, tmp_path / "m")
     watch = Watch()  # after the imports of those calls
-    with new_state0(tmp_path / "state0") as file:
+    with create_initial_state_file(tmp_path / "state0") as file:
         made = initial_state(LARGE, 0, OUTER, REDUCE, file.room, watch)
         file.finish({})
     base_N = Watched(made.base, watch)
     save_model(model_of(LARGE), base_N, None, tmp_path / "m", "bfloat16")
     assert is_base(tmp_path / "m", base_N)
-    with new_state0(tmp_path / "adopted") as file:
+    with create_initial_state_file(tmp_path / "adopted") as file:
         adopted = adopt(tmp_path / "m", OUTER, REDUCE, None, file.room, watch)
     assert watch.looks > 400 and watch.peak_bytes < 4 * made.parameters / 3
     assert is_base(tmp_path / "m", adopted.state.base)
     written_N = read_state_zero(tmp_path / "state0")
-    assert written_N is not None and model.state0_digest(written_N, OUTER, REDUCE) == made.state_digest
+    assert written_N is not None and model.initial_state_digest(written_N, OUTER, REDUCE) == made.state_digest

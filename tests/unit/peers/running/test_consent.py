@@ -67,7 +67,9 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         peer._on_event(
             events.Stamped(at=0, event=events.CharterReady(path=path, run_id="", parameters=1, trust="pinned"))
         )
-        seen.started.append((peer.settings.placement, peer._training.options.rung, peer._training.options.devices))
+        seen.started.append(
+            (peer.settings.placement, peer._training.options.memory_mode, peer._training.options.devices)
+        )
 
     def screen(*given: Any, may_ask: bool, **named: Any) -> Screen:
         made = Screen(*given, **named)
@@ -204,9 +206,11 @@ def test_options_that_cannot_work_are_refused_at_once(pc: Any, line: str, cause:
 def test_a_volunteer_reads_of_a_step_down_once(tmp_path: Path) -> None:
     output = io.StringIO()
     screen = Screen(Console(file=output, width=200), Totals(tmp_path), is_detailed=False)
-    screen.rung = "lean"
-    for rung in ("lean", "streamed", "streamed"):
+    screen.memory_mode = "lean"
+    for memory_mode in ("lean", "streamed", "streamed"):
         card = {"device": "cuda", "name": "a card", "memory_bytes": 10**10, "precision": "bf16"}
-        event = events.TrainerSetUp(**card, batch=2, micro_batch=1, rung=rung, reason=f"on the {rung} rung")
+        event = events.TrainerSetUp(
+            **card, batch=2, micro_batch=1, memory_mode=memory_mode, reason=f"on the {memory_mode} rung"
+        )
         screen.see(events.Stamped(at=1e9, event=event))
     assert output.getvalue() == "the trainer is now on the streamed rung\n"

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from benchmarks.home.charters import draft
 from benchmarks.python_reference import reference_pages
 from peers.data.shards.mixture import Mixture
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import MemoryMode
 from peers.machine.device import probe
 from peers.training.auditing import Auditing
 from peers.training.feed import Feed
@@ -40,14 +40,14 @@ def shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @LONG
-@pytest.mark.parametrize("rung", ["float32", "lean"])
-def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: Path, rung: Rung) -> None:
+@pytest.mark.parametrize("memory_mode", ["float32", "lean"])
+def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: Path, memory_mode: MemoryMode) -> None:
     torch.manual_seed(0)
     model = model_for(json.dumps(MODEL | {"vocab_size": 512, "hidden_size": 64, "intermediate_size": 256}))
     run = Run(
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )
-    step, files = InnerStep(model, TRAINING, probe(), StepOptions(rung=rung)), AuditFiles(tmp_path)
+    step, files = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode)), AuditFiles(tmp_path)
     mailbox.offer(tmp_path, mailbox.Offered(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),)))
     text, weights_RN = Mixture(tmp_path, TRAINING, 0), np.zeros((41, run.grid.elements), np.float32)
     auditing, tokens_T = Auditing(run, step, files, text.starts), np.fromfile(shard, np.uint16)

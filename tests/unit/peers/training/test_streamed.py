@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from peers.data.masks import masked, sequence_of
-from peers.machine.accelerator import Rung, cpu
+from peers.machine.accelerator import MemoryMode, cpu
 from peers.models.model import build
 from peers.models.scoring import bits_per_byte
 from peers.training.held_out import HeldOutText
@@ -32,9 +32,13 @@ CHAINS = sorted(
 )
 
 
-def step_of(name: str, rung: Rung, options: StepOptions = PACKED, room_bytes: int = 2**30, **config: Any) -> InnerStep:
+def step_of(
+    name: str, memory_mode: MemoryMode, options: StepOptions = PACKED, room_bytes: int = 2**30, **config: Any
+) -> InnerStep:
     model = build(json.dumps({"model_type": name} | CONFIGS[name] | config))
-    step = InnerStep(model, TRAINING, replace(cpu(), memory_bytes=room_bytes), replace(options, rung=rung))
+    step = InnerStep(
+        model, TRAINING, replace(cpu(), memory_bytes=room_bytes), replace(options, memory_mode=memory_mode)
+    )
     step.accumulator.setting = (1, True)
     return step
 

@@ -21,7 +21,7 @@ NO_DROPOUT = {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}
 
 def test_a_model_without_weights_keeps_its_ties_and_its_float32_buffers() -> None:
     config = json.dumps(LLAMA | {"tie_word_embeddings": True})
-    model, whole = model_for(config, rung="lean"), build(config)
+    model, whole = model_for(config, memory_mode="lean"), build(config)
     assert all(each.is_meta for each in model.parameters())
     make_lean(model, "cpu")
     assert is_lean(model) and model.lm_head.weight is model.model.embed_tokens.weight
@@ -60,8 +60,8 @@ def test_a_float32_model_keeps_its_parameters_and_sixteen_bits_of_its_weights() 
 )
 def test_clipped_steps_follow_those_in_float32(config: dict[str, Any], optimizer: str, precision: Precision) -> None:
     moved: list[Tensor] = []
-    for rung in ("lean", "float32"):
-        options = StepOptions(rung=rung, precision=precision)
+    for memory_mode in ("lean", "float32"):
+        options = StepOptions(memory_mode=memory_mode, precision=precision)
         step = InnerStep(build(json.dumps(config)), training_with(optimizer), cpu(), options)
         before = weights_of(step.model)
         for number in range(3):
@@ -75,8 +75,10 @@ def test_gradients_are_unscaled_and_clipped_and_an_overflow_is_made_again() -> N
     norms: list[float] = []
     for most in (0.0, 0.01):
         training = Training(batch_size=2, sequence_length=16, recipe=Recipe(max_grad_norm=most))
-        for rung in ("lean", "float32"):
-            step = InnerStep(build(json.dumps(LLAMA)), training, cpu(), StepOptions(rung=rung, precision="fp16"))
+        for memory_mode in ("lean", "float32"):
+            step = InnerStep(
+                build(json.dumps(LLAMA)), training, cpu(), StepOptions(memory_mode=memory_mode, precision="fp16")
+            )
             step.accumulator.scaler._init_scale = 2.0**22
             step(TOKENS_BL)
             assert step.accumulator.scaler.get_scale() < 2.0**22
@@ -85,7 +87,7 @@ def test_gradients_are_unscaled_and_clipped_and_an_overflow_is_made_again() -> N
 
 
 def test_a_gradient_that_is_not_finite_changes_nothing() -> None:
-    step = InnerStep(build(json.dumps(LLAMA)), training_with("muon"), cpu(), StepOptions(rung="lean"))
+    step = InnerStep(build(json.dumps(LLAMA)), training_with("muon"), cpu(), StepOptions(memory_mode="lean"))
     step(TOKENS_BL)
     before = weights_of(step.model), first_moments_of(step.model, step.inner)
     step.model.lm_head.weight.grad[7, 7] = torch.nan

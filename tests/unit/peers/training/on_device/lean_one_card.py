@@ -44,7 +44,7 @@ def free_card() -> Iterator[None]:
 
 
 def lean_step(device: Device, optimizer: str, precision: str) -> InnerStep:
-    options = StepOptions(rung="lean", precision=precision)  # pyright: ignore[reportArgumentType]
+    options = StepOptions(memory_mode="lean", precision=precision)  # pyright: ignore[reportArgumentType]
     return InnerStep(build(json.dumps(LLAMA)), training_with(optimizer), device, options)
 
 

@@ -21,7 +21,7 @@ from tests.unit.peers.training.lean.common import distance, first_moments_of, tr
 from tests.unit.peers.training.on_device.common import MODEL, TRAINING, failing, flat, step_on
 from tests.unit.peers.training.on_device.two_cards import CARDS, OURS_BL, PARTS, RANKS, on_second
 
-LEAN = StepOptions(ranks=RANKS, rung="lean")
+LEAN = StepOptions(ranks=RANKS, memory_mode="lean")
 
 
 def lean_step(training: Any) -> InnerStep:

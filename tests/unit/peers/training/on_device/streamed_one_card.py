@@ -24,7 +24,7 @@ from peers.models.model import build
 from peers.models.reading import Reading
 from peers.training.copies import Copies
 from peers.training.held_out import HeldOutText, for_votes
-from peers.training.memory_modes import Rungs
+from peers.training.memory_modes import MemoryModeSelector
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
@@ -44,7 +44,7 @@ from tests.unit.peers.training.on_device.common import (
 )
 
 CARD = probe()
-STREAMED = StepOptions(rung="streamed", precision="fp32")
+STREAMED = StepOptions(memory_mode="streamed", precision="fp32")
 HEAVY = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 8}
 """Its weights outweigh the passes of `SHORT`."""
 SHORT = msgspec.structs.replace(TRAINING, batch_size=1, sequence_length=8, inner_steps=3)
@@ -60,7 +60,7 @@ def free_card() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def right_N() -> torch.Tensor:
-    return gradient(step_on(CARD, replace(STREAMED, rung="lean")))
+    return gradient(step_on(CARD, replace(STREAMED, memory_mode="lean")))
 
 
 def gradient(step: InnerStep, tokens_BL: torch.Tensor = TOKENS_BL) -> torch.Tensor:
@@ -136,7 +136,7 @@ def test_a_passage_that_does_not_fit_is_made_smaller() -> None:
 def test_a_card_that_holds_a_quarter_of_the_weights_makes_their_gradient() -> None:
     """`make lab NAME=streamed` trains such a model: the optimizer's many small pieces are too slow here."""
     deep, tokens_BL = HEAVY | {"num_hidden_layers": 48}, TOKENS_BL[:1, :9]
-    plain = step_on(cpu(), replace(STREAMED, rung="lean"), SHORT, **deep)
+    plain = step_on(cpu(), replace(STREAMED, memory_mode="lean"), SHORT, **deep)
     leave(2 * sum(each.numel() for each in plain.model.parameters()) // 4)
     ours, right = (gradient(step, tokens_BL) for step in (step_on(CARD, STREAMED, SHORT, **deep), plain))
     assert distance(ours, right) < 0.01
@@ -157,17 +157,17 @@ def test_scores_are_those_of_the_lean_rung() -> None:
     score = for_votes(Reading(None, None, 10), bytes(range(128)), 64, ALONE, pytest.fail)
     ours, right = (
         [float(HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model)), *score(step.model)]
-        for step in (step_on(CARD, STREAMED), step_on(CARD, replace(STREAMED, rung="lean")))
+        for step in (step_on(CARD, STREAMED), step_on(CARD, replace(STREAMED, memory_mode="lean")))
     )
     assert ours == right and len(ours) == 3
 
 
-def rungs_for(config: dict[str, Any], **choices: Any) -> Rungs:
+def available_memory_modes(config: dict[str, Any], **choices: Any) -> MemoryModeSelector:
     parameters = sum(each.numel() for each in build(json.dumps(config)).parameters())
     charter = draft(parameters)
     model = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
     on_card = Choices(on_accelerator=True, device_bytes=2 * DRIVER_BYTES, **choices)
-    return Rungs(msgspec.structs.replace(charter, model=model, training=SHORT), on_card, CARD)
+    return MemoryModeSelector(msgspec.structs.replace(charter, model=model, training=SHORT), on_card, CARD)
 
 
 def squeeze(step: InnerStep, free_bytes: int | None) -> None:
@@ -186,15 +186,15 @@ def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp
         node.stop(base_N, 1)
 
     def one_round(spare_bytes: Sequence[int | None]) -> list[str]:
-        rungs, node, used = rungs_for(MODEL | HEAVY), FakeNode(base_N.size), list[str]()
-        step = step_on(CARD, StepOptions(rungs=rungs), SHORT, **HEAVY)
+        mode_selector, node, used = available_memory_modes(MODEL | HEAVY), FakeNode(base_N.size), list[str]()
+        step = step_on(CARD, StepOptions(mode_selector=mode_selector), SHORT, **HEAVY)
         with Script(lambda: script(node)), closing(node._trainer_socket):
             kept = InnerState(tmp_path, step.model, step.inner, "")
             optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, SHORT)
             for number, each in enumerate(spare_bytes):
                 squeeze(step, each)
                 step(TOKENS_BL[number : number + 1, :9])
-                used.append(rungs.in_words)
+                used.append(mode_selector.in_words)
                 optimizer.count_step()
         node.close()
         assert {int(state["step"]) for state in optimizer.state.values()} == {3}
@@ -212,28 +212,30 @@ def test_it_steps_down_at_set_up_unless_the_rung_was_asked_for_or_the_host_is_to
     leave(2 * 10**6)
     for choices in ({"rung": "float32"}, {"memory_bytes": 10**9}):
         with pytest.raises(NoMemoryError):
-            step_on(CARD, StepOptions(rungs=rungs_for(MODEL | HEAVY, **choices)), SHORT, **HEAVY).make_states()
+            step_on(
+                CARD, StepOptions(mode_selector=available_memory_modes(MODEL | HEAVY, **choices)), SHORT, **HEAVY
+            ).make_states()
         leave(2 * 10**6)
-    step = step_on(CARD, StepOptions(rungs=rungs_for(MODEL | HEAVY)), SHORT, **HEAVY)
+    step = step_on(CARD, StepOptions(mode_selector=available_memory_modes(MODEL | HEAVY)), SHORT, **HEAVY)
     step.make_states()
-    assert step.rung == "streamed" and step.accumulator.backward(TOKENS_BL[:1, :9]).isfinite()
+    assert step.memory_mode == "streamed" and step.accumulator.backward(TOKENS_BL[:1, :9]).isfinite()
 
 
 def test_it_waits_on_its_rung_for_a_game_that_takes_all() -> None:
-    step = step_on(CARD, StepOptions(rungs=rungs_for(MODEL)), SHORT)
+    step = step_on(CARD, StepOptions(mode_selector=available_memory_modes(MODEL)), SHORT)
     machine.fill(Path(machine.__file__).parent, CARD.memory_bytes, 0)
     with pytest.raises(NoMemoryError):
         step(TOKENS_BL[:1, :9])
     leave(None)
-    assert step(TOKENS_BL[:1, :9]).isfinite() and step.rung == "float32"
+    assert step(TOKENS_BL[:1, :9]).isfinite() and step.memory_mode == "float32"
 
 
 def test_a_step_down_that_runs_out_of_memory_is_finished_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    rungs, tokens_BL = rungs_for(MODEL), TOKENS_BL[:1, :9]
-    step = step_on(CARD, StepOptions(rungs=rungs), SHORT)
+    mode_selector, tokens_BL = available_memory_modes(MODEL), TOKENS_BL[:1, :9]
+    step = step_on(CARD, StepOptions(mode_selector=mode_selector), SHORT)
     first = float(step(tokens_BL))
-    rungs.step_down("lean", "a test")
-    monkeypatch.setattr(rungs, "lower", lambda: None)
+    mode_selector.step_down("lean", "a test")
+    monkeypatch.setattr(mode_selector, "lower", lambda: None)
     with failing(20), pytest.raises(NoMemoryError):
         step(tokens_BL)
     assert HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model) is None, "half of the weights are lean"
