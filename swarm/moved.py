@@ -113,6 +113,7 @@ MOVED = {
     "swarm.sovereignty.formats": "swarm.sovereignty.files.formats",
     "swarm.sovereignty.labelling": "swarm.sovereignty.files.labelling",
     "swarm.sovereignty.reconcile": "swarm.sovereignty.auditing.reconcile",
+    "swarm.sovereignty.trained": "swarm.sovereignty.sessions",
     "swarm.sovereignty.withdrawal": "swarm.sovereignty.auditing.withdrawal",
     "swarm.state": "swarm.chain",
     "swarm.state.electorate": "swarm.chain.voter_set",

@@ -23,7 +23,7 @@ from peers.training.muon import Muon
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MAX_CLAIMED, Audit
+from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, Audit
 from swarm.vector.grid import Vector
 
 _VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4

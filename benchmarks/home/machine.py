@@ -20,8 +20,8 @@ from swarm.clock import monotonic_s
 from swarm.corpora.shares import MIXED
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
-from swarm.node.audits.examiner import Examiner
 from swarm.node.engine import Engine
+from swarm.node.spot_checks.examiner import Examiner
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

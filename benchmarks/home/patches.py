@@ -19,8 +19,8 @@ from benchmarks.shared_work import memoised, shared_work
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import audited
-from swarm.node.audits import examiner
 from swarm.node.discovery import announcements
+from swarm.node.spot_checks import examiner
 from swarm.reduce import cohorts
 from swarm.reduce.flow import Silence
 from swarm.round import spreading

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarm.chain.run import Run
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter
-from swarm.node.audits.trainer_side import most_chunks
+from swarm.node.spot_checks.trainer_side import most_chunks
 from swarm.vector.digest import LEAF_BYTES, state_digest
 from swarm.vector.grid import Grid
 

@@ -1,6 +1,6 @@
 """The built-in trainer's part in audits: it lists the sequences that it has read, and computes gradients for others.
 
-The gradients are of the trainer's present weights, so no base is loaded (`swarm.node.audits`).
+The gradients are of the trainer's present weights, so no base is loaded (`swarm.node.spot_checks`).
 
 A few directions dominate the gradients of any text, and would hide one sequence in an update. So gradients are
 whitened by the covariances of their rows and columns, in tiles as in Shampoo, and updates are orthogonalised.
@@ -27,7 +27,7 @@ from swarm.chain.run import Run
 from swarm.clock import process_s
 from swarm.diloco.buffers import vector_by_config
 from swarm.net import wire
-from swarm.node.audits.trainer_side import MAX_CLAIMED, Audit, AuditFiles
+from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, Audit, AuditFiles
 from swarm.vector.flatten import TensorSpan, places
 from swarm.vector.grid import Vector
 

@@ -40,7 +40,7 @@ from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
 from swarm.errors import NetworkError, StateError
-from swarm.node.audits.trainer_side import AuditFiles
+from swarm.node.spot_checks.trainer_side import AuditFiles
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Busy, HeldOut, Skipped, Warned
 from swarm.storage import write_budget

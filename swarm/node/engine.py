@@ -26,7 +26,6 @@ from swarm.net.server import Server
 from swarm.net.tasks import first_of
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
-from swarm.node.audits.trainer_side import AuditedTrainer, serve_audit
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, EnterAnew
 from swarm.node.discovery.announcements import LONGEST_REST_S
@@ -38,6 +37,7 @@ from swarm.node.reporting.evidence import Evidence
 from swarm.node.reporting.observatory import Observatory
 from swarm.node.rollbacks import say_rollback, serve_rollback
 from swarm.node.round_loop import BytesOut, RoundLoop, TrainerRounds
+from swarm.node.spot_checks.trainer_side import AuditedTrainer, serve_audit
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
 from swarm.round.acceptor import Acceptor

@@ -25,10 +25,10 @@ from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
-from swarm.node.audits.trainer_side import AuditFiles
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
+from swarm.node.spot_checks.trainer_side import AuditFiles
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label

@@ -105,7 +105,7 @@ def crossed(run: Run, decided: Decided) -> Literal["", "members", "few", "single
 
 
 class Examiner(Protocol):
-    """The rounds' side of audits (`swarm.node.audits`)."""
+    """The rounds' side of audits (`swarm.node.spot_checks`)."""
 
     def verdicts(self) -> bytes | None:
         """For this peer's next join."""

@@ -14,7 +14,7 @@ from swarm.sovereignty.auditing.audit import owner_of
 from swarm.sovereignty.auditing.withdrawal import Round, Trail
 from swarm.sovereignty.ledger import LEDGER_NAME, read_entries
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
-from swarm.sovereignty.trained import POLICY_ENTRY, TRAINED_NAME, Session, read_lines
+from swarm.sovereignty.sessions import POLICY_ENTRY, TRAINED_NAME, Session, read_lines
 from swarm.storage.disk import read_file
 from swarm.storage.shared_base import exports
 from swarm.storage.store import result_rounds, snapshot_rounds

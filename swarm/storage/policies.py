@@ -1,6 +1,6 @@
 """Keeps data policies as they were written, each under its digest.
 
-    STATE/policies/DIGEST.toml    policies that a peer has trained under; sessions (swarm.sovereignty.trained) name them
+    STATE/policies/DIGEST.toml    policies that a peer has trained under; sessions (swarm.sovereignty.sessions) name them
     BUILD/policies/DIGEST.toml    policies that have decided in a build; its record and its decisions name them
 
 With these files the owner can show which policy a digest stands for, also after leaving the run. No peer is sent one.
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from swarm.errors import StateError
 from swarm.sovereignty.policy import OPEN_ONLY, Policy, read_policy
-from swarm.sovereignty.trained import Session
+from swarm.sovereignty.sessions import Session
 from swarm.storage.disk import disk_errors, replace_file
 
 POLICIES_NAME = "policies"

@@ -11,7 +11,7 @@ import pytest
 
 from swarm import events
 from swarm.clock import unix_s
-from swarm.sovereignty.trained import read_sessions
+from swarm.sovereignty.sessions import read_sessions
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL, write_data

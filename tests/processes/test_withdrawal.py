@@ -6,7 +6,7 @@ from pathlib import Path
 
 from swarm import events
 from swarm.identity.key import Identity
-from swarm.sovereignty.trained import read_sessions
+from swarm.sovereignty.sessions import read_sessions
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import STAND_IN, Peer, Running, done, wait_for

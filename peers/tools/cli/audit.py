@@ -15,7 +15,7 @@ from peers.tools.cli.withdraw import withdraw
 from swarm.errors import ModelError, StateError, UsageError
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.trained import write_artefacts
+from swarm.sovereignty.sessions import write_artefacts
 
 app = typer.Typer(help="Check a ledger without trusting the machine that wrote it, or show a part of it.")
 

@@ -42,9 +42,9 @@ from swarm.printable import printable
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.audit import audit, read_heads
 from swarm.sovereignty.ledger import LEDGER_NAME, whole
+from swarm.sovereignty.notary import WITNESS_NAME
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.signed import Receipt
-from swarm.sovereignty.witness import WITNESS_NAME
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.shared_base import EXPORT

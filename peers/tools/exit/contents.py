@@ -33,9 +33,9 @@ from swarm.node.training.spending import MARK
 from swarm.printable import shell_word
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import LEDGER_NAME
+from swarm.sovereignty.notary import WITNESS_NAME
 from swarm.sovereignty.receipts import RECEIPTS_NAME
-from swarm.sovereignty.trained import TRAINED_NAME
-from swarm.sovereignty.witness import WITNESS_NAME
+from swarm.sovereignty.sessions import TRAINED_NAME
 from swarm.storage.disk import disk_errors, read_file
 from swarm.storage.policies import POLICIES_NAME
 

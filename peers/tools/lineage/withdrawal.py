@@ -21,7 +21,7 @@ from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.printable import shell_word
 from swarm.sovereignty.auditing.withdrawal import Base, Impact, Round, Trail, impact
-from swarm.sovereignty.trained import read_sessions
+from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.past_rounds import as_round, copies, read_trail, record_reader, restorable
 from swarm.sync.folder import last_record
 

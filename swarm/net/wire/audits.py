@@ -1,4 +1,4 @@
-"""The frames between an examiner and the trainers that it audits, or that audit for it (`swarm.node.audits`)."""
+"""The frames between an examiner and the trainers that it audits, or that audit for it (`swarm.node.spot_checks`)."""
 
 from typing import Annotated, Literal
 

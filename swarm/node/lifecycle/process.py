@@ -40,7 +40,6 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import Relayed
 from swarm.net.offered import parse_announced
 from swarm.node import proposals, provided
-from swarm.node.audits.examiner import Examiner
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.charters import ask_documents, governed
@@ -65,6 +64,7 @@ from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import Evidence
 from swarm.node.reporting.observatory import Observatory, PeerStatus
 from swarm.node.sinks.services import Services
+from swarm.node.spot_checks.examiner import Examiner
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import Account
 from swarm.node.training.reports import Reports

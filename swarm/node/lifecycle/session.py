@@ -11,7 +11,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.sovereignty import trained
+from swarm.sovereignty import sessions
 from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.ledger import Ledger
@@ -79,7 +79,7 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
 
 def begin(config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: events.Sink) -> None:
     """Records the data that this peer trains on from now on, before anything made from it can leave."""
-    begun = trained.begin(
+    begun = sessions.begin(
         Path(config.state),
         ledger,
         policy=config.policy,

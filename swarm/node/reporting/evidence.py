@@ -25,9 +25,9 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.notary import Witnesses, fork_between
 from swarm.sovereignty.receipts import MAX_AT_ONCE, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
-from swarm.sovereignty.witness import Witnesses, fork_between
 
 MAX_SHOWN = 16
 """Peers that are shown a head each round, others the next time: a fork has to fool all of them for ever."""

@@ -21,9 +21,9 @@ from swarm.sovereignty.entry import Entry, event_of, follows
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import read_lines, whole
 from swarm.sovereignty.merkle import Frontier
+from swarm.sovereignty.notary import WITNESS_NAME
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
-from swarm.sovereignty.witness import WITNESS_NAME
 
 _FRAMING_BYTES = 4 + 16
 _SEGMENT_BYTES = 1448

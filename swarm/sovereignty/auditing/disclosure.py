@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from swarm.sandbox import levels
 from swarm.sovereignty.permit import SANDBOX_ENTRY, SHARDS_PERMIT, Kind
-from swarm.sovereignty.trained import POLICY_ENTRY
+from swarm.sovereignty.sessions import POLICY_ENTRY
 
 UNRECORDED = "unrecorded"
 """Stands for the sandbox of a trainer that has no entry for it, as before release 0.9."""

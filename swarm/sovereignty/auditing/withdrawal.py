@@ -15,7 +15,7 @@ from enum import Enum, auto
 
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.permit import Decision
-from swarm.sovereignty.trained import Session
+from swarm.sovereignty.sessions import Session
 
 
 @dataclass(frozen=True)

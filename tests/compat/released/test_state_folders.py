@@ -30,10 +30,10 @@ from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, read_totals
+from swarm.sovereignty.notary import Witnesses
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.signed import TreeHead
 from swarm.sovereignty.uses import Use
-from swarm.sovereignty.witness import Witnesses
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.documents import DocumentStore

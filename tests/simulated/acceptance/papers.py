@@ -10,7 +10,7 @@ from peers.data.fingerprint import data_used
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.sovereignty import trained
+from swarm.sovereignty import sessions
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.lattice import join_all, restrictions_of
@@ -91,7 +91,7 @@ def open_office(data: Path, state: Path, *, min_contributors: int) -> Office:
     state.mkdir(parents=True, exist_ok=True)
     ledger = Ledger(state / LEDGER_NAME, lambda: AT_S)
     bound = join_all(restrictions_of(file.dataset, rules.isolation) for file in labelled)
-    trained.begin(
+    sessions.begin(
         state,
         ledger,
         policy=rules.digest,

@@ -16,13 +16,13 @@ from swarm.charter import files
 from swarm.charter.manifest import Founders
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty import trained
+from swarm.sovereignty import sessions
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
-from swarm.sovereignty.trained import TRAINED_NAME
+from swarm.sovereignty.sessions import TRAINED_NAME
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
@@ -62,13 +62,13 @@ class Member:
         files.write(state / "charter.toml", sign_charter(SignedCharter(charter=sim.charter), MEMBER_KEYS[0]))
         self._ledger: Ledger | None = None
 
-    async def start(self, *names: str) -> trained.Begun:
+    async def start(self, *names: str) -> sessions.Begun:
         """Starts it, or stops it and starts it again, on these data sets."""
         if self._ledger is not None:
             self._sim.kill(0)
             self._ledger.close()
         self._ledger = Ledger(self.state / LEDGER_NAME, lambda: 0.0)
-        begun = trained.begin(
+        begun = sessions.begin(
             self.state,
             self._ledger,
             policy=POLICY,

@@ -20,8 +20,8 @@ from swarm.charter.needs import stated
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.node.audits import examiner
-from swarm.node.audits.trainer_side import Audit
+from swarm.node.spot_checks import examiner
+from swarm.node.spot_checks.trainer_side import Audit
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims

@@ -25,9 +25,9 @@ from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.notary import KEPT_HEADS, MAX_FORK_LINES, Witnesses
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Receipt, TreeHead
-from swarm.sovereignty.witness import KEPT_HEADS, MAX_FORK_LINES, Witnesses
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))

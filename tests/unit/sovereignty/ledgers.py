@@ -7,10 +7,10 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.notary import Witnesses
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.receipts import Inbox, Receipts
 from swarm.sovereignty.signed import Signed, TreeHead
-from swarm.sovereignty.witness import Witnesses
 
 RUN_ID = "c" * 64
 ADA, BO, CY = (Identity.from_seed(bytes([150 + n]) + bytes(31)) for n in range(3))

@@ -9,10 +9,10 @@ from swarm.errors import ProtocolError
 from swarm.sovereignty import signed, statements
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.notary import Witnesses
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.receipts import Inbox, Receipts
 from swarm.sovereignty.signed import Receipt, Signed, TreeHead
-from swarm.sovereignty.witness import Witnesses
 from tests.simulation import peer_identity
 
 ME, OTHER = peer_identity(0), peer_identity(1)

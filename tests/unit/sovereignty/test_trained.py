@@ -9,7 +9,7 @@ import pytest
 
 from peers.data.fingerprint import CACHE_NAME, data_used
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty import trained
+from swarm.sovereignty import sessions as trained
 from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says, view
 from swarm.sovereignty.auditing.withdrawal import Base, Round, Trail, impact
 from swarm.sovereignty.entry import Tier
@@ -19,7 +19,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
-from swarm.sovereignty.trained import TRAINED_NAME, Session, read_sessions
+from swarm.sovereignty.sessions import TRAINED_NAME, Session, read_sessions
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.past_rounds import read_trail, restorable
 from swarm.storage.store import DiskStore

@@ -16,7 +16,7 @@ from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.node.lifecycle.state_lock import StateLock
-from swarm.sovereignty import trained
+from swarm.sovereignty import sessions
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
@@ -41,7 +41,7 @@ def report(state: Path, *more: str, name: str = "manuals") -> dict[str, Any]:
 
 def begin_session(state: Path, ledger: Ledger, name: str) -> None:
     data = [dataset(name, Label.OPEN)]
-    trained.begin(state, ledger, policy=POLICY, data=data, isolation="none", owner="m0", at=0.0)
+    sessions.begin(state, ledger, policy=POLICY, data=data, isolation="none", owner="m0", at=0.0)
 
 
 @pytest.fixture
@@ -127,7 +127,7 @@ def test_the_restart_names_the_replacement_instead_of_the_lost_peer(
 
 
 def test_rounds_that_a_lost_ledger_had_are_affected(state: Path) -> None:
-    for name in (LEDGER_NAME, trained.TRAINED_NAME):
+    for name in (LEDGER_NAME, sessions.TRAINED_NAME):
         (state / name).unlink()
     found = report(state)
     assert found["rounds"] == [1, 2] and "lost ledger" in found["warnings"][0]

@@ -39,7 +39,7 @@ from swarm.sovereignty import statements
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.trained import read_sessions
+from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
 from tests.long import LONG, example_count

@@ -16,7 +16,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.identity.key import Identity
-from swarm.sovereignty import statements, trained
+from swarm.sovereignty import sessions, statements
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.entry import decode_line
 from swarm.sovereignty.gate import InForce
@@ -100,7 +100,7 @@ def make_state(
         sim.scores.update(scores or {})
         with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
             data = [dataset("manuals", Label.OPEN), dataset(SECRET_NAME, label)]
-            trained.begin(state, ledger, policy=digest, data=data, isolation="none", owner="m0", at=0.0)
+            sessions.begin(state, ledger, policy=digest, data=data, isolation="none", owner="m0", at=0.0)
             await sim.start(0, policy=InForce(digest, Restrictions()), ledger=ledger)
             await asyncio.gather(sim.start(1), sim.start(2))
             if play is None:

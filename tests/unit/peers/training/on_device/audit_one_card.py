@@ -14,7 +14,7 @@ from peers.training.auditing import Auditing
 from peers.training.step import StepOptions
 from swarm.chain.run import Run
 from swarm.net import wire
-from swarm.node.audits.trainer_side import Audit, AuditFiles, places_of
+from swarm.node.spot_checks.trainer_side import Audit, AuditFiles, places_of
 from tests.unit.peers.training.on_device.common import TOKENS_BL, TRAINING, failing, step_on
 
 

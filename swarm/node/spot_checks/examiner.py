@@ -27,8 +27,16 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer, StreamLostError
-from swarm.node.audits.evidence import KEPT_FINDINGS, SEQUENCES, Finding, findings, only_decay, t_statistics, verdict
-from swarm.node.audits.trainer_side import MAX_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
+from swarm.node.spot_checks.evidence import (
+    KEPT_FINDINGS,
+    SEQUENCES,
+    Finding,
+    findings,
+    only_decay,
+    t_statistics,
+    verdict,
+)
+from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
 from swarm.reduce.open_sums import KeepPart
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
