@@ -22,7 +22,7 @@ from swarm.sovereignty.uses import Privacy
 
 if TYPE_CHECKING:
     from peers.data.chat_census import Census
-    from peers.data.choice import Choice
+    from peers.data.choice import DataSelection
     from swarm.sovereignty.files.labelling import LabelledFile
 
 app = typer.Typer(help="See what a peer would train on, before it does.")
@@ -58,17 +58,17 @@ def show_data(
     """
     from peers.data.chat import ModelCheck
     from peers.data.chat_census import Census
-    from peers.data.choice import choose
+    from peers.data.choice import select_data
     from peers.data.duplicates import Duplicates
     from peers.data.gather import DataFile
-    from peers.data.policy_help import unlabelled
+    from peers.data.policy_help import unlabelled_error
     from peers.models.locate import resolve
 
     if sequence_length is not None and tokenizer is None:
         raise UsageError("--sequence-length counts tokens: name the run's model with --tokenizer")
     if policy is None and folder.is_dir() and not (folder / POLICY_NAME).exists():
-        raise unlabelled(folder, None)
-    choice = choose(folder, policy)
+        raise unlabelled_error(folder, None)
+    choice = select_data(folder, policy)
     _require_use_somewhere(choice)
     accounting = choice.for_peer()
     template = None
@@ -85,14 +85,14 @@ def show_data(
     show(document, _as_lines(document), as_json=as_json)
 
 
-def _as_document(choice: "Choice", census: "Census", *, with_text: bool) -> dict[str, Any]:
+def _as_document(choice: "DataSelection", census: "Census", *, with_text: bool) -> dict[str, Any]:
     from rich.console import Console
 
-    from peers.data.progress import shown_progress
+    from peers.data.progress import show_progress
 
     accounting, trained, held_out = census.accounting, list[dict[str, Any]](), list[dict[str, Any]]()
     total = choice.size_bytes + sum(file.size_bytes for file in choice.held_out)
-    with shown_progress(Console(stderr=True), "reading the data", total) as progress:
+    with show_progress(Console(stderr=True), "reading the data", total) as progress:
         for files, described in ((choice.trained, trained), (choice.held_out, held_out)):
             reader = census if described is trained else replace(census, duplicates=None)
             for file in files:
@@ -118,7 +118,7 @@ def _as_document(choice: "Choice", census: "Census", *, with_text: bool) -> dict
     }
 
 
-def _require_use_somewhere(choice: "Choice") -> None:
+def _require_use_somewhere(choice: "DataSelection") -> None:
     """Refuses data that no run and no place would allow. A peer applies all rules, with its charter and passport."""
     of_each = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
     bound = join_all(of_each)
@@ -133,7 +133,7 @@ def _require_use_somewhere(choice: "Choice") -> None:
         raise PolicyError(f"no run can give the protection {Privacy.ENCLAVE} yet", Reason.PRIVACY_MISSING)
 
 
-def _warnings(choice: "Choice") -> list[str]:
+def _warnings(choice: "DataSelection") -> list[str]:
     """Sentences on data that a peer would train on in vain, or in a country that does not exist."""
     datasets = {file.dataset.name: file.dataset for file in choice.trained}.values()
     said: list[str] = []

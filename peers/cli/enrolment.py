@@ -22,7 +22,7 @@ from peers.cli.charter.text import size_in_words
 from peers.cli.corpus.source import ask_for_labels, has_terminal
 from peers.cli.long_work import ended_by_signals
 from peers.cli.output import say
-from peers.data.choice import Choice, choose, require_state_outside
+from peers.data.choice import DataSelection, require_state_outside, select_data
 from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
@@ -240,16 +240,16 @@ class _Enrolment:
             return run_until_signal(from_outside(key, inside))
 
 
-def _choose_text(options: Options) -> Choice | None:
+def _choose_text(options: Options) -> DataSelection | None:
     """Returns the files that the peer will train on; None if it reads no data folder."""
     if options.data is None or options.cluster is not None:
         return None
     shows_all = options.trainer is not None
     require_state_outside(options.folder, options.data, options.policy, shows_all=shows_all)
-    return choose(options.data, options.policy, shows_all=shows_all)
+    return select_data(options.data, options.policy, shows_all=shows_all)
 
 
-def _restrictions(options: Options, choice: Choice | None, invitation: Invitation) -> Restrictions:
+def _restrictions(options: Options, choice: DataSelection | None, invitation: Invitation) -> Restrictions:
     """Those of the member's text. Finds an invitation that went to the wrong member, before it is used up."""
     homes, bound = [options.country()], list[Restrictions]()
     if options.cluster is not None:
@@ -284,7 +284,7 @@ def _with_privacy(options: Options) -> Options:
     charter, path = files.read(options.folder / _SHOWN_NAME).charter, options.folder / _POLICY_NAME
     if not charter.privacy.epsilon or options.data is None or options.cluster:
         return options
-    dp = write_policy(path, choose(options.data, options.policy), charter)
+    dp = write_policy(path, select_data(options.data, options.policy), charter)
     say(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")
     return replace(options, policy=path)
 

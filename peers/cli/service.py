@@ -172,7 +172,7 @@ def remove(
 ) -> None:
     """End your service, and offer to delete the peer's key, ledger and copy of the model."""
     from peers.cli.corpus.source import has_terminal
-    from peers.data.shards.own import places_of
+    from peers.data.shards.own import copy_locations
 
     manager, usual = manager_here(), state_folders.places()
     if (state := manager.state()) is None:
@@ -181,7 +181,7 @@ def remove(
     manager.disable()
     manager.file.unlink(missing_ok=True)
     cache = [Unix("tapestry").user_cache_path] if set(usual) <= {state} else []  # all peers of a user share it
-    folders = [each for each in (state, *places_of(state), *cache) if each.is_dir()]
+    folders = [each for each in (state, *copy_locations(state), *cache) if each.is_dir()]
     # A folder that the user has chosen may hold other things too.
     ours = [each for each in folders if not each.is_symlink() and (each != state or state in usual)]
     if delete is None and ours and has_terminal():

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from peers.data.chat.tally import Tally
+from peers.data.chat.tally import ConversationTally
 from peers.data.formats.remarks import Remarks
 from peers.terminal.figures import in_bytes
 from swarm.printable import printable
@@ -30,7 +30,7 @@ class Accounting:
     """Sentences on likely mistakes in the policy."""
     remarks: Remarks = field(default_factory=Remarks)
     """Give this to the readers: they note the rows that they skip."""
-    tally: Tally = field(default_factory=Tally)
+    tally: ConversationTally = field(default_factory=ConversationTally)
     """The same for conversations."""
 
     @property
@@ -69,7 +69,7 @@ class Accounting:
             print(line, file=sys.stderr, flush=True)
 
     def entry(self, file: LeftOut) -> dict[str, str]:
-        return {"path": below(self.folder, file.path), "why": file.why}
+        return {"path": relative_name(self.folder, file.path), "why": file.why}
 
 
 def accounting_of(folder: Path, found: Survey, read: Sequence[LabelledFile], why: str = "") -> Accounting:
@@ -84,6 +84,6 @@ def accounting_of(folder: Path, found: Survey, read: Sequence[LabelledFile], why
     return Accounting(folder, sum(file.size_bytes for file in read), left_out, found.hints)
 
 
-def below(folder: Path, path: Path) -> str:
+def relative_name(folder: Path, path: Path) -> str:
     """A path below the folder as text, also if its bytes are not UTF-8."""
     return os.fsencode(path.relative_to(folder)).decode("utf-8", "backslashreplace")

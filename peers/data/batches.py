@@ -29,7 +29,7 @@ class ByteSampler:
         Raises:
             DataError: there is no file, a file is unreadable, or all files together are too short.
         """
-        self._text = as_one(texts, sequence_length + 1)
+        self._text = join_texts(texts, sequence_length + 1)
         self._batch_size = batch_size
         self._sequence_length = sequence_length
         self._seed = seed
@@ -42,7 +42,7 @@ class ByteSampler:
             yield np.array([np.frombuffer(row, np.uint8) for row in rows], np.int64)
 
 
-def as_one(texts: Text | Sequence[Path], needed_bytes: int) -> Text:
+def join_texts(texts: Text | Sequence[Path], needed_bytes: int) -> Text:
     """The texts as one. Raises DataError if they are unreadable or have fewer than `needed_bytes`."""
     if not isinstance(texts, Text):
         if not texts:

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from peers.data.accounting import Accounting, below
+from peers.data.accounting import Accounting, relative_name
 from peers.data.chat import ChatTemplate, Conversation
 from peers.data.duplicates import Duplicates
-from peers.data.formats.rows import described
+from peers.data.formats.rows import describe_format
 from peers.data.gather import DataFile, Parts, parts_of, read_from
 from peers.data.shards.chat_files import MAX_TOKENS, conversations_in, has_conversations
 from peers.data.shards.layout import Shard
@@ -36,9 +36,9 @@ class Census:
         counts = _of_shard(Path(file.name)) if file.name.endswith(TOKENS_SUFFIX) else None
         counts = counts or (self._of_chats if has_conversations(file) else self._of_text)(file, with_text=with_text)
         with labelled.path.open("rb") as opened:
-            form = described(opened, file.name, file.encoding)
+            form = describe_format(opened, file.name, file.encoding)
         return {
-            "path": below(self.accounting.folder, labelled.path),
+            "path": relative_name(self.accounting.folder, labelled.path),
             "dataset": file.dataset,
             "label": labelled.dataset.label.value,
             "format": form,

@@ -22,7 +22,7 @@ _SPLIT = re.compile(r"(?<![a-z])(train|test|validation|valid|dev)(?![a-z])")
 
 
 @dataclass(frozen=True)
-class Choice:
+class DataSelection:
     """A data folder as a peer uses it."""
 
     rules: Policy
@@ -63,7 +63,7 @@ class Choice:
         return replace(self.for_peer(), left_out=(*self.left_out, *scored))
 
 
-def choose(folder: Path, policy: Path | None, *, shows_all: bool = False) -> Choice:
+def select_data(folder: Path, policy: Path | None, *, shows_all: bool = False) -> DataSelection:
     """Reads the policy and finds the files of each data set.
 
     Args:
@@ -78,11 +78,11 @@ def choose(folder: Path, policy: Path | None, *, shows_all: bool = False) -> Cho
     """
     if not folder.exists():
         raise UsageError(f"data folder {folder} does not exist")
-    return choose_by(folder, read_policy(find_policy(folder, policy)), shows_all=shows_all)
+    return select_by_policy(folder, read_policy(find_policy(folder, policy)), shows_all=shows_all)
 
 
-def choose_by(folder: Path, rules: Policy, *, shows_all: bool = False) -> Choice:
-    """`choose` under a policy that need not be in a file."""
+def select_by_policy(folder: Path, rules: Policy, *, shows_all: bool = False) -> DataSelection:
+    """`select_data` under a policy that need not be in a file."""
     found = labelling.survey(folder, rules, shows_all=shows_all)
     if shows_all:
         _require_nothing_hidden(found.left_out)
@@ -93,7 +93,7 @@ def choose_by(folder: Path, rules: Policy, *, shows_all: bool = False) -> Choice
     documents = [file.path for file in trained if (form := format_of(file.path.name)) and form.is_document]
     if documents and not shows_all:  # releases before 0.10 left them out, even if a pattern named them
         hints.append(f"extracts the text of {counted(documents)} for training: `tapestry data show --text` prints it")
-    return Choice(
+    return DataSelection(
         rules=rules,
         trained=trained,
         held_out=held_out,

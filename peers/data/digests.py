@@ -38,7 +38,7 @@ def files_digest(paths: Iterable[Path]) -> str:
     return blake3.blake3(msgspec.json.encode(content)).hexdigest()
 
 
-def is_whole(folder: Path, digest: str) -> bool:
+def matches_digest(folder: Path, digest: str) -> bool:
     """Whether a folder's weights have this digest. False if they are gone, or damaged by a power cut."""
     try:
         return weights_digest(folder) == digest

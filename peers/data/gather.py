@@ -23,7 +23,7 @@ from peers.data.documents.extract import extracted
 from peers.data.formats.lines import text_parts
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
-from peers.data.text import OpenFile, Text, open_piece, read_errors
+from peers.data.text import OpenFile, Text, open_file, read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Format, Kind, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
@@ -92,23 +92,23 @@ def gather(
         if not (is_large and len(pieces) < _MAX_IN_PLACE and _is_plain(file)):
             copied.append(file)
         elif sum(ends_document for _, ends_document in read(file)):
-            pieces.append(open_piece(Path(file.name), file.name))
+            pieces.append(open_file(Path(file.name), file.name))
     ends = np.cumsum([piece.size_bytes for piece in pieces], dtype=np.int64)
     document_ends, file_ends = array("q", ends.tobytes()), array("q", ends.tobytes())
     end = file_ends[-1] if file_ends else 0
-    with keeping_copy(scratch):
+    with copy_errors(scratch):
         copy = tempfile.TemporaryFile(dir=scratch)  # noqa: SIM115
     with copy:
         for file in copied:
             for part, ends_document in read(file):
-                with keeping_copy(scratch):
+                with copy_errors(scratch):
                     copy.write(part)
                 end += len(part)
                 progress(end)
                 if ends_document:
                     document_ends.append(end)
             file_ends.append(end)
-        with keeping_copy(scratch):
+        with copy_errors(scratch):
             copy.flush()
             pieces.append(OpenFile(os.dup(copy.fileno()), "the trainer's copy of its data"))
     return Text(pieces, np.frombuffer(document_ends, np.int64), np.frombuffer(file_ends, np.int64))
@@ -167,9 +167,9 @@ def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> I
     return without_base64(cut_outside_base64(found) if form and form.kind is Kind.TEXT else found, name, remarks)
 
 
-def beginnings(files: Sequence[DataFile], limit_bytes: int, remarks: Remarks | None = None) -> bytes:
+def read_beginnings(files: Sequence[DataFile], limit_bytes: int, remarks: Remarks | None = None) -> bytes:
     """The beginnings of the files' texts, equally long, within the limit together. Raises DataError."""
-    chosen, found = thinned(files), list[bytes]()
+    chosen, found = select_scored_files(files), list[bytes]()
     for file in chosen:
         text, size = b"", limit_bytes // len(chosen)
         for part, _ in parts_of(file, remarks=remarks):
@@ -180,7 +180,7 @@ def beginnings(files: Sequence[DataFile], limit_bytes: int, remarks: Remarks | N
     return b"\n".join(found)
 
 
-def thinned(files: Sequence[DataFile]) -> Sequence[DataFile]:
+def select_scored_files(files: Sequence[DataFile]) -> Sequence[DataFile]:
     """The held-out files that are scored."""
     return files[:: -(-len(files) // _MAX_SCORED) or 1]
 
@@ -200,7 +200,7 @@ def _encoded(text: str) -> bytes:
 
 
 @contextmanager
-def keeping_copy(scratch: Path | None) -> Generator[None]:
+def copy_errors(scratch: Path | None) -> Generator[None]:
     """Words the errors of writing a copy of the data. Raises DataError."""
     try:
         yield

@@ -25,7 +25,7 @@ _OWNER_ONLY = 0o600
 _SAID_EVERY_S = 10.0
 
 
-class Given(msgspec.Struct, frozen=True, kw_only=True):
+class TrainerData(msgspec.Struct, frozen=True, kw_only=True):
     """The files that a trainer gets."""
 
     trained: tuple[DataFile, ...]
@@ -37,7 +37,7 @@ class Given(msgspec.Struct, frozen=True, kw_only=True):
     """Changes whenever a training file's name or content changes."""
 
 
-def hand_over(given: Given, scratch: Path) -> Path:
+def hand_over(given: TrainerData, scratch: Path) -> Path:
     """Writes the list, and returns its path for `take_over`. Raises StateError."""
     path = scratch / _NAME
     with disk_errors(path, "write"):
@@ -48,10 +48,10 @@ def hand_over(given: Given, scratch: Path) -> Path:
     return path
 
 
-def take_over(path: Path) -> Given:
+def take_over(path: Path) -> TrainerData:
     """Reads the list and removes it, since names of files are private. Raises DataError."""
     try:
-        given = msgspec.json.decode(path.read_bytes(), type=Given)
+        given = msgspec.json.decode(path.read_bytes(), type=TrainerData)
         path.unlink()
     except (OSError, msgspec.DecodeError) as error:
         raise DataError(f"the list of data files in {path} cannot be read: {error}") from None
@@ -65,18 +65,18 @@ def clear(scratch: Path) -> None:
             (scratch / name).unlink()
 
 
-def tell_owner(scratch: Path, lines: Sequence[str]) -> None:
+def leave_remarks(scratch: Path, lines: Sequence[str]) -> None:
     """Leaves remarks on private data for the owner's screen. A warning would stay in the node's events."""
     if not lines:
         return
     with suppress(OSError):  # a full disk ends the training itself, with its cause
         draft = scratch / f"{_REMARKS_NAME}.new"
-        draft.write_text("\n".join([*remarks_for_owner(scratch), *lines]), "utf-8")
+        draft.write_text("\n".join([*take_remarks(scratch), *lines]), "utf-8")
         draft.replace(scratch / _REMARKS_NAME)
 
 
-def remarks_for_owner(scratch: Path) -> list[str]:
-    """The lines of `tell_owner`, once."""
+def take_remarks(scratch: Path) -> list[str]:
+    """The lines of `leave_remarks`, once."""
     try:
         taken = (scratch / _REMARKS_NAME).replace(scratch / f"{_REMARKS_NAME}.{os.getpid()}")  # more may come meanwhile
         with taken.open("rb") as file:
@@ -87,7 +87,7 @@ def remarks_for_owner(scratch: Path) -> list[str]:
     return [printable(line) for line in told.decode(errors="replace").splitlines()]
 
 
-class ReadSoFar:
+class ReadProgress:
     """Reports every ten seconds how much text the trainer has read: the trainer tells, and the supervisor hears."""
 
     def __init__(self, scratch: Path) -> None:

@@ -20,7 +20,7 @@ NO_TARGET = 2**31
 BEGINS = 2**32
 
 
-def masked(ids_T: Sequence[int] | NDArray[Any], is_target_T: Sequence[bool] | NDArray[Any]) -> NDArray[np.uint32]:
+def mask_prompts(ids_T: Sequence[int] | NDArray[Any], is_target_T: Sequence[bool] | NDArray[Any]) -> NDArray[np.uint32]:
     """One conversation's tokens. The first is never a target, since nothing stands before it."""
     tokens_T = np.where(is_target_T, 0, NO_TARGET).astype(np.uint32) | np.asarray(ids_T, np.uint32)
     tokens_T[:1] |= NO_TARGET
@@ -28,7 +28,7 @@ def masked(ids_T: Sequence[int] | NDArray[Any], is_target_T: Sequence[bool] | ND
 
 
 def sequence_of(conversations: Iterable[NDArray[np.uint32]], length: int) -> NDArray[np.int64]:
-    """[L+1] tokens: conversations from `masked`, and padding behind them. They must fit; `length` is L."""
+    """[L+1] tokens: conversations from `mask_prompts`, and padding behind them. They must fit; `length` is L."""
     sequence_L = np.full(length + 1, NO_TARGET, np.int64)
     at = 0
     for tokens_T in conversations:
@@ -48,7 +48,7 @@ def is_target(tokens: Any) -> Any:
     return tokens & NO_TARGET == 0
 
 
-def begins(tokens_BL: Any) -> Any:
+def begins_document(tokens_BL: Any) -> Any:
     return tokens_BL & BEGINS != 0
 
 

@@ -12,7 +12,7 @@ from swarm.storage.disk import read_file, replace_file
 _PLACES_SUFFIX = ".corpora.json"
 
 
-def note_places(charter: Path, folders: Mapping[str, Path]) -> None:
+def save_locations(charter: Path, folders: Mapping[str, Path]) -> None:
     """Notes folders by digest beside the charter. One of two paths stays right if the run moves with them or without.
 
     Raises:
@@ -26,7 +26,7 @@ def note_places(charter: Path, folders: Mapping[str, Path]) -> None:
         replace_file(charter.with_suffix(_PLACES_SUFFIX), [json.dumps(places, indent=2).encode()])
 
 
-def noted_place(charter: Path, digest: str) -> Path | None:
+def find_location(charter: Path, digest: str) -> Path | None:
     """The folder of a corpus or of frozen weights when the run was founded; None if it is unknown or gone."""
     try:
         noted = json.loads(read_file(charter.with_suffix(_PLACES_SUFFIX)) or b"{}")

@@ -64,15 +64,15 @@ def _examples(globs: Sequence[str], residency: str) -> dict[str, str]:
     }
 
 
-def unlabelled(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> TapestryError:
+def unlabelled_error(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> TapestryError:
     """The refusal of a data folder without a policy file, with a policy to save in its notes."""
     try:
-        return missing_policy(folder, suggested_policy(folder, jurisdiction, shows_all=shows_all))
+        return missing_policy_error(folder, suggested_policy(folder, jurisdiction, shows_all=shows_all))
     except DataError as no_data:
         return no_data
 
 
-def missing_policy(folder: Path, text: str) -> TapestryError:
+def missing_policy_error(folder: Path, text: str) -> TapestryError:
     error = UnlabelledDataError(
         f"{folder} has no {POLICY_NAME}: data without a label is refused; save the text above there, once it is true"
     )
@@ -80,7 +80,7 @@ def missing_policy(folder: Path, text: str) -> TapestryError:
     return error
 
 
-def faults(path: Path, jurisdiction: str | None) -> Iterator[TapestryError]:
+def policy_errors(path: Path, jurisdiction: str | None) -> Iterator[TapestryError]:
     """All keys that a policy file lacks, or the first other error in it."""
     missing = _missing_keys(path, jurisdiction)
     if any("label = " in each for each in missing):

@@ -12,7 +12,7 @@ _SHOWN_FROM_BYTES = 10**8
 
 
 @contextmanager
-def shown_progress(console: Console, doing: str, total_bytes: int) -> Generator[Callable[[int], None]]:
+def show_progress(console: Console, doing: str, total_bytes: int) -> Generator[Callable[[int], None]]:
     """Yields a function to call with numbers of bytes read. The line disappears afterwards; logs get none."""
     columns = TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
     is_quiet = not console.is_terminal or total_bytes < _SHOWN_FROM_BYTES
@@ -22,8 +22,8 @@ def shown_progress(console: Console, doing: str, total_bytes: int) -> Generator[
 
 
 @contextmanager
-def shown_reading(folder: Path) -> Generator[Callable[[int], None]]:
+def show_reading(folder: Path) -> Generator[Callable[[int], None]]:
     """The same on standard error, for all files in a folder."""
     size_bytes = sum(path.stat().st_size for path in folder.glob("*") if path.is_file())
-    with shown_progress(Console(stderr=True), f"reading {folder.name}", size_bytes) as progress:
+    with show_progress(Console(stderr=True), f"reading {folder.name}", size_bytes) as progress:
         yield progress

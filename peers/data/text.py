@@ -79,7 +79,7 @@ class Text:
     @classmethod
     def of_files(cls, paths: Sequence[Path]) -> Self:
         """Files of plain text, unchanged, one document each. Raises DataError."""
-        pieces = [open_piece(path, str(path)) for path in paths]
+        pieces = [open_file(path, str(path)) for path in paths]
         ends = np.cumsum([piece.size_bytes for piece in pieces], dtype=np.int64)
         return cls(pieces, ends, ends)
 
@@ -104,7 +104,7 @@ class Text:
         return self.read(int(random.integers(len(self) - size + 1)), size)
 
 
-def open_piece(path: Path, name: str) -> OpenFile:
+def open_file(path: Path, name: str) -> OpenFile:
     """A file as a piece of text. Raises DataError."""
     with read_errors(name):
         return OpenFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), name)

@@ -45,7 +45,7 @@ def has_tokenizer(folder: Path, digest: str) -> bool:
     return not digest or tokenizer_digest_of(folder) == digest
 
 
-def put_tokenizer(source: Path, folder: Path) -> None:
+def copy_tokenizer(source: Path, folder: Path) -> None:
     """Copies the tokenizer's files into a folder that has none. Raises OSError."""
     for name in tokenizer_files(source):
         shutil.copyfile(source / name, folder / name)
@@ -67,10 +67,10 @@ def keep_tokenizer(state: Path, source: Path, digest: str) -> None:
     with disk_errors(kept):
         shutil.rmtree(kept, ignore_errors=True)  # leftovers of a crash
         kept.mkdir()
-        put_tokenizer(source, kept)
+        copy_tokenizer(source, kept)
 
 
-def tokenizer_of(state: Path, digest: str) -> Path:
+def find_tokenizer(state: Path, digest: str) -> Path:
     """The folder below a state folder that holds the run's tokenizer. Raises ModelError if there is none."""
     kept = state / TOKENIZER_FOLDER
     provided = (state / FOLDER_NAME / TOKENIZER_FOLDER, *(state / CORPORA_NAME).glob(f"*/{TOKENIZER_FOLDER}"))
@@ -89,7 +89,7 @@ def token_text(token: object) -> str | None:
     return content if isinstance(content, str) else None
 
 
-def text_of(path: Path) -> str:
+def read_text_file(path: Path) -> str:
     """A file's text; empty if there is no such file. Raises ModelError."""
     try:
         if path.stat().st_size > _MAX_FILE_BYTES:
@@ -101,10 +101,10 @@ def text_of(path: Path) -> str:
         raise ModelError(f"{path} cannot be read: {error}") from None
 
 
-def json_object(path: Path) -> dict[str, Any]:
+def read_json_object(path: Path) -> dict[str, Any]:
     """The object in a JSON file; empty if there is none. Raises ModelError."""
     try:
-        found: object = json.loads(text_of(path) or "{}")
+        found: object = json.loads(read_text_file(path) or "{}")
     except (ValueError, RecursionError) as error:
         raise ModelError(f"{path} cannot be read: {error}") from None
     return cast(dict[str, Any], found) if isinstance(found, dict) else {}

@@ -67,7 +67,9 @@ class TextTokenizer:
         encoded = zip(pairs, self.tokenizer.encode_batch_fast(led, add_special_tokens=False), strict=True)
         found = [self._behind_lead(text, each.ids) if goes_on else each.ids for (text, goes_on), each in encoded]
         # One look at the whole batch spares nearly all of them a look at each token.
-        if not np.isin(joined(found), [*self._forbidden, *([] if self.unknown is None else [self.unknown])]).any():
+        if not np.isin(
+            concatenate_tokens(found), [*self._forbidden, *([] if self.unknown is None else [self.unknown])]
+        ).any():
             return found
         return [self._as_text(text, ids, goes_on=goes_on) for (text, goes_on), ids in zip(pairs, found, strict=True)]
 
@@ -116,7 +118,7 @@ class TextTokenizer:
         return list(chain.from_iterable(self.encode_all(parts, [goes_on, *[True] * len(cuts)])))
 
 
-def joined(texts: Sequence[list[int]]) -> NDArray[np.int32]:
+def concatenate_tokens(texts: Sequence[list[int]]) -> NDArray[np.int32]:
     """The tokens of all texts. An unsigned array converts them four times as fast as numpy does."""
     tokens = array("I")
     for ids in texts:

@@ -21,11 +21,11 @@ import torch
 from numpy.typing import NDArray
 
 from peers.data.batches import own_seed
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.data.fingerprint import data_used, digest_of
 from peers.data.gather import DataFile
-from peers.data.handover import Given
-from peers.data.shards.own import packed_text, place_for
+from peers.data.handover import TrainerData
+from peers.data.shards.own import create_copy_folder, packed_text
 from peers.data.shards.sampler import PackedSampler
 from peers.demo.consortium import Consortium
 from peers.demo.own_text import scored_text
@@ -161,10 +161,10 @@ def score_all(
 def _packed(peer: Peer, reading: Reading, charter: Charter) -> PackedText:
     """The token shards that the peer's trainer has made. Under differential privacy it made none, so this does."""
     data = peer.member.data
-    choice = choose(data, None)
+    choice = select_data(data, None)
     digest = digest_of(data_used(data, choice.trained, peer.state))
-    given = Given(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest)
-    place, tokenizer = place_for(peer.state, data), charter.model.tokenizer_digest
+    given = TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest)
+    place, tokenizer = create_copy_folder(peer.state, data), charter.model.tokenizer_digest
     try:
         return PackedText(packed_text(given, place, reading.encoding, tokenizer, lambda _: None, lambda _: None))
     except DataError as error:  # its remedy names an option of `tapestry peer`

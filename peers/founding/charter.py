@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import msgspec
 from msgspec.structs import replace
 
-from peers.data.places import note_places
+from peers.data.places import save_locations
 from peers.founding import first_model
 from peers.founding.corpora import with_shares
 from peers.founding.options import RunOptions
@@ -131,7 +131,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
             state0_beside(out).unlink()  # useless alone, and it would block the next attempt
             raise
     texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
-    note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
+    save_locations(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
     return charter, start.warnings
 
 
@@ -244,13 +244,13 @@ def _corpora(options: RunOptions) -> tuple[manifest.Corpus, ...]:
     if not options.corpus:
         raise UsageError("--share is for text that --corpus names")
 
-    from peers.data.progress import shown_reading
-    from peers.data.shards.sharing import as_shared
+    from peers.data.progress import show_reading
+    from peers.data.shards.sharing import describe_for_charter
 
     found: list[manifest.Corpus] = []
     for folder in options.corpus:
-        with shown_reading(folder) as progress:
-            found.append(as_shared(folder, tuple(options.data_licence or ()), progress))
+        with show_reading(folder) as progress:
+            found.append(describe_for_charter(folder, tuple(options.data_licence or ()), progress))
     return with_shares(found, options.shares) if options.shares else tuple(found)
 
 

@@ -20,7 +20,7 @@ from peers.data.formats.fields import FieldError
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, Parts, parts_in
 from peers.data.shards.chat_files import ConversationsError, Row, has_conversations_in, rows_in
-from peers.data.shards.pieces import TextFile, Told
+from peers.data.shards.pieces import OnProgress, TextFile
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
 from swarm.errors import DataError, UsageError
@@ -171,7 +171,7 @@ class HubDataset:
 class HubFile(io.RawIOBase):
     """One file, which can be read at any place. Reading raises UsageError or DataError."""
 
-    def __init__(self, dataset: HubDataset, path: str, size_bytes: int, progress: Told) -> None:
+    def __init__(self, dataset: HubDataset, path: str, size_bytes: int, progress: OnProgress) -> None:
         """`progress` is called with numbers of bytes, which add up to at most the file's size."""
         self._dataset = dataset
         self._path = path
@@ -247,7 +247,7 @@ class HubText:
             found.append(TextFile(file, entry.size, entry.blob_id, partial(self._parts, entry, file)))
         return found
 
-    def _parts(self, entry: RepoFile, file: DataFile, progress: Told, remarks: Remarks | None) -> Parts:
+    def _parts(self, entry: RepoFile, file: DataFile, progress: OnProgress, remarks: Remarks | None) -> Parts:
         remote = HubFile(self.dataset, entry.path, entry.size, progress)
         try:
             yield from parts_in(io.BufferedReader(remote), file, remarks)
@@ -260,7 +260,7 @@ class HubText:
             ) from None
         progress(remote.untold_bytes)
 
-    def _rows(self, entry: RepoFile, file: DataFile, progress: Told, remarks: Remarks | None) -> Iterator[Row]:
+    def _rows(self, entry: RepoFile, file: DataFile, progress: OnProgress, remarks: Remarks | None) -> Iterator[Row]:
         remote = HubFile(self.dataset, entry.path, entry.size, progress)
         yield from rows_in(io.BufferedReader(remote), file, remarks)
         progress(remote.untold_bytes)

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from peers.data.shards.conversations import too_long
+from peers.data.shards.conversations import length_warnings
 from peers.founding import clusters, plan, recipe
 from peers.founding.enough import predicted
 from peers.founding.first_model import usual_memory_gb
@@ -36,7 +36,9 @@ _NO_ROOM = 1
 def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:
     """The recipe of the built-in trainer, as fields for `--json` and as lines."""
     dangers = warnings(charter, options)
-    dangers += [line for text in options.corpus or () for line in too_long(text, charter.training.sequence_length)]
+    dangers += [
+        line for text in options.corpus or () for line in length_warnings(text, charter.training.sequence_length)
+    ]
     keys = ("accelerator_bytes", "memory_bytes", "without_files_bytes")
     memory_modes = [
         {"rung": memory_mode} | {key: getattr(least, key) for key in keys}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from peers.data.chat import ChatTemplate, Conversation
 from peers.data.chat.source import TEMPLATE_NAME, read_source
 from peers.data.chat.stops import stop_tokens
-from peers.data.tokenizer import put_tokenizer, text_of
+from peers.data.tokenizer import copy_tokenizer, read_text_file
 from peers.data.tokens import read_tokenizer
 from peers.models import locate
 from swarm.errors import ModelError, UsageError
@@ -46,7 +46,7 @@ def tokenizer_with(model: Path, typed: Path | None) -> Generator[Path]:
     if typed.suffix == ".json":
         raise UsageError(f"--chat-template takes a Jinja file or a model: give the folder that holds {typed.name}")
     if typed.is_file():
-        text = text_of(typed)
+        text = read_text_file(typed)
     elif typed == Path("plain") and not read_source(typed).template:
         text = "{{ bos_token }}" * (read_tokenizer(tokenizer).bos is not None) + _PLAIN
     else:
@@ -55,7 +55,7 @@ def tokenizer_with(model: Path, typed: Path | None) -> Generator[Path]:
         raise UsageError(f"--chat-template: {typed} has no chat template: give a Jinja file, or a model that has one")
     with TemporaryDirectory() as name:
         folder = Path(name)
-        put_tokenizer(tokenizer, folder)
+        copy_tokenizer(tokenizer, folder)
         (folder / TEMPLATE_NAME).write_bytes(text.encode())
         try:
             template = ChatTemplate(folder)

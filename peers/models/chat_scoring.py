@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 
 from peers.data.chat import Conversation, ModelCheck
 from peers.data.formats.remarks import Remarks
-from peers.data.gather import DataFile, thinned
-from peers.data.masks import count_targets, ids_of, is_target, masked, sequence_of
+from peers.data.gather import DataFile, select_scored_files
+from peers.data.masks import count_targets, ids_of, is_target, mask_prompts, sequence_of
 from peers.data.shards.chat_files import rows_of
-from peers.data.shards.conversations import fill
+from peers.data.shards.conversations import fill_sequences
 from peers.data.tokens import TextTokenizer
 from peers.models.loss import causal_loss
 from peers.models.packing import within_documents
@@ -46,16 +46,16 @@ def first_answers(
         return []
     remarks = remarks or Remarks()
     check = remarks.check = ModelCheck(reading.folder)
-    template, files = check.template, thinned(files)
+    template, files = check.template, select_scored_files(files)
     found = [
-        masked(tokens.ids, tokens.is_target)
+        mask_prompts(tokens.ids, tokens.is_target)
         for file in files
         for conversation in _beginning(file, MAX_SCORED_BYTES // len(files), remarks)
         if (tokens := template.encode(conversation, length + 1)) is not None
     ]
     if not found:
         return []
-    order_C, ends_R = fill(np.array([len(each) for each in found]), length + 1)
+    order_C, ends_R = fill_sequences(np.array([len(each) for each in found]), length + 1)
     rows = [sequence_of((found[number] for number in row), length) for row in np.split(order_C, ends_R[:-1])]
     pieces = [np.stack(rows[first::MAX_PIECES]) for first in range(min(MAX_PIECES, len(rows)))]
     return [Answers(piece_bL, max(1, answer_bytes(piece_bL.ravel(), reading.words))) for piece_bL in pieces]

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, json_object, tokenizer_of
+from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, find_tokenizer, read_json_object
 from peers.models.lora.frozen_sources import only_listed
 from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
@@ -120,7 +120,7 @@ def files_of(state: Path, model: Model) -> Path | None:
         ModelError: the files are missing or changed.
     """
     if not model.files_digest:
-        return tokenizer_of(state, model.tokenizer_digest) if model.tokenizer_digest else None
+        return find_tokenizer(state, model.tokenizer_digest) if model.tokenizer_digest else None
     folder = model_files.verified(state, model.files_digest)
     if folder is None:
         raise ModelError(
@@ -143,7 +143,7 @@ def put_stop_tokens(folder: Path, config_json: str) -> None:
 
     path, config = folder / GENERATION_NAME, json.loads(config_json)
     config = text_config(config) | {key: value for key, value in config.items() if value is not None}
-    own = json_object(path)
+    own = read_json_object(path)
     # transformers takes these from the config only while the folder has no generation settings.
     settings = own or {key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
     named = settings.get("eos_token_id")

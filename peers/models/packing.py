@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from peers.data.gather import DataFile
-from peers.data.masks import begins
+from peers.data.masks import begins_document
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.data.shards.text import shard_path
@@ -71,7 +71,7 @@ def after_bos(loss: Loss, bos: int) -> Loss:
     def begun(model: Any, tokens_BL: Tensor) -> Any:
         tokens_BL, first_B = tokens_BL.clone(), tokens_BL[:, 0]
         # No target is lost: the sequence before this one predicts that token.
-        tokens_BL[:, 0] = first_B.masked_fill(~begins(first_B), bos)
+        tokens_BL[:, 0] = first_B.masked_fill(~begins_document(first_B), bos)
         return loss(model, tokens_BL)
 
     return begun
@@ -83,6 +83,6 @@ def positions(tokens_BL: Tensor, boundary: int, bos: int | None = None) -> Tenso
     begins_BL = torch.zeros_like(places_BL)
     # Where one token is both BOS and boundary, a document begins at it instead of after it.
     in_text_BL = (tokens_BL[:, 1:] if bos == boundary else tokens_BL[:, :-1]) == boundary
-    marked_BL = begins(tokens_BL)
+    marked_BL = begins_document(tokens_BL)
     begins_BL[:, 1:] = places_BL[:, 1:] * torch.where(marked_BL[:, :1], marked_BL[:, 1:], in_text_BL)
     return places_BL - begins_BL.cummax(1).values

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, PAD, byte_tokenizer, byte_vocabulary
-from peers.data.shards.encoding import Encoding, InBytes, InWords
+from peers.data.shards.encoding import ByteEncoding, Encoding, TokenizerEncoding
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import TextTokenizer, boundary_of, read_tokenizer
 from peers.models.scoring import MAX_SCORED_BYTES, WINDOWS_AT_ONCE, bits_per_byte, bits_per_byte_of_tokens, pieces_of
@@ -37,7 +37,7 @@ class Reading:
 
     @property
     def encoding(self) -> Encoding:
-        return InBytes() if self.words is None else InWords(self.words, self.boundary, self.bos)
+        return ByteEncoding() if self.words is None else TokenizerEncoding(self.words, self.boundary, self.bos)
 
     def scorer(self, paths: Sequence[Path], window: int) -> Callable[[Any], float] | None:
         """A scorer in bits per byte on the beginnings of these text files together; None without files."""

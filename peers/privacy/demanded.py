@@ -5,7 +5,7 @@ from pathlib import Path
 import tomli_w
 from msgspec.structs import replace
 
-from peers.data.choice import Choice
+from peers.data.choice import DataSelection
 from swarm import growing
 from swarm.charter import manifest
 from swarm.errors import PolicyError
@@ -21,7 +21,7 @@ PLANNED_RECORDS = 3072
 """`found` chooses the noise for a member with so many. With fewer, the budget ends before the run."""
 
 
-def write_policy(path: Path, choice: Choice, charter: manifest.Charter) -> DpRules:
+def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -> DpRules:
     """A member's own `[dp]` table counts, with the lower of the two budgets. Raises TapestryError."""
     rules, privacy = choice.rules, charter.privacy
     has_rows = any(form.has_rows for file in choice.trained if (form := format_of(file.path.name)))

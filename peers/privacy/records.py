@@ -30,13 +30,13 @@ from typing import Literal, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.chat import Cause, ChatTemplate, ModelCheck, Tally
+from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
 from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
-from peers.data.gather import DataFile, gather, keeping_copy
-from peers.data.masks import masked
+from peers.data.gather import DataFile, copy_errors, gather
+from peers.data.masks import mask_prompts
 from peers.data.shards.chat_files import has_conversations, rows_of
-from peers.data.shards.encoding import InWords
+from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.pieces import DocumentPart
 from peers.data.text import OpenFile, Text
 from peers.privacy.keystream import Keystream
@@ -68,7 +68,7 @@ class TextRecords:
     start_R: NDArray[np.int64]
     length_R: NDArray[np.int64]
     most_tokens: int
-    words: InWords | None
+    words: TokenizerEncoding | None
     """None where tokens are bytes."""
 
     def __len__(self) -> int:
@@ -95,7 +95,7 @@ def find_records(
     texts: Text | Sequence[Path],
     unit: Literal["sequence", "document"],
     sequence_length: int,
-    words: InWords | None = None,
+    words: TokenizerEncoding | None = None,
 ) -> TextRecords:
     """The records in texts. The texts are not read into memory. Each of several files is one document.
 
@@ -161,7 +161,7 @@ class PoissonSampler:
         return list(map(self._records.tokens, chosen, self._stream.words(len(chosen)).tolist()))
 
 
-def _piece_bytes(tokens: int, words: InWords | None) -> int:
+def _piece_bytes(tokens: int, words: TokenizerEncoding | None) -> int:
     return tokens if words is None else BYTES_A_TOKEN * tokens
 
 
@@ -194,12 +194,12 @@ class RecordReader:
 
     sequence_length: int
     tokenizer: Path | None = None
-    words: InWords | None = None
+    words: TokenizerEncoding | None = None
     """The tokenizer's folder, and its tokens; None where tokens are bytes."""
     scratch: Path | None = None
     progress: Callable[[int], None] = lambda _: None
     """Called with the bytes so far."""
-    tally: Tally = field(default_factory=Tally)
+    tally: ConversationTally = field(default_factory=ConversationTally)
     remarks: Remarks = field(default_factory=Remarks)
     """Both count private records: they are for the owner's screen alone."""
 
@@ -228,13 +228,13 @@ class RecordReader:
 
     def _conversations(self, files: Sequence[DataFile], duplicates: Duplicates) -> Records:
         template, bounds = ChatTemplate(self.tokenizer), array("q", [0])
-        with keeping_copy(self.scratch), tempfile.TemporaryFile(dir=self.scratch) as copy:
+        with copy_errors(self.scratch), tempfile.TemporaryFile(dir=self.scratch) as copy:
             rows = ((file, row) for file in files for row in duplicates.rows(file, rows_of(file, remarks=self.remarks)))
             for file, row in rows:
                 if isinstance(row, Cause):
                     self.tally.add(row, file=file.name)
                 elif (tokens := template.encode(row, self.sequence_length + 1, self.tally)) is not None:
-                    bounds.append(bounds[-1] + copy.write(masked(tokens.ids, tokens.is_target).tobytes()))
+                    bounds.append(bounds[-1] + copy.write(mask_prompts(tokens.ids, tokens.is_target).tobytes()))
                     self.progress(bounds[-1])
             if not bounds[-1]:
                 raise DataError("; ".join(["no conversation to train on", *self.tally.lines]))

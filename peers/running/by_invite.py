@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import typer
 
-from peers.data.shards.own import places_of
+from peers.data.shards.own import copy_locations
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
 from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.fit import Planned, check_fit, frozen_in_words
@@ -184,7 +184,7 @@ def _carried(rate_bps: float) -> str:
 def start_scout(options: Options, node: NodeConfig) -> PreflightProcess:
     """Starts the process that looks at the run, and later becomes this node."""
     assert node.run_id is not None, "an invite names its run"
-    text = () if options.data is None else (options.data, *places_of(options.folder))
+    text = () if options.data is None else (options.data, *copy_locations(options.folder))
     return PreflightProcess(node, (*text, *filter(None, [options.cluster])))
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from peers.data.policy_help import faults, missing_policy, policy_text, unlabelled
+from peers.data.policy_help import missing_policy_error, policy_errors, policy_text, unlabelled_error
 from peers.machine.trainer_options import TRAINER_OPTIONS
 from peers.running.cluster import folder_faults
 from peers.running.options import (
@@ -185,13 +185,13 @@ def _data(typed: Options) -> Iterator[TapestryError]:
         yield UsageError(f"data folder {typed.data} does not exist")
     path = typed.policy or typed.data / POLICY_NAME
     if path.exists():
-        yield from faults(path, _jurisdiction(typed))
+        yield from policy_errors(path, _jurisdiction(typed))
     elif typed.policy is not None:
         yield UsageError(f"policy file {typed.policy} does not exist")
     elif typed.cluster and typed.data.is_dir():  # the text may be on other hosts
-        yield missing_policy(typed.data, policy_text(["**/*"], _jurisdiction(typed)))
+        yield missing_policy_error(typed.data, policy_text(["**/*"], _jurisdiction(typed)))
     elif typed.data.is_dir():
-        yield unlabelled(typed.data, _jurisdiction(typed), shows_all=bool(typed.trainer))
+        yield unlabelled_error(typed.data, _jurisdiction(typed), shows_all=bool(typed.trainer))
 
 
 def _jurisdiction(typed: Options) -> str | None:

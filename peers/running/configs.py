@@ -11,12 +11,12 @@ from urllib.parse import urlsplit, urlunsplit
 import msgspec
 
 from peers.data.batches import own_seed
-from peers.data.choice import choose, require_state_outside
+from peers.data.choice import require_state_outside, select_data
 from peers.data.fingerprint import data_used, digest_of
 from peers.data.gather import DataFile
-from peers.data.handover import Given
-from peers.data.progress import shown_progress
-from peers.data.shards.own import place_for
+from peers.data.handover import TrainerData
+from peers.data.progress import show_progress
+from peers.data.shards.own import create_copy_folder
 from peers.machine.accelerator import Device, cpu, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.fit import Planned
@@ -168,7 +168,13 @@ def for_trainer(
     )
     data, folder = options.data and options.data.absolute(), options.cluster and options.cluster.resolve()
     training = TrainerLaunch(
-        Given(trained=()), data, options=choices, adopted=adopted, command=command, sandbox=sandbox, cluster=folder
+        TrainerData(trained=()),
+        data,
+        options=choices,
+        adopted=adopted,
+        command=command,
+        sandbox=sandbox,
+        cluster=folder,
     )
     here = partial(here_bytes, options.folder, adopted)
     planned = Planned(
@@ -241,7 +247,7 @@ class OwnText:
         self._data, self._state = data, options.folder
         require_state_outside(self._state, data, options.policy, shows_all=options.trainer is not None)
         # A user's own script sees the whole folder, so all of it must be for training.
-        choice = self.choice = choose(data, options.policy, shows_all=options.trainer is not None)
+        choice = self.choice = select_data(data, options.policy, shows_all=options.trainer is not None)
         self._services = tuple(parse_sink(text, choice.rules.figures_to) for text in options.sink or ())
         self._bound = join_all(restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained)
         rules = choice.rules
@@ -254,7 +260,7 @@ class OwnText:
         choice, rules, dp = self.choice, self.choice.rules, self.dp
         keep_policy(self._state, rules)
         screen.say_choice(choice)
-        with shown_progress(screen.console, "reading the data", choice.size_bytes) as progress:
+        with show_progress(screen.console, "reading the data", choice.size_bytes) as progress:
             used = data_used(self._data, choice.trained, self._state, progress)
         for name in choice.silent:
             screen.say(f"no quality votes rest on {name}: it is private or under a privacy tier")
@@ -270,6 +276,6 @@ class OwnText:
             figures_to=rules.figures_to,
         )
         trained, scored = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
-        given = Given(trained=trained, held_out=scored, rules=rules, digest=digest_of(used))
-        packed = place_for(self._state, self._data) if dp is None and not training.command else None
+        given = TrainerData(trained=trained, held_out=scored, rules=rules, digest=digest_of(used))
+        packed = create_copy_folder(self._state, self._data) if dp is None and not training.command else None
         return node, replace(training, given=given, packed=packed, required=rules.isolation)

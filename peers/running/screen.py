@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.progress import BarColumn, Progress, TimeElapsedColumn
 from rich.text import Text
 
-from peers.data.choice import Choice
+from peers.data.choice import DataSelection
 from peers.machine.sandbox_level import SandboxChoice
 from peers.running import messages
 from peers.running.messages import activity, as_seen_by, how_to_stop, sentences
@@ -148,7 +148,7 @@ class Screen:
         for text in warnings:
             self.say(text, "yellow")
 
-    def say_choice(self, choice: Choice) -> None:
+    def say_choice(self, choice: DataSelection) -> None:
         """Names the files that are trained on and those that are left out, once, and keeps them for `--json`."""
         if choice.sentence != self.said_choice:
             self.said_choice = choice.sentence

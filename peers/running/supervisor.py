@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_owner
+from peers.data.handover import ReadProgress, TrainerData, clear, hand_over, take_remarks
 from peers.data.tokenizer import keep_tokenizer
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.machine.trainer_memory import Choices
@@ -74,7 +74,7 @@ class PeerError(TapestryError):
 class TrainerLaunch:
     """All that the supervisor needs to start a trainer in its sandbox."""
 
-    given: Given
+    given: TrainerData
     data: Path | None
     """The folder that the trainer may read and the node may not; None for the run's own corpora."""
     packed: Path | None = None
@@ -233,7 +233,7 @@ class Peer:
 
     def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes] | None) -> None:
         """Passes the node's events on until the node has ended. If the trainer fails, the node is asked to stop."""
-        read = None if self._scratch is None else ReadSoFar(self._scratch.path)
+        read = None if self._scratch is None else ReadProgress(self._scratch.path)
         stalls = StallWatch()
         while not node.ended:
             stamped = node.next_event(_TICK_S)
@@ -250,7 +250,7 @@ class Peer:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
             if self._scratch is not None:
-                for line in remarks_for_owner(self._scratch.path):
+                for line in take_remarks(self._scratch.path):
                     self._on_event(events.Stamped(at=unix_s(), event=events.Note(text=line)))
             for note in () if self._search is None else self._search.news():
                 self._on_event(events.Stamped(at=unix_s(), event=note))

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import normalize, pad
 
-from peers.data.shards.provided import Start
+from peers.data.shards.provided import SequenceStart
 from peers.machine.device import NoMemoryError, is_out_of_memory
 from peers.training.step import InnerStep
 from swarm.chain.run import Run
@@ -39,7 +39,7 @@ _COVARIANCE_PASSES = 16
 class Auditing:
     """Of the first rank."""
 
-    def __init__(self, run: Run, step: InnerStep, files: AuditFiles, starts: deque[Start | None]) -> None:
+    def __init__(self, run: Run, step: InnerStep, files: AuditFiles, starts: deque[SequenceStart | None]) -> None:
         """`starts` gets the place of every sequence that is drawn."""
         self._run, self._step, self._files, self._starts = run, step, files, starts
         self._claimed = 0

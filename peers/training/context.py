@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import Device
 from peers.machine.trainer_memory import Choices
@@ -31,7 +31,7 @@ T = TypeVar("T")
 class TrainerContext:
     charter: Charter
     options: Choices
-    given: Given
+    given: TrainerData
     packed: PackedText | None
     """The peer's text, if it is already packed with the run's tokenizer."""
     provided: Mixture | None

@@ -17,7 +17,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from peers.data.handover import ReadSoFar, tell_owner
+from peers.data.handover import ReadProgress, leave_remarks
 from peers.data.shards.own import packed_text
 from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
@@ -243,7 +243,7 @@ def _compile(run: TrainerContext, step: InnerStep) -> str:
 
 def _pack(run: TrainerContext, folder: Path) -> PackedText:
     run.end.send(Busy("the trainer packs your text into tokens"))
-    tokenizer, so_far, read_bytes = run.charter.model.tokenizer_digest, ReadSoFar(run.scratch), 0
+    tokenizer, so_far, read_bytes = run.charter.model.tokenizer_digest, ReadProgress(run.scratch), 0
 
     def tell(count: int) -> None:
         nonlocal read_bytes
@@ -251,7 +251,7 @@ def _pack(run: TrainerContext, folder: Path) -> PackedText:
         so_far.tell(read_bytes)
 
     def pack() -> Path:
-        reading, to_owner = run.reading, partial(tell_owner, run.scratch)
+        reading, to_owner = run.reading, partial(leave_remarks, run.scratch)
         return packed_text(run.given, folder, reading.encoding, tokenizer, tell, run.warn, reading.folder, to_owner)
 
     return PackedText(broadcast_path(run.ranks, pack))

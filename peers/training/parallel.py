@@ -17,7 +17,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.machine.accelerator import Device, devices_for, together
 from peers.machine.device import NoMemoryError, probe
 from peers.training.feed import Feed
@@ -34,7 +34,7 @@ class Begun(msgspec.Struct, frozen=True, kw_only=True):
     """The charter and the data that all ranks begin with."""
 
     charter: str
-    given: Given
+    given: TrainerData
 
 
 def offered() -> tuple[int, int]:

@@ -22,8 +22,8 @@ import msgspec
 import numpy as np
 import torch
 
-from peers.data.handover import ReadSoFar, tell_owner
-from peers.data.shards.encoding import InWords
+from peers.data.handover import ReadProgress, leave_remarks
+from peers.data.shards.encoding import TokenizerEncoding
 from peers.machine.accelerator import Device, cpu
 from peers.machine.device import NoMemoryError, Shortage, keep_within_free
 from peers.models.loss import loss_of_one
@@ -235,9 +235,9 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
     reader = RecordReader(
         sequence_length=run.charter.training.sequence_length,
         tokenizer=run.reading.folder,
-        words=encoding if isinstance(encoding := run.reading.encoding, InWords) else None,
+        words=encoding if isinstance(encoding := run.reading.encoding, TokenizerEncoding) else None,
         scratch=run.scratch,
-        progress=ReadSoFar(run.scratch).tell,
+        progress=ReadProgress(run.scratch).tell,
     )
     records = reader.read(run.given.trained, rules.unit, run.given.held_out)
     forget(run.scratch)  # states of plain training may hold records that are private now
@@ -273,7 +273,7 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
         f"differential privacy: a step draws about {steps.drawn:,.0f} of {len(records):,} "
         f"{rules.unit}s, and epsilon {rules.epsilon:g} allows {steps.steps_left:,} more steps"
     )
-    tell_owner(run.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
+    leave_remarks(run.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
     run.when_it_fits(rehearse)
     run.tell_set_up(precision, 1, told + (", and activations are computed twice" if steps.computes_twice else ""))
     optimizer = run.join(inner, run.charter.training)

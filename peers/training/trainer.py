@@ -60,8 +60,8 @@ def train(config: TrainerConfig) -> None:
     import torch
 
     from peers.data.formats.remarks import Remarks
-    from peers.data.gather import beginnings
-    from peers.data.handover import tell_owner
+    from peers.data.gather import read_beginnings
+    from peers.data.handover import leave_remarks
     from peers.data.shards.chat_files import has_conversations
     from peers.data.shards.mixture import Mixture
     from peers.machine import needs
@@ -93,7 +93,7 @@ def train(config: TrainerConfig) -> None:
     link = cast("TrainerEnd", node)  # for `broadcast_path`, which calls only on rank 0
     given, remarks = begun.given, Remarks()
     held_chats = dict.fromkeys(filter(has_conversations, given.held_out))
-    held_out = beginnings([file for file in given.held_out if file not in held_chats], MAX_SCORED_BYTES, remarks)
+    held_out = read_beginnings([file for file in given.held_out if file not in held_chats], MAX_SCORED_BYTES, remarks)
     charter = files.decode_toml(begun.charter).charter
     device = _start(options.found_kind, ranks, end)
     # 8-bit states exist only for whole models, so such a trainer rather waits for other programs than shards.
@@ -159,7 +159,7 @@ def train(config: TrainerConfig) -> None:
     length = charter.training.sequence_length
     answers = first_answers(list(held_chats), reading, length, remarks)
     if ranks.is_first:
-        tell_owner(scratch, remarks.lines)
+        leave_remarks(scratch, remarks.lines)
     if held_chats and not answers:
         end.send(Warned(f"no held-out conversation counts in quality votes: none has an answer in {length:,} tokens"))
     score = for_votes(reading, held_out, length, ranks, lambda text: end.send(Warned(text)), answers)

@@ -21,8 +21,8 @@ import torch
 from msgspec.structs import replace
 
 from benchmarks.harness import fingerprint
-from peers.data.chat import ChatTemplate, Tally, conversations
-from peers.data.masks import count_targets, masked, sequence_of
+from peers.data.chat import ChatTemplate, ConversationTally, conversations
+from peers.data.masks import count_targets, mask_prompts, sequence_of
 from peers.founding.recipe import rate_of
 from peers.models.checkpoint import adopt
 from peers.models.locate import resolve
@@ -88,8 +88,12 @@ def _rows(files: list[Path], template: ChatTemplate, count: int) -> list[torch.T
         with path.open("rb") as file:
             found += conversations(file, path.name)
     random.Random(0).shuffle(found)
-    encoded = [each for one in found[: 2 * count] if (each := template.encode(one, LONGEST, Tally()))][:count]
-    return [torch.from_numpy(sequence_of([masked(one.ids, one.is_target)], len(one.ids) - 1))[None] for one in encoded]
+    encoded = [each for one in found[: 2 * count] if (each := template.encode(one, LONGEST, ConversationTally()))][
+        :count
+    ]
+    return [
+        torch.from_numpy(sequence_of([mask_prompts(one.ids, one.is_target)], len(one.ids) - 1))[None] for one in encoded
+    ]
 
 
 @torch.no_grad()

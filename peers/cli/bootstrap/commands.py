@@ -303,21 +303,21 @@ def _read_corpora(
     named: Sequence[Corpus], charter: Path, typed: list[Path], hosted: Path
 ) -> "dict[Path, CorpusFolder]":
     """The typed corpora, and the others that `found` has noted, by their folders. The node gives `hosted` itself."""
-    from peers.data.places import noted_place
-    from peers.data.progress import shown_reading
-    from peers.data.shards.sharing import as_served
+    from peers.data.places import find_location
+    from peers.data.progress import show_reading
+    from peers.data.shards.sharing import open_for_serving
 
     served: dict[str, tuple[Path, CorpusFolder]] = {}
 
     def serve(folder: Path) -> None:
-        with shown_reading(folder) as progress:
-            corpus = as_served(folder, named, progress)
+        with show_reading(folder) as progress:
+            corpus = open_for_serving(folder, named, progress)
         served[corpus.digest] = folder, corpus
 
     for folder in typed:
         serve(folder)
     for corpus in named:
-        if corpus.digest not in served and (folder := noted_place(charter, corpus.digest)) is not None:
+        if corpus.digest not in served and (folder := find_location(charter, corpus.digest)) is not None:
             serve(folder)
         if corpus.digest not in served and not (hosted / corpus.digest).is_dir():
             print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)

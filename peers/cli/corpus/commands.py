@@ -87,7 +87,7 @@ def pack_corpus(
     from peers.cli.corpus.progress import shown
     from peers.cli.corpus.source import source_of
     from peers.data.shards.manifest import MANIFEST_NAME
-    from peers.data.shards.pack import Order, pack
+    from peers.data.shards.pack import PackOptions, pack
     from peers.data.shards.vocabulary import require_size
     from peers.founding.turn_end import tokenizer_with
 
@@ -101,7 +101,7 @@ def pack_corpus(
     given = None if tokenizer is None else context.with_resource(tokenizer_with(tokenizer, chat_template))
     source = source_of(folder, policy, licence, field)
     _warn_unless_open(source)
-    order = Order(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
+    order = PackOptions(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
     files = source.files
     if drop_duplicates:
         files = [replace(text, file=structs.replace(text.file, drop_duplicates=True)) for text in files]
@@ -124,10 +124,10 @@ def pack_corpus(
 
 def _warn_unless_open(source: "Source") -> None:
     """Only a warning, because a member may pack its own text for its own peers."""
-    from peers.data.shards.sharing import obstacles
+    from peers.data.shards.sharing import sharing_obstacles
 
     names, rules = {text.file.dataset for text in source.files}, source.rules
-    if found := obstacles([dataset for dataset in rules.datasets if dataset.name in names], rules.isolation):
+    if found := sharing_obstacles([dataset for dataset in rules.datasets if dataset.name in names], rules.isolation):
         remedy = f"correct {rules.origin}" if rules.origin else "give --licence ID"
         say(
             f"warning: `tapestry found --corpus` will refuse this text: {'; '.join(found)}. You can still use it at "

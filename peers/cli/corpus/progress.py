@@ -7,7 +7,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
 from peers.cli.long_work import Doing
-from peers.data.shards.pack import Watcher
+from peers.data.shards.pack import PackReporter
 from swarm.printable import printable
 
 LINE_EVERY_S = 5.0
@@ -31,7 +31,7 @@ class _Shown:
 
 
 @contextmanager
-def shown() -> Generator[Watcher]:
+def shown() -> Generator[PackReporter]:
     console = Console(stderr=True)
     columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn()
     with (

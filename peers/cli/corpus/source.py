@@ -20,10 +20,10 @@ from msgspec import structs
 from peers.cli import arguments
 from peers.cli.output import say
 from peers.data.accounting import Accounting
-from peers.data.choice import Choice, choose, choose_by
+from peers.data.choice import DataSelection, select_by_policy, select_data
 from peers.data.gather import DataFile
 from peers.data.policy_help import data_patterns, suggested_policy
-from peers.data.shards.pack import files_of_choice
+from peers.data.shards.pack import files_to_pack
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.sharing import is_licence
 from swarm.charter.checks import MAX_NAME_CHARACTERS
@@ -73,7 +73,7 @@ def source_of(typed: Path, policy: Path | None, licence: str | None, field: str 
         if field is not None:
             trained = [replace(file, dataset=structs.replace(file.dataset, field=field)) for file in choice.trained]
             choice = replace(choice, trained=tuple(trained))
-        files, held_out = files_of_choice(choice), tuple(map(DataFile.of, choice.held_out))
+        files, held_out = files_to_pack(choice), tuple(map(DataFile.of, choice.held_out))
         source = Source(typed.absolute().name, files, choice.rules, choice.for_corpus(), held_out=held_out)
     for line in source.accounting.lines:
         say(line)
@@ -125,17 +125,17 @@ def _by_card(text: "HubText", licence: str | None) -> Dataset:
     )
 
 
-def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> Choice:
+def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> DataSelection:
     """The files to pack, under the existing policy or else under a new one.
 
     Raises:
         UsageError: `licence` is none, or contradicts the existing policy.
         UnlabelledDataError: there is no policy, no licence, and no terminal to ask in.
-        TapestryError: as `choose`.
+        TapestryError: as `select_data`.
     """
     licence = None if licence is None else open_licence(licence)
     if policy is not None or not folder.is_dir() or os.path.lexists(folder / POLICY_NAME):
-        choice = choose(folder, policy)
+        choice = select_data(folder, policy)
         for dataset in (file.dataset for file in choice.trained):
             if licence and (dataset.label is not Label.OPEN or dataset.licence.casefold() != licence.casefold()):
                 raise UsageError(
@@ -151,7 +151,9 @@ def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> C
         error.add_note(suggested_policy(folder, None))
         raise error
     dataset = _new_dataset(folder, licence)
-    choice = choose_by(folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME)))
+    choice = select_by_policy(
+        folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME))
+    )
     try:
         say(_save(dataset, folder))
     except StateError as error:

@@ -48,13 +48,13 @@ class NewCorpus:
 
 def read_corpus(typed: Path) -> NewCorpus:
     """Raises UsageError for a folder that is no corpus, and PolicyError for text that is not open."""
-    from peers.data.progress import shown_reading
-    from peers.data.shards.sharing import as_served, as_shared
+    from peers.data.progress import show_reading
+    from peers.data.shards.sharing import describe_for_charter, open_for_serving
 
     corpus = named(typed, "--corpus")
-    with shown_reading(corpus.folder) as progress:
-        entry = as_shared(corpus.folder, (), progress)
-    return NewCorpus(as_served(corpus.folder, [entry]), entry, corpus.share)
+    with show_reading(corpus.folder) as progress:
+        entry = describe_for_charter(corpus.folder, (), progress)
+    return NewCorpus(open_for_serving(corpus.folder, [entry]), entry, corpus.share)
 
 
 def with_corpus(charter: Charter, text: NewCorpus) -> Charter:

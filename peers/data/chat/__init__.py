@@ -2,7 +2,7 @@
 
 from peers.data.chat.layouts import conversation_of, conversations, holds_conversations
 from peers.data.chat.model_check import ModelCheck
-from peers.data.chat.tally import Cause, Tally
+from peers.data.chat.tally import Cause, ConversationTally
 from peers.data.chat.template import ChatTemplate
 from peers.data.chat.turns import Conversation, Tokens
 
@@ -11,7 +11,7 @@ __all__ = [
     "ChatTemplate",
     "Conversation",
     "ModelCheck",
-    "Tally",
+    "ConversationTally",
     "Tokens",
     "conversation_of",
     "conversations",

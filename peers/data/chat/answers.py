@@ -103,7 +103,7 @@ class _Answer:
     end: int
 
 
-class Answers:
+class AnswerFinder:
     """A template's way with the assistant's turns."""
 
     def __init__(self, renderer: Renderer, added: re.Pattern[str]) -> None:

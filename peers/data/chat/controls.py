@@ -14,7 +14,7 @@ from peers.data.tokens import TextTokenizer
 
 Piece = tuple[str, int]
 """Text, and the number of the answer that it is, from 1; 0 if it is none."""
-MARK = "\ufdd0"
+ESCAPE = "\ufdd0"
 """A noncharacter, which Unicode keeps for a program's own use."""
 _RESERVED = re.compile("[\ufdd0\ufdd1]")
 """The noncharacters that this package uses. They are dropped from a user's text."""
@@ -25,22 +25,25 @@ def pattern_of(strings: Collection[str]) -> re.Pattern[str]:
     return re.compile("|".join(map(re.escape, sorted(strings, key=len, reverse=True))) or "(?!)")
 
 
-def escaped(value: Any, strings: re.Pattern[str]) -> Any:
+def escape_controls(value: Any, strings: re.Pattern[str]) -> Any:
     """A copy of a value from JSON, with a mark behind the first character of each of the strings."""
     if isinstance(value, str):
         text = _RESERVED.sub("", value)
         cuts = [0]
         while found := strings.search(text, cuts[-1]):
             cuts.append(found.start() + 1)
-        return MARK.join(text[start:end] for start, end in pairwise([*cuts, len(text)]))
+        return ESCAPE.join(text[start:end] for start, end in pairwise([*cuts, len(text)]))
     if isinstance(value, dict):
-        return {escaped(key, strings): escaped(each, strings) for key, each in cast(dict[Any, Any], value).items()}
+        return {
+            escape_controls(key, strings): escape_controls(each, strings)
+            for key, each in cast(dict[Any, Any], value).items()
+        }
     if isinstance(value, list | tuple):
-        return [escaped(each, strings) for each in cast(Sequence[Any], value)]
-    return value if value is None or isinstance(value, int | float) else escaped(str(value), strings)
+        return [escape_controls(each, strings) for each in cast(Sequence[Any], value)]
+    return value if value is None or isinstance(value, int | float) else escape_controls(str(value), strings)
 
 
-class Controls:
+class ControlTokenizer:
     """A tokenizer that knows which of its tokens steer a conversation."""
 
     def __init__(self, words: TextTokenizer, named: Collection[str]) -> None:
@@ -57,9 +60,9 @@ class Controls:
 
     def encode(self, pieces: Sequence[Piece]) -> tuple[list[int], list[int]]:
         """The tokens, and each one's answer. A token that spans an answer's border belongs to the answer."""
-        parts = "".join(text for text, _ in pieces).split(MARK)
+        parts = "".join(text for text, _ in pieces).split(ESCAPE)
         text, marks = "".join(parts), list(accumulate(map(len, parts[:-1])))
-        ends = list(accumulate(len(piece) - piece.count(MARK) for piece, _ in pieces))
+        ends = list(accumulate(len(piece) - piece.count(ESCAPE) for piece, _ in pieces))
         ids: list[int] = []
         answers: list[int] = []
         for token, start, end in self._tokens(text, marks, ends):

@@ -17,36 +17,36 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, BinaryIO
 
-from peers.data.chat.tally import Cause, Tally
+from peers.data.chat.tally import Cause, ConversationTally
 from peers.data.chat.turns import (
-    MARK_KEYS,
+    LOSS_FLAG_KEYS,
     REASONING_KEYS,
     Conversation,
+    FlaggedTurns,
     Form,
-    Marked,
     are_turns,
+    read_tools,
+    read_turn,
+    read_turns,
+    reasoning_fields,
     take,
-    take_marks,
+    take_loss_flags,
     take_text,
-    tools_in,
-    turns_in,
-    turns_of,
-    with_reasoning,
 )
-from peers.data.formats.cells import structure
+from peers.data.formats.cells import parse_structure
 from peers.data.formats.fields import (
     ANSWER_FIELDS,
-    NEEDS,
     QUESTION_FIELDS,
+    REQUIRED_FIELDS_HINT,
     TURN_FIELDS,
     FieldError,
     Row,
     by_lower_name,
+    format_names,
     has_layout,
     is_empty,
     is_null,
-    names_of,
-    unread,
+    unread_remarks,
     value_at,
 )
 from peers.data.formats.remarks import Remark, Remarks
@@ -64,7 +64,7 @@ _HISTORIES = ("history", "chat_history")
 _TOOLS = ("tools", "functions")
 _MEDIA = ("image", "images", "image_url", "image_path", "video", "videos", "audio", "audios")
 _MAIN = (*TURN_FIELDS, *_MAY_BE_TURNS, *QUESTION_FIELDS, *ANSWER_FIELDS)
-COLUMNS = frozenset((*_MAIN, *_CONTEXTS, *_SYSTEMS, *_HISTORIES, *_TOOLS, *REASONING_KEYS, *MARK_KEYS))
+COLUMNS = frozenset((*_MAIN, *_CONTEXTS, *_SYSTEMS, *_HISTORIES, *_TOOLS, *REASONING_KEYS, *LOSS_FLAG_KEYS))
 """All fields that a layout reads."""
 _SKIPPING = Remark("fields for which rows are skipped", "rename a field that means something else")
 _BASE64 = Remark("conversations with a `data:` address in base64, which is kept", "take pictures out of their turns")
@@ -109,7 +109,7 @@ def conversations(
     field: str = TEXT_FIELD,
     encoding: str = "",
     quoting: Quoting = "auto",
-    tally: Tally | None = None,
+    tally: ConversationTally | None = None,
     remarks: Remarks | None = None,
 ) -> Iterator[Conversation]:
     """The conversations in an open file, in order. The other arguments are those of `documents`.
@@ -135,7 +135,7 @@ def conversations(
             elif tally is not None:
                 tally.add(found, where, name)
     except FieldError as error:
-        raise DataError(f"{error.lack}: {NEEDS}, so rename its columns") from None
+        raise DataError(f"{error.lack}: {REQUIRED_FIELDS_HINT}, so rename its columns") from None
 
 
 def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] | None = None) -> Conversation | Cause:
@@ -152,13 +152,13 @@ def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] |
     noted = [] if noted is None else noted
     fields = {key: each for key, each in by_lower_name(row).items() if not is_null(each) and each not in ("", [], {})}
     media = [key for key in _MEDIA if not is_empty(fields.get(key))]
-    if skipping := media or take_marks(fields):
+    if skipping := media or take_loss_flags(fields):
         noted += [_SKIPPING._replace(field=key) for key in skipping]
         return Cause.MEDIA if media else Cause.MARKED
     if is_named := are_turns(named := value_at(row, field), where):
         fields[field.lower()] = named
     elif not has_layout(row) and not is_empty(named) and row.keys().isdisjoint(_MAY_BE_TURNS):
-        raise DataError(f"{where}: {NEEDS}, and this row has {names_of(row)}: rename its fields")
+        raise DataError(f"{where}: {REQUIRED_FIELDS_HINT}, and this row has {format_names(row)}: rename its fields")
     marked, form = _exchange(fields, field.lower() if is_named else "", where, noted)
     # Many data sets repeat a turn in a field of its own.
     said = [turn["content"] for turn, _ in marked]
@@ -167,11 +167,11 @@ def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] |
     said += [turn["content"] for turn, _ in marked[:1]]  # a system prompt
     spelt = {name.strip().lower(): name for name in row}
     left = {key if key in row else spelt.get(key, key): each for key, each in fields.items() if each not in said}
-    noted += unread(left, field if is_named else "")
+    noted += unread_remarks(left, field if is_named else "")
     return found
 
 
-def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remark]) -> tuple[Marked, Form]:
+def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remark]) -> tuple[FlaggedTurns, Form]:
     """Takes a row's turns, or its question, and then the answer. `listed` is the field with the turns, if known."""
     question, answer = (next((key for key in keys if key in fields), "") for keys in (QUESTION_FIELDS, ANSWER_FIELDS))
     if {"prompt", "completion"} <= fields.keys():
@@ -184,18 +184,18 @@ def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remar
     is_list = bool(listed) or are_turns(fields[question], where)
     # A table holds turns as text, but an answer may also be JSON that only looks like them.
     given = fields.get(answer)
-    parsed = structure(given, where) if is_list or answer in ("completion", "chosen") else given
+    parsed = parse_structure(given, where) if is_list or answer in ("completion", "chosen") else given
     replies = next(
         (each for each in (parsed, [parsed]) if not isinstance(parsed, str) and are_turns(each, where)), None
     )
     if listed:
-        asked = turns_in(repeated := fields.pop(listed), listed, where, noted)
+        asked = read_turns(repeated := fields.pop(listed), listed, where, noted)
         if answer == listed or (asked and asked[-1][0]["role"] == "assistant"):
-            if replies and replies == structure(repeated, where):
+            if replies and replies == parse_structure(repeated, where):
                 fields.pop(answer, None)
             return asked, "turns"
     elif is_list:
-        asked = [(turn, False) for turn, _ in turns_in(fields.pop(question), question, where, noted)]
+        asked = [(turn, False) for turn, _ in read_turns(fields.pop(question), question, where, noted)]
     else:
         texts = [_text(fields, question, where), *_contexts(fields, where)]
         if (question, answer) == ("prompt", "completion") and replies is None:
@@ -207,7 +207,7 @@ def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remar
         asked.append(({"role": "user", "content": "\n\n".join(text for text in texts if text.strip())}, False))
     if not answer:
         return asked, "turns"
-    answered = turns_in(
+    answered = read_turns(
         replies or [{"role": "assistant", "content": _text(fields, answer, where)}], answer, where, noted
     )
     fields.pop(answer, None)
@@ -226,7 +226,7 @@ def _text(fields: dict[str, Any], key: str, where: str) -> str:
 def _contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _CONTEXTS) -> Iterator[str]:
     """Takes the texts that belong to the question. Alpaca's input stays as it is, also if it looks like a list."""
     for key in (key for key in keys if key in fields):
-        passages = fields[key] if key == "input" else structure(fields[key], where)
+        passages = fields[key] if key == "input" else parse_structure(fields[key], where)
         if isinstance(passages, list) and all(isinstance(each, str) for each in passages):
             del fields[key]
             yield from passages
@@ -236,7 +236,7 @@ def _contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _CONTE
             yield _text(fields, key, where)
 
 
-def _add_passages(marked: Marked, fields: dict[str, Any], where: str) -> None:
+def _add_passages(marked: FlaggedTurns, fields: dict[str, Any], where: str) -> None:
     """Appends the context beside a list of turns to the first question, unless a prompt has it already."""
     first = next((number for number, (turn, _) in enumerate(marked) if turn["role"] == "user"), None)
     keys = tuple(key for key in _PASSAGES if key in fields and not are_turns(fields[key], where))
@@ -247,23 +247,25 @@ def _add_passages(marked: Marked, fields: dict[str, Any], where: str) -> None:
             marked[first] = {**question, "content": f"{question['content']}\n\n{passages}"}, is_learnt
 
 
-def _history(fields: dict[str, Any], where: str, noted: list[Remark]) -> Marked:
+def _history(fields: dict[str, Any], where: str, noted: list[Remark]) -> FlaggedTurns:
     """Takes earlier turns, or pairs of a question and its answer. A text of that name is something else."""
     key = next((key for key in _HISTORIES if key in fields), None)
-    if key is None or not isinstance(found := structure(fields[key], where), list):
+    if key is None or not isinstance(found := parse_structure(fields[key], where), list):
         return []
     del fields[key]
     turns: list[object] = []
     for each in found:
-        match structure(each, where):
+        match parse_structure(each, where):
             case [asked, answered]:
                 turns += [{"role": "user", "content": asked}, {"role": "assistant", "content": answered}]
             case _:
                 turns.append(each)
-    return turns_in(turns, key, where, noted)
+    return read_turns(turns, key, where, noted)
 
 
-def _made(marked: Marked, form: Form, fields: dict[str, Any], where: str, noted: list[Remark]) -> Conversation | Cause:
+def _made(
+    marked: FlaggedTurns, form: Form, fields: dict[str, Any], where: str, noted: list[Remark]
+) -> Conversation | Cause:
     """Takes what stands beside the turns. The conversation ends with its last answer: later turns teach nothing."""
     if not marked:
         return Cause.EMPTY
@@ -271,17 +273,17 @@ def _made(marked: Marked, form: Form, fields: dict[str, Any], where: str, noted:
         return Conversation((marked[0][0], marked[1][0]), (1,), form, where=where)
     last, is_learnt = marked[-1]
     if last["role"] == "assistant" and "thinking" not in last:
-        marked[-1] = {**last, **with_reasoning(take_text(fields, *REASONING_KEYS))}, is_learnt
+        marked[-1] = {**last, **reasoning_fields(take_text(fields, *REASONING_KEYS))}, is_learnt
     if all(turn["role"] != "system" for turn, _ in marked) and (system := take(fields, *_SYSTEMS)) is not None:
-        match structure(system, where):
+        match parse_structure(system, where):
             case {"parts": parts} | ([{"text": _}, *_] as parts):  # Gemini, Anthropic
-                first = turns_of({"role": "system", "content": parts}, where, noted)
+                first = read_turn({"role": "system", "content": parts}, where, noted)
             case _:
-                first = turns_of({"role": "system", "content": system}, where, noted)
+                first = read_turn({"role": "system", "content": system}, where, noted)
         marked[:0] = first if first[0][0]["content"].strip() else []
     tools: list[Row] = []
     for key in _TOOLS:
-        if not tools and (tools := tools_in(fields.get(key), where)):
+        if not tools and (tools := read_tools(fields.get(key), where)):
             del fields[key]
     answers = tuple(number for number, (_, is_learnt) in enumerate(marked) if is_learnt)
     if not answers:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from peers.data.chat.controls import pattern_of
 from peers.data.chat.rendering import RefusedError
 from peers.data.chat.template import MAX_ANSWERS, ChatTemplate
-from peers.data.chat.turns import Conversation, Form, Turn, with_reasoning
+from peers.data.chat.turns import Conversation, Form, Turn, reasoning_fields
 from peers.data.formats.remarks import Remark
 from peers.data.shards.vocabulary import read_vocabulary
 from swarm.errors import ModelError
@@ -93,7 +93,7 @@ class ModelCheck:
             content = word("text beside tool calls" if calls else _CONTENTS[role]) if "content" in keys else ""
             inline = f"<think>{word('reasoning')}</think>" if thinks else ""
             turn: dict[str, Any] = {"role": role, "content": inline + content}
-            turn |= with_reasoning(word("reasoning")) if "thinking" in keys else {}
+            turn |= reasoning_fields(word("reasoning")) if "thinking" in keys else {}
             turn |= {"name": "a" if role == "tool" else word("names of speakers")} if "name" in keys else {}
             turn |= {"tool_call_id": ids.pop(0) if ids else "0" * 9} if "tool_call_id" in keys else {}
             for _ in range(calls):

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
-from peers.data.tokenizer import json_object, text_of, token_text
+from peers.data.tokenizer import read_json_object, read_text_file, token_text
 from swarm.errors import ModelError
 
 TEMPLATE_NAME = "chat_template.jinja"
@@ -13,7 +13,7 @@ MAX_TEMPLATE_CHARACTERS = 2**18
 
 
 @dataclass(frozen=True)
-class Source:
+class TemplateSource:
     """The parts of a tokenizer's files that concern conversations."""
 
     template: str
@@ -24,22 +24,22 @@ class Source:
     """The template for conversations with tools, if the model has one of its own for them."""
 
 
-def read_source(folder: Path) -> Source:
+def read_source(folder: Path) -> TemplateSource:
     """Raises ModelError if a file is unreadable or too large."""
-    settings = json_object(folder / "tokenizer_config.json")
+    settings = read_json_object(folder / "tokenizer_config.json")
     named: dict[str, str] = {}
-    for key, token in (*json_object(folder / "special_tokens_map.json").items(), *settings.items()):
+    for key, token in (*read_json_object(folder / "special_tokens_map.json").items(), *settings.items()):
         if key.endswith("_token") and (content := token_text(token)) is not None:
             named[key] = content
     found: object = (
-        text_of(folder / TEMPLATE_NAME)
+        read_text_file(folder / TEMPLATE_NAME)
         or settings.get("chat_template")
-        or json_object(folder / "chat_template.json").get("chat_template")
+        or read_json_object(folder / "chat_template.json").get("chat_template")
     )
     by_name = _by_name(found, folder)
     if any(len(text) > MAX_TEMPLATE_CHARACTERS for text in by_name.values()):
         raise ModelError(f"the chat template in {folder} is longer than {MAX_TEMPLATE_CHARACTERS:,} characters")
-    return Source(by_name.get("default", ""), named, by_name.get("tool_use", ""))
+    return TemplateSource(by_name.get("default", ""), named, by_name.get("tool_use", ""))
 
 
 def _by_name(found: object, folder: Path) -> dict[str, str]:

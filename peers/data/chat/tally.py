@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from enum import StrEnum
 
-from peers.data.formats.remarks import by_file
+from peers.data.formats.remarks import format_counts_by_file
 from swarm.printable import printable
 
 
@@ -42,7 +42,7 @@ _REMEDIES = {
 }
 
 
-class Tally:
+class ConversationTally:
     """Counts by cause and file, and the first place of each. Several threads may add to it."""
 
     def __init__(self, counts: Mapping[str, int] | None = None) -> None:
@@ -59,7 +59,7 @@ class Tally:
             self._files[cause][file] += 1
             self._first.setdefault(cause, where)
 
-    def update(self, later: "Tally") -> None:
+    def update(self, later: "ConversationTally") -> None:
         self.counts.update(later.counts)
         self._first = later._first | self._first
         for cause, files in later._files.items():
@@ -81,7 +81,7 @@ class Tally:
 
     def _places(self, cause: Cause) -> str:
         files, first = self._files[cause], self._first.get(cause)
-        places = [by_file(files)] if any(files) and (len(files) > 1 or not first) else []
+        places = [format_counts_by_file(files)] if any(files) and (len(files) > 1 or not first) else []
         places += [f"first: {first}"] if first else []
         return f" ({'; '.join(places)})" * bool(places) + _REMEDIES.get(cause, "")
 

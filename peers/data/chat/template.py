@@ -14,11 +14,11 @@ from functools import cached_property
 from pathlib import Path
 
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, byte_tokenizer, byte_vocabulary
-from peers.data.chat.answers import Answers
-from peers.data.chat.controls import Controls, Piece, escaped, pattern_of
+from peers.data.chat.answers import AnswerFinder
+from peers.data.chat.controls import ControlTokenizer, Piece, escape_controls, pattern_of
 from peers.data.chat.rendering import RefusedError, Renderer
-from peers.data.chat.source import Source, read_source
-from peers.data.chat.tally import Cause, Tally
+from peers.data.chat.source import TemplateSource, read_source
+from peers.data.chat.tally import Cause, ConversationTally
 from peers.data.chat.turns import Conversation, Tokens, Turn
 from peers.data.shards.vocabulary import read_vocabulary
 from peers.data.tokens import TextTokenizer
@@ -38,7 +38,7 @@ _CHARACTERS_A_TOKEN = 64
 
 
 @dataclass(frozen=True)
-class Calling:
+class ToolCallStyle:
     """DeepSeek's templates want OpenAI's spelling, and most others that of `transformers`."""
 
     no_content: str | None
@@ -55,10 +55,10 @@ class Calling:
         return list(made)
 
 
-def calling_of(renderer: Renderer) -> Calling | None:
+def detect_call_style(renderer: Renderer) -> ToolCallStyle | None:
     """None if the template leaves calls out or fails on them. Raises ModelError for a template beyond its limits."""
     turns = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "", "tool_calls": [_CALL]}]
-    for calling in (Calling(no_content, as_json) for no_content in ("", None) for as_json in (False, True)):
+    for calling in (ToolCallStyle(no_content, as_json) for no_content in ("", None) for as_json in (False, True)):
         with suppress(RefusedError):
             if _NAME in renderer.render(calling.spelled(turns)).text:
                 return calling
@@ -67,8 +67,8 @@ def calling_of(renderer: Renderer) -> Calling | None:
 
 @dataclass(frozen=True)
 class _Compiled:
-    answers: Answers
-    calling: Calling | None
+    answers: AnswerFinder
+    calling: ToolCallStyle | None
     not_in_answers: re.Pattern[str]
     """Tokens that no text may become."""
     not_in_prompts: re.Pattern[str]
@@ -81,13 +81,13 @@ class ChatTemplate:
     def __init__(self, folder: Path | None) -> None:
         """Reads a tokenizer's folder; None where tokens are bytes. Raises ModelError."""
         if folder is None:
-            self._source = Source(CHAT_TEMPLATE, {"eos_token": END})
+            self._source = TemplateSource(CHAT_TEMPLATE, {"eos_token": END})
             self._words, self._end = TextTokenizer(byte_tokenizer()), byte_vocabulary()[END]
             self._words.tokenizer.encode_special_tokens = True
         else:
             self._source = read_source(folder)
             self._words, self._end = read_vocabulary(folder)
-        self._controls = Controls(self._words, self._source.named_tokens.values())
+        self._controls = ControlTokenizer(self._words, self._source.named_tokens.values())
         self._special = pattern_of(self._controls.special)
         self._bos = [] if self._words.bos is None else [self._words.bos]
 
@@ -95,7 +95,7 @@ class ChatTemplate:
     def has_template(self) -> bool:
         return bool(self._source.template)
 
-    def encode(self, conversation: Conversation, longest: int, tally: Tally | None = None) -> Tokens | None:
+    def encode(self, conversation: Conversation, longest: int, tally: ConversationTally | None = None) -> Tokens | None:
         """At most `longest` tokens; None if the conversation is skipped. Several threads may call this at once.
 
         Args:
@@ -156,11 +156,11 @@ class ChatTemplate:
         # Older tokenizers leave these two to their class in `transformers`.
         usual = zip(("eos_token", "bos_token"), (self._end, *self._bos), strict=False)
         named = {name: self._words.tokenizer.id_to_token(token) or "" for name, token in usual}
-        answers = Answers(Renderer(template, {**named, **self._source.named_tokens}), pattern_of(controls.added))
+        answers = AnswerFinder(Renderer(template, {**named, **self._source.named_tokens}), pattern_of(controls.added))
         of_turns = controls.special | answers.turn_tokens
         of_template = {token for token in controls.added if token in template}
         return _Compiled(
-            answers, calling_of(answers.renderer), pattern_of(of_turns), pattern_of(of_turns | of_template)
+            answers, detect_call_style(answers.renderer), pattern_of(of_turns), pattern_of(of_turns | of_template)
         )
 
     def _for(self, conversation: Conversation) -> _Compiled:
@@ -173,7 +173,10 @@ class ChatTemplate:
         compiled = self._for(conversation)
         if not compiled.answers.are_rendered:
             raise ModelError(f"the model's chat template leaves answers in plain text out: {_REMEDY}")
-        turns, tools = _escaped(conversation.turns, compiled), escaped(conversation.tools, compiled.not_in_prompts)
+        turns, tools = (
+            _escaped(conversation.turns, compiled),
+            escape_controls(conversation.tools, compiled.not_in_prompts),
+        )
         if conversation.form == "completion" and len(turns) > 1:
             prompt = compiled.answers.renderer.render(turns[:-1], tools, asks=True).text
             answer = compiled.answers.last_answer(turns, tools)
@@ -185,8 +188,8 @@ class ChatTemplate:
         """Two texts, between the tokens that begin and end a text. Such tokens that the row spells count once."""
         first, last = (self._words.tokenizer.id_to_token(token) or "" for token in ((self._bos or [0])[0], self._end))
         prompt, completion = (turn["content"] for turn in conversation.turns)
-        prompt = escaped(prompt.removeprefix(first) if self._bos else prompt, self._special)
-        whole = prompt + escaped(completion.removesuffix(last), self._special)
+        prompt = escape_controls(prompt.removeprefix(first) if self._bos else prompt, self._special)
+        whole = prompt + escape_controls(completion.removesuffix(last), self._special)
         ids, answers, is_whole = self._completed(prompt, whole, len(prompt), most_characters)
         return [*self._bos, *ids, self._end], [*[0] * len(self._bos), *answers, int(is_whole)], is_whole
 
@@ -203,7 +206,7 @@ class ChatTemplate:
 
 def _escaped(turns: Sequence[Turn], compiled: _Compiled) -> list[Turn]:
     made = [
-        escaped(dict(turn), compiled.not_in_answers if turn["role"] == "assistant" else compiled.not_in_prompts)
+        escape_controls(dict(turn), compiled.not_in_answers if turn["role"] == "assistant" else compiled.not_in_prompts)
         for turn in turns
     ]
     return made if compiled.calling is None else compiled.calling.spelled(made)

@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
-from peers.data.formats.cells import structure
-from peers.data.formats.fields import Row, by_lower_name, is_null, names_of, unread
+from peers.data.formats.cells import parse_structure
+from peers.data.formats.fields import Row, by_lower_name, format_names, is_null, unread_remarks
 from peers.data.formats.remarks import Remark
 from swarm.errors import DataError
 
 Turn = Mapping[str, Any]
 """A message as chat templates take it: `role`, `content` as one text, and perhaps `tool_calls` or reasoning."""
-Marked = list[tuple[Turn, bool]]
+FlaggedTurns = list[tuple[Turn, bool]]
 """Turns, and whether the model learns each."""
 Form = Literal["turns", "completion", "plain"]
 _ROLES = {
@@ -31,7 +31,7 @@ _ROLE_KEYS = ("role", "from", "speaker", "author")
 _CONTENT_KEYS = ("content", "value", "text", "parts")
 _CALL_KEYS = ("tool_calls", "function_call")
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning", "thought", "rationale", "cot", "complex_cot")
-MARK_KEYS = (
+LOSS_FLAG_KEYS = (
     "weight",
     "loss_weight",
     "loss_mask",
@@ -103,9 +103,9 @@ def take_text(fields: dict[str, Any], *keys: str) -> str:
     return take(fields, *(key for key in keys if isinstance(fields.get(key), str))) or ""
 
 
-def take_marks(fields: dict[str, Any]) -> list[str]:
+def take_loss_flags(fields: dict[str, Any]) -> list[str]:
     """Removes the marks, and returns those that forbid learning. Any other value stays, such as a weight of 0.5."""
-    found = {key: _TRUTH.get(str(fields[key]).strip().lower()) for key in MARK_KEYS if key in fields}
+    found = {key: _TRUTH.get(str(fields[key]).strip().lower()) for key in LOSS_FLAG_KEYS if key in fields}
     for key in (key for key, truth in found.items() if truth is not None):
         del fields[key]
     return [key for key, truth in found.items() if truth == (key == "masked")]
@@ -113,29 +113,29 @@ def take_marks(fields: dict[str, Any]) -> list[str]:
 
 def are_turns(value: object, where: str) -> bool:
     """Whether a value is a list that begins with a turn. Raises DataError beyond a limit."""
-    found = None if isinstance(value, str) and not _LIST_OF_OBJECTS.match(value) else structure(value, where)
+    found = None if isinstance(value, str) and not _LIST_OF_OBJECTS.match(value) else parse_structure(value, where)
     first = fields_of(found[0], where) if isinstance(found, list) and found else {}
     return any(key in first for key in _ROLE_KEYS[:3]) and any(key in first for key in (*_CONTENT_KEYS, *_CALL_KEYS))
 
 
-def turns_in(value: object, key: str, where: str, noted: list[Remark]) -> Marked:
+def read_turns(value: object, key: str, where: str, noted: list[Remark]) -> FlaggedTurns:
     """The turns in a field. `noted` gets what is not read. Raises DataError."""
-    found = structure(value, where)
+    found = parse_structure(value, where)
     if not isinstance(found, list):
         raise DataError(f'{where}: {key!r} is no list of turns such as [{{"role": "user", "content": "..."}}, ...]')
     numbered = enumerate(cast(list[object], found), 1)
-    return [turn for number, each in numbered for turn in turns_of(each, f"{where}, turn {number} of {key!r}", noted)]
+    return [turn for number, each in numbered for turn in read_turn(each, f"{where}, turn {number} of {key!r}", noted)]
 
 
-def tools_in(value: object, where: str) -> list[Row]:
+def read_tools(value: object, where: str) -> list[Row]:
     """The descriptions of a row's tools, as OpenAI has them. There are none unless the field holds only objects."""
     tools: list[Row] = []
-    for each in _listed(structure(value, where)):
-        if not isinstance(given := structure(each, where), dict):
+    for each in _listed(parse_structure(value, where)):
+        if not isinstance(given := parse_structure(each, where), dict):
             return []
         tool = {"parameters" if key == "input_schema" else key: each for key, each in _without_nulls(given).items()}
         if isinstance(declared := take(tool, "functionDeclarations", "function_declarations"), list):
-            tools += tools_in(declared, where)
+            tools += read_tools(declared, where)
         elif "function" in tool or tool.get("type", "function") != "function":
             tools.append(tool)
         elif tool:
@@ -143,7 +143,7 @@ def tools_in(value: object, where: str) -> list[Row]:
     return tools
 
 
-def turns_of(value: object, where: str, noted: list[Remark]) -> Marked:
+def read_turn(value: object, where: str, noted: list[Remark]) -> FlaggedTurns:
     """One turn. Results of tools among its parts become turns before it. Raises DataError."""
     match value:  # most turns are this plain, and the rest takes ten times as long
         case {"role": "user" | "assistant" as plain, "content": str(text), **more} if not more:
@@ -157,7 +157,7 @@ def turns_of(value: object, where: str, noted: list[Remark]) -> Marked:
         said, fields = "assistant", dict[str, Any](content=[fields])
     said = said or take(fields, "type")  # LangChain
     if said is None or fields.keys().isdisjoint((*_CONTENT_KEYS, *_CALL_KEYS)):
-        raise DataError(f"{where}: a turn has role and content, or from and value; this one has {names_of(names)}")
+        raise DataError(f"{where}: a turn has role and content, or from and value; this one has {format_names(names)}")
     role = _ROLES.get(said.strip().lower().replace("-", "_")) if isinstance(said, str) else None
     if role is None:  # the role is not shown: it may be a person's name
         raise DataError(f"{where}: an unknown role: call it system, user, assistant or tool")
@@ -167,20 +167,22 @@ def turns_of(value: object, where: str, noted: list[Remark]) -> Marked:
     elif role == "tool" and not isinstance(given, str | None) and not (given and all(map(_is_part, _listed(given)))):
         given = json.dumps(_without_nulls(given), ensure_ascii=False)
     is_answer = role == "assistant"
-    is_learnt = not take_marks(fields) and is_answer
+    is_learnt = not take_loss_flags(fields) and is_answer
     texts = {"text": "", "reasoning": take_text(fields, *REASONING_KEYS) if is_answer else ""}
-    called = structure(take(fields, *(key for key in _CALL_KEYS if fields.get(key))), where) if is_answer else None
+    called = (
+        parse_structure(take(fields, *(key for key in _CALL_KEYS if fields.get(key))), where) if is_answer else None
+    )
     calls = [_call(fields_of(each, where), where, noted) for each in _listed(called)]
     details = _listed(take(fields, "train_detail"))  # axolotl's marks on ranges of characters
-    forbidding = ["train_detail" for each in details if take_marks(fields_of(each, where))]
-    results: Marked = []
+    forbidding = ["train_detail" for each in details if take_loss_flags(fields_of(each, where))]
+    results: FlaggedTurns = []
     for each in _listed(given):
         if isinstance(each, str | int | float):
             texts["text"] += str(each)
             continue
         part = fields_of(each, where)
         name, kind = _part_of(part)
-        forbidding += take_marks(part)
+        forbidding += take_loss_flags(part)
         part.pop("type", None)
         if kind == "text" or (kind == "reasoning" and is_answer):
             is_thought = is_answer and part.pop("thought", None) is True
@@ -191,31 +193,31 @@ def turns_of(value: object, where: str, noted: list[Remark]) -> Marked:
             part = fields_of(take(part, name), where) | part
             result = {"content": take(part, *_CONTENT_KEYS, "response", "output")}
             result["tool_call_id"] = take(part, "tool_call_id", "tool_use_id", "tooluseid", "call_id", "id")
-            results += turns_of(part | result | {"role": "tool"}, where + _IN_RESULT, noted)
+            results += read_turn(part | result | {"role": "tool"}, where + _IN_RESULT, noted)
             continue
         else:
             typed = f" of the type {name!r}" if _TYPE.fullmatch(name) else ""
             hint = ", but perhaps an image" if re.search("image|data|file", name) else ""
             raise DataError(f"{where}: a part{typed} is no text of this role{hint}: leave such rows out")
-        noted += unread(part, remark=_UNREAD)
+        noted += unread_remarks(part, remark=_UNREAD)
     turn: dict[str, Any] = {"role": role, "content": texts["text"]}
     turn |= {key: text for key in ("name", "tool_call_id") if (text := take_text(fields, key))}
     turn |= {"tool_calls": calls} if calls else {}
-    turn |= with_reasoning(texts["reasoning"])
-    noted += unread(fields, remark=_UNREAD)
+    turn |= reasoning_fields(texts["reasoning"])
+    noted += unread_remarks(fields, remark=_UNREAD)
     noted += [_PARTLY._replace(field=key) for key in forbidding if is_learnt]
     has_content = bool(turn["content"].strip() or calls)
     return results if results and not has_content else [*results, (turn, is_learnt and has_content and not forbidding)]
 
 
-def with_reasoning(text: str) -> Turn:
+def reasoning_fields(text: str) -> Turn:
     """The keys of a turn for its reasoning. Templates read one or the other."""
     return {"reasoning_content": text, "thinking": text} if text else {}
 
 
 def fields_of(value: object, where: str) -> dict[str, Any]:
     """A copy of an object, also of one in a text; empty for anything else."""
-    found = structure(value, where)
+    found = parse_structure(value, where)
     return by_lower_name(cast(Row, found)) if isinstance(found, dict) else {}
 
 
@@ -238,11 +240,11 @@ def _call(call: dict[str, Any], where: str, noted: list[Remark]) -> Row:
     call |= fields_of(take(call, "function"), where)
     name, given = take_text(call, "name"), take(call, "arguments", "args", "parameters", "params", "input") or "{}"
     filled = _without_nulls(given)
-    arguments = structure(filled, where)
+    arguments = parse_structure(filled, where)
     if not name or not isinstance(arguments, dict):
         raise DataError(f"{where}: a tool call is an object with a name, and with an object as its arguments")
     named = {"id": text} if (text := take_text(call, "call_id", "id", "tooluseid")) else {}
-    noted += [*unread(call, "type", _UNREAD), *([] if filled == given else [_NULLS])]
+    noted += [*unread_remarks(call, "type", _UNREAD), *([] if filled == given else [_NULLS])]
     return {**named, "type": "function", "function": {"name": name, "arguments": arguments}}
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import BinaryIO
 
 from peers.data.documents.limits import Budget, RefusedError
-from peers.data.formats.compressed import PackedError, chunks
+from peers.data.formats.compressed import DecompressionError, chunks
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError, TapestryError
 from swarm.sovereignty.files.formats import Format, Kind
@@ -28,7 +28,7 @@ def extracted(file: BinaryIO, name: str, form: Format, encoding: str, remarks: R
                 remarks.count(name, remark, count)
             if text:
                 yield text
-    except (RefusedError, PackedError) as error:
+    except (RefusedError, DecompressionError) as error:
         raise DataError(f"{name}: {error}") from None
     except RecursionError:
         raise DataError(f"{name}: its parts are nested hundreds of levels deep, which is too deep") from None

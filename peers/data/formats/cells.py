@@ -1,7 +1,7 @@
 """Reads the lists and objects that a cell spells as text: in JSON, or as Python and numpy print them.
 
 CSV has no types, and an answer may look like a list. So a text stays a text in every format, until a reader that needs
-a list or an object in that place calls `structure`.
+a list or an object in that place calls `parse_structure`.
 """
 
 import ast
@@ -27,23 +27,23 @@ _TOKEN = re.compile(
 _WORDS = {"None": None, "nan": None, "True": True, "False": False, "np.True_": True, "np.False_": False}
 
 
-def structure(value: object, where: str) -> Any:
+def parse_structure(value: object, where: str) -> Any:
     """The list or object that a text spells; any other value as it is. Raises DataError beyond a limit."""
     if not isinstance(value, str) or not _BEGINS.match(value):
         return value
     try:
         try:
-            return checked(json.loads(value), where, value)
+            return sanitize(json.loads(value), where, value)
         except ValueError:
             with warnings.catch_warnings(action="ignore"):  # a warning about an escape would show private text
-                return checked(_printed(value.rstrip(), where), where, value)
+                return sanitize(_printed(value.rstrip(), where), where, value)
     except (ValueError, SyntaxError):
         return value
     except RecursionError:
         raise DataError(f"{where}: {TOO_DEEP}") from None
 
 
-def checked(value: Any, where: str, source: str = "") -> Any:
+def sanitize(value: Any, where: str, source: str = "") -> Any:
     """A value within the limit of depth, or DataError. Half characters that its `source` spells are replaced."""
     level: list[Any] = [value]
     for _ in range(MAX_DEPTH + 1):

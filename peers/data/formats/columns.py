@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Any, BinaryIO
 
-from peers.data.formats.cells import TOO_DEEP, checked
-from peers.data.formats.compressed import ALWAYS_BYTES, MAX_TIMES, PackedError, chunks, unpacked
+from peers.data.formats.cells import TOO_DEEP, sanitize
+from peers.data.formats.compressed import ALWAYS_ALLOWED_BYTES, MAX_RATIO, DecompressionError, chunks, open_decompressed
 from peers.data.formats.fields import Row
 from peers.data.formats.lines import MAX_CHARACTERS
 from swarm.errors import DataError
@@ -32,9 +32,9 @@ def _parquet_batches(source: Any, name: str, wanted: Collection[str]) -> Iterato
             for chunk in map(group.column, range(group.num_columns)):
                 path, size = chunk.path_in_schema, chunk.total_uncompressed_size
                 sizes[column := path if path in names else path.partition(".")[0]] += size
-                if column in needed and size > max(ALWAYS_BYTES, MAX_TIMES * chunk.total_compressed_size):
+                if column in needed and size > max(ALWAYS_ALLOWED_BYTES, MAX_RATIO * chunk.total_compressed_size):
                     raise DataError(
-                        f"{name}: a column unpacks to more than {ALWAYS_BYTES:,} bytes and {MAX_TIMES} times its size"
+                        f"{name}: a column unpacks to more than {ALWAYS_ALLOWED_BYTES:,} bytes and {MAX_RATIO} times its size"
                     )
             # Images and embeddings are not read only to be counted, and from the hub no other column is.
             others = [each for each in names if each not in needed and ("://" in name or sizes[each] > MAX_CHARACTERS)]
@@ -87,7 +87,7 @@ def column_rows(file: BinaryIO, name: str, form: Format, wanted: Collection[str]
                 for cells in zip(*(_cells(each, column in needed, where) for column, each in columns), strict=True):
                     number += 1
                     where = f"{name}, row {number}"
-                    yield where, checked(dict(zip(names, cells, strict=True)), where)
+                    yield where, sanitize(dict(zip(names, cells, strict=True)), where)
     except RecursionError:
         raise DataError(f"{name}, row {number + 1}: {TOO_DEEP}") from None
     except (OSError, ValueError, EOFError, OverflowError, MemoryError, pyarrow.ArrowException) as error:
@@ -118,7 +118,7 @@ def _as_json(value: Any, kind: Any, where: str) -> Any:
         return value
     if isinstance(value, str):  # `datasets` stores values of mixed types as JSON, such as turns whose keys differ
         is_json = getattr(kind, "extension_name", "") == "arrow.json"
-        return checked(json.loads(value), where, value) if is_json else value
+        return sanitize(json.loads(value), where, value) if is_json else value
     kind = getattr(kind, "storage_type", kind)
     if hasattr(kind, "type_codes") or hasattr(kind, "index_type"):  # a union or a dictionary
         return json.loads(json.dumps(value, default=lambda each: _as_json(each, None, where)))
@@ -138,10 +138,10 @@ def _opened(file: BinaryIO, name: str, packed: Packed, kind: Kind) -> Any:
         try:
             for _ in chunks(file, packed):
                 pass  # checks that the file can be unpacked, and is not endless
-        except PackedError as error:
+        except DecompressionError as error:
             raise DataError(f"{name}: {error}") from None
         file.seek(0)
-        return unpacked(file, packed)
+        return open_decompressed(file, packed)
     what = other_than_text(file.read(64))
     if what and kind not in what:
         raise DataError(f"{name}: no {kind} file, but {what}")

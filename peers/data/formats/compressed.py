@@ -15,9 +15,9 @@ from swarm.written import other_than_text
 
 _CHUNK_BYTES = 2**20
 _READ_BYTES = 2**16
-MAX_TIMES = 250
+MAX_RATIO = 250
 """A file may unpack to so many times its size. With nothing but zeros, gzip reaches 1,032 times, and zstd far more."""
-ALWAYS_BYTES = 2**28
+ALWAYS_ALLOWED_BYTES = 2**28
 """Any file may unpack to so many bytes."""
 _XZ_MEMORY_BYTES = 2**27 + 2**21
 """Room for a window of 128 MiB, which is zstd's own limit. `xz -9` needs half of it."""
@@ -30,7 +30,7 @@ _MARKS = {
 }
 
 
-class PackedError(ValueError):
+class DecompressionError(ValueError):
     """A packed file cannot be unpacked; the message is the cause."""
 
 
@@ -52,19 +52,21 @@ def chunks(file: BinaryIO, packed: Packed) -> Iterator[bytes]:
         for piece, packed_bytes in _pieces(file, packed):
             found += piece
             size += len(piece)
-            if size > max(ALWAYS_BYTES, MAX_TIMES * packed_bytes):
+            if size > max(ALWAYS_ALLOWED_BYTES, MAX_RATIO * packed_bytes):
                 remedy = "if you trust it, unpack it yourself"
-                raise PackedError(f"it unpacks to more than {MAX_TIMES} times its size, which is no text: {remedy}")
+                raise DecompressionError(
+                    f"it unpacks to more than {MAX_RATIO} times its size, which is no text: {remedy}"
+                )
             if len(found) >= _CHUNK_BYTES:
                 yield bytes(found)
                 found.clear()
-    except PackedError:
+    except DecompressionError:
         yield bytes(found)  # so that the error can name its line
         raise
     yield bytes(found)
 
 
-def unpacked(file: BinaryIO, packed: Packed) -> Any:
+def open_decompressed(file: BinaryIO, packed: Packed) -> Any:
     """A file that `chunks` has read without an error, as one that can be read at any place. Going back is slow."""
     return _library(packed).file(file)
 
@@ -84,12 +86,12 @@ def _pieces(file: BinaryIO, packed: Packed) -> Iterator[tuple[bytes, int]]:
             try:
                 piece = stream.decompress(data, _CHUNK_BYTES)
             except library.fault as error:
-                raise PackedError(_cause(error, packed)) from None
+                raise DecompressionError(_cause(error, packed)) from None
             yield piece, count
             data = getattr(stream, "unconsumed_tail", b"")  # only zlib hands its input back
             if not (piece or data or stream.eof):
                 if not (data := file.read(_READ_BYTES)):
-                    raise PackedError("the packed file is cut off: copy or download it again")
+                    raise DecompressionError("the packed file is cut off: copy or download it again")
                 count += len(data)
         data = stream.unused_data.lstrip(b"\0")  # zeros may pad a stream
         while not data and (more := file.read(_READ_BYTES)):
@@ -98,17 +100,17 @@ def _pieces(file: BinaryIO, packed: Packed) -> Iterator[tuple[bytes, int]]:
 
 def _require_mark(first: bytes, packed: Packed) -> None:
     if not first and packed != "gz":  # gzip itself takes an empty file
-        raise PackedError("the packed file is empty: copy or download it again")
+        raise DecompressionError("the packed file is empty: copy or download it again")
     if any(mark.startswith(first[: len(mark)]) for mark in _MARKS[packed]):
         return
     lack = f"the file is not packed with {_TOOLS[packed]}, whatever its name says"
     if real := next((each for each, marks in _MARKS.items() if first.startswith(marks)), ""):
-        raise PackedError(f"{lack}, but with {_TOOLS[real]}: let its name end in .{real}")
+        raise DecompressionError(f"{lack}, but with {_TOOLS[real]}: let its name end in .{real}")
     if what := other_than_text(first):
-        raise PackedError(f"no text, but {what}")
+        raise DecompressionError(f"no text, but {what}")
     if first.lstrip().lower().startswith((b"<!doctype html", b"<html")):
-        raise PackedError(f"{lack}, but a web page: download it again")
-    raise PackedError(f"{lack}: take the last ending off the name")
+        raise DecompressionError(f"{lack}, but a web page: download it again")
+    raise DecompressionError(f"{lack}: take the last ending off the name")
 
 
 def _cause(error: Exception, packed: Packed) -> str:
@@ -138,7 +140,7 @@ def _library(packed: Packed) -> _Library:
 
                 return _Library(partial(zlib.decompressobj, 16 + zlib.MAX_WBITS), gzip.open, zlib.error)
     except ImportError:
-        raise PackedError(f"this Python was built without {_TOOLS[packed]}: unpack the file yourself") from None
+        raise DecompressionError(f"this Python was built without {_TOOLS[packed]}: unpack the file yourself") from None
 
 
 def _zstd() -> Any:

@@ -20,7 +20,9 @@ TURN_FIELDS = ("messages", "conversations", "conversation")
 QUESTION_FIELDS = ("instruction", "prompt", "question", "query", "problem", "input", "inputs", "user", "human")
 ANSWER_FIELDS = ("output", "response", "completion", "chosen", "solution", "answer", "assistant", "target", "targets")
 """Of several in a row, the first with content counts."""
-NEEDS = "a conversation has the fields messages, or conversations, or prompt and completion, or instruction and output"
+REQUIRED_FIELDS_HINT = (
+    "a conversation has the fields messages, or conversations, or prompt and completion, or instruction and output"
+)
 UNREAD = Remark("fields that are not read")
 _IDS = frozenset({"", "id", "_id", "uuid", "idx", "index", "unnamed: 0", "__index_level_0__"})
 """A row's number is no content."""
@@ -71,13 +73,13 @@ def has_layout(row: Row) -> bool:
     return bool(names & TURN_FIELDS or (names & QUESTION_FIELDS and names & ANSWER_FIELDS))
 
 
-def unread(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iterator[Remark]:
+def unread_remarks(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iterator[Remark]:
     """The remark for each field with content, but for the field or path that is read."""
     for name, value in fields.items():
         if name == read or name.lower() in _IDS or is_empty(value):
             continue
         if isinstance(value, dict) and read.startswith(f"{name}."):
-            yield from unread({f"{name}.{key}": each for key, each in cast(Row, value).items()}, read, remark)
+            yield from unread_remarks({f"{name}.{key}": each for key, each in cast(Row, value).items()}, read, remark)
         else:
             yield Remark(remark.what, remark.remedy, name if len(name) <= _LONGEST_NAME else "...")
 
@@ -94,11 +96,11 @@ def value_at(row: Row, field: str) -> object:
     return value
 
 
-def no_text_in(row: Row, field: str, where: str, *, is_first: bool = True) -> DataError:
+def missing_text_error(row: Row, field: str, where: str, *, is_first: bool = True) -> DataError:
     """The refusal of a row whose field is missing or holds no text, with a way on."""
     value = value_at(row, field)
     if value is _ABSENT:
-        lack = f"{where}: no field {field!r}, but {names_of(row)}"
+        lack = f"{where}: no field {field!r}, but {format_names(row)}"
     else:
         kind = "a conversation" if _is_chat(value) else _KINDS.get(type(value), "a value of another type")
         lack = f"{where}: {field!r} is {kind}, not text"
@@ -106,7 +108,9 @@ def no_text_in(row: Row, field: str, where: str, *, is_first: bool = True) -> Da
         return DataError(f"{lack}: earlier rows have text there, so mend this row, or make its {field!r} null")
     elsewhere = next((name for name in row if _is_chat(row[name])), "") if value is _ABSENT else ""
     if turns := field if _is_chat(value) else elsewhere:
-        named = "" if turns in (field, *TURN_FIELDS) else f" with field = {json.dumps(names_of([turns]))} in the policy"
+        named = (
+            "" if turns in (field, *TURN_FIELDS) else f" with field = {json.dumps(format_names([turns]))} in the policy"
+        )
         return DataError(
             f"{lack}: these are chat rows, which a peer and the stage sft of a build read{named}; for other "
             f"uses, write each conversation as one text"
@@ -120,7 +124,7 @@ def no_text_in(row: Row, field: str, where: str, *, is_first: bool = True) -> Da
     return FieldError(lack, max(within, key=within.__getitem__))
 
 
-def names_of(fields: Collection[str]) -> str:
+def format_names(fields: Collection[str]) -> str:
     """The first names of fields. A long one may be content, and is not shown."""
     names = [name if len(name) <= _LONGEST_NAME else "..." for name in islice(fields, _MAX_NAMES)]
     more = len(fields) - len(names)

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from peers.data.formats.cells import TOO_DEEP, checked
-from peers.data.formats.fields import Row, unread
+from peers.data.formats.cells import TOO_DEEP, sanitize
+from peers.data.formats.fields import Row, unread_remarks
 from peers.data.formats.lines import MAX_CHARACTERS
 from peers.data.formats.remarks import Remark
 from swarm.errors import DataError
@@ -33,7 +33,7 @@ def json_lines(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
             continue
         where = f"{name}, line {number}"
         try:
-            row = checked(quick.decode(line), where)
+            row = sanitize(quick.decode(line), where)
         except (msgspec.DecodeError, RecursionError):  # Python's own reader knows more spellings, and the cause
             row = _object(line, where)
         yield where, row
@@ -57,7 +57,7 @@ def json_values(
             else:
                 value = window.value()
                 for each in value if isinstance(value, list) else [value]:
-                    note(unread({key: each}))
+                    note(unread_remarks({key: each}))
     else:
         while window.next_sign():
             where = window.where
@@ -128,7 +128,7 @@ class _Window:
                 raise DataError(f"{self._name}, line {line}: not JSON: {_cause(error)}") from None
             except (ValueError, RecursionError) as error:
                 raise DataError(f"{self.where}: not JSON: {_limit(error)}") from None
-            value = checked(value, self.where, self._text[self._at : end])
+            value = sanitize(value, self.where, self._text[self._at : end])
             self._line += self._text.count("\n", self._at, end)
             self._at = end
             return value
@@ -194,7 +194,7 @@ def _object(line: str, where: str) -> Row:
         raise DataError(f"{where}: not a JSON object: {_cause(error)}") from None
     except (ValueError, RecursionError) as error:
         raise DataError(f"{where}: not a JSON object: {_limit(error)}") from None
-    return _as_row(checked(value, where, line), where)
+    return _as_row(sanitize(value, where, line), where)
 
 
 def _as_row(value: Any, where: str) -> Row:

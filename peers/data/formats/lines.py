@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import BinaryIO
 
-from peers.data.formats.compressed import PackedError, chunks
+from peers.data.formats.compressed import DecompressionError, chunks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Packed
 from swarm.written import NotTextError, decoded, is_encoding
@@ -27,7 +27,7 @@ def text_parts(file: BinaryIO, name: str, packed: Packed, encoding: str) -> Iter
         for part in decoded(chunks(file, packed), encoding):
             line += part.count("\n")
             yield part
-    except PackedError as error:
+    except DecompressionError as error:
         raise DataError(f"{name}, line {line}: {error}") from None
     except NotTextError as error:
         remedy = f': save it as UTF-8, or set encoding = "{error.likely}" for it in the policy' if error.likely else ""

@@ -17,7 +17,7 @@ from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.policy import Quoting
 
-_LOOKED_AT_CHARACTERS = 2**20
+_LOOKAHEAD_CHARACTERS = 2**20
 _AS_TEXT = 'if quotation marks are text in this table, set quoting = "none" in the policy'
 _AS_CSV = 'if quotation marks enclose cells in this table, set quoting = "csv" in the policy'
 _ESCAPED = re.compile(r'"[^"]*+(?:""[^"]*+)++"')
@@ -26,7 +26,7 @@ _WORTH_QUOTING = re.compile(r"[,;\t|\r\n]|^\s|\s$|^$")
 
 
 @dataclass(frozen=True)
-class Layout:
+class TableLayout:
     delimiter: str
     columns: int
     last_wanted: int
@@ -53,7 +53,7 @@ class _Record:
     def has_escapes(self) -> bool:
         return any('"' in cell and self.encloses(cell) for cell in self.cells)
 
-    def swallows(self, layout: Layout) -> bool:
+    def swallows(self, layout: TableLayout) -> bool:
         """Whether a cell holds separators, while each line is a row by itself too."""
         if not any(layout.delimiter in cell for cell in self.cells):
             return False
@@ -65,7 +65,7 @@ class _Record:
 class Splitter:
     """Splits one table."""
 
-    def __init__(self, name: str, layout: Layout, quoting: Quoting, remarks: Remarks) -> None:
+    def __init__(self, name: str, layout: TableLayout, quoting: Quoting, remarks: Remarks) -> None:
         self._name, self._layout, self._remarks = name, layout, remarks
         self._quoting = quoting
         self._is_guessed = quoting == "auto"
@@ -129,7 +129,7 @@ class Splitter:
             for record in _records(ahead, layout):
                 records.append(record)  # the records before an error count
         except csv.Error as error:
-            is_cut_here = "unexpected end" in str(error) and sum(map(len, ahead)) >= _LOOKED_AT_CHARACTERS
+            is_cut_here = "unexpected end" in str(error) and sum(map(len, ahead)) >= _LOOKAHEAD_CHARACTERS
             is_malformed = not is_cut_here or (not records and layout.columns > 1)
         self._has_escapes = any(record.has_escapes and not record.swallows(layout) for record in records)
         if self._has_escapes or any(len(layout.split(line)) != layout.columns for line in ahead if line.strip()):
@@ -154,12 +154,12 @@ def _ahead(lines: Iterator[str]) -> list[str]:
     for line in lines:
         found.append(line)
         size += len(line)
-        if size >= _LOOKED_AT_CHARACTERS:
+        if size >= _LOOKAHEAD_CHARACTERS:
             break
     return found
 
 
-def _records(lines: Iterable[str], layout: Layout) -> Iterator[_Record]:
+def _records(lines: Iterable[str], layout: TableLayout) -> Iterator[_Record]:
     """Raises csv.Error."""
     taken: list[str] = []
 
@@ -173,14 +173,14 @@ def _records(lines: Iterable[str], layout: Layout) -> Iterator[_Record]:
         taken.clear()
 
 
-def _is_numbered(lines: Sequence[str], layout: Layout) -> bool:
+def _is_numbered(lines: Sequence[str], layout: TableLayout) -> bool:
     """Whether some column has an id of one shape in all these lines, as rows have and lines of one text have not."""
     columns = zip(*(layout.split(line) for line in lines if line.strip()), strict=False)
     shapes = ({re.sub(r"\d+", "0", cell) for cell in column} for column in columns)
     return any(len(shape) == 1 and "0" in min(shape) for shape in shapes)
 
 
-def _looks_enclosed(records: Sequence[_Record], layout: Layout) -> bool:
+def _looks_enclosed(records: Sequence[_Record], layout: TableLayout) -> bool:
     """Whether a writer had a reason for all these quotation marks, or has put them around every text."""
     rows = [record for record in records if len(record.cells) > layout.last_wanted]
     if len(rows) > 1 and all(row.encloses(row.cells[layout.last_wanted]) for row in rows):

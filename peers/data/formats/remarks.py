@@ -25,7 +25,7 @@ class Remark(NamedTuple):
     """With a field, each file gets a sentence, and only the data's owner sees it."""
 
 
-def by_file(counts: Counter[str]) -> str:
+def format_counts_by_file(counts: Counter[str]) -> str:
     """Such as "3 in a.jsonl, 1 in b.jsonl"."""
     above, most = _common_folder(counts), counts.most_common(_MAX_NAMED)
     places = [f"{count:,} in {name.removeprefix(above)}" for name, count in most]

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import BinaryIO
 from xml.sax.saxutils import unescape
 
-from peers.data.formats.cells import structure
+from peers.data.formats.cells import parse_structure
 from peers.data.formats.columns import column_rows
-from peers.data.formats.fields import UNREAD, Row, has_layout, is_null, no_text_in, unread, value_at
+from peers.data.formats.fields import UNREAD, Row, has_layout, is_null, missing_text_error, unread_remarks, value_at
 from peers.data.formats.json_rows import json_lines, json_values
 from peers.data.formats.lines import MAX_CHARACTERS, lines_of, text_parts
 from peers.data.formats.remarks import Remark, Remarks
@@ -144,11 +144,11 @@ def documents(
         if type(text) in (int, float) and not is_null(text):
             text = str(text)  # as CSV has it
         elif not isinstance(text, str) and not is_null(text):
-            raise no_text_in(row, field, where, is_first=is_first)
+            raise missing_text_error(row, field, where, is_first=is_first)
         if is_first and field == TEXT_FIELD and has_layout(row):
             others = _BESIDE_TEXT
         if len(row) > 1 or field not in row:
-            note(unread(row, field, others))
+            note(unread_remarks(row, field, others))
         if is_null(text) or text == "":
             skipped += 1
             remarks.skipped(name, skipped)
@@ -169,7 +169,7 @@ def rows(
 ) -> Iterator[tuple[str, Row]]:
     """The rows in an open file, each with all its fields and its place for messages.
 
-    Values have the types of JSON. `cells.structure` reads a list or an object that a cell spells as text.
+    Values have the types of JSON. `cells.parse_structure` reads a list or an object that a cell spells as text.
 
     Args:
         wanted: fields, which get this spelling whatever their letter case. CSV must have one of them. The values of
@@ -188,7 +188,7 @@ def rows(
         for key, value in stored.items():
             field = spelt.get(key.strip().lower(), key)
             row[key if field in stored or field in row else field] = (
-                structure(value, where) if field in outer else value
+                parse_structure(value, where) if field in outer else value
             )
         yield where, row
 
@@ -213,7 +213,7 @@ def _stored_rows(
             raise DataError(f"{name}: {form.kind} has no rows")
 
 
-def described(file: BinaryIO, name: str, encoding: str = "") -> str:
+def describe_format(file: BinaryIO, name: str, encoding: str = "") -> str:
     """A file's format in words. Many files called .json hold JSON lines, so their first character decides."""
     form = _format(name)
     kind = form.kind

@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from peers.data.formats.cells import checked, json_types
-from peers.data.formats.fields import FieldError, Row, names_of
+from peers.data.formats.cells import json_types, sanitize
+from peers.data.formats.fields import FieldError, Row, format_names
 from peers.data.formats.lines import MAX_CHARACTERS
-from peers.data.formats.quoting import Layout, Splitter
+from peers.data.formats.quoting import Splitter, TableLayout
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Kind, format_of
@@ -76,7 +76,7 @@ def csv_rows(
     places = {column: header.cells.index(column) for column in wanted if column in header.cells}
     if quoting == "auto" and not _may_be_unquoted(header, above[header.lines - 1], name):
         quoting = "csv"
-    layout = Layout(header.delimiter, len(header.cells), max(places.values()), header.is_spaced)
+    layout = TableLayout(header.delimiter, len(header.cells), max(places.values()), header.is_spaced)
     splitter = Splitter(name, layout, quoting, remarks)
     columns: dict[str, None] = {}
     for place, cell in enumerate(header.cells):  # pandas gives its index, the first column, no name
@@ -101,7 +101,7 @@ def csv_rows(
         row = dict(zip(columns, cells, strict=False))
         for column in (each for each in quoted if json_types([row[each]])):
             if is_mixed := len(types[column]) > 1:  # else they may be quotations
-                row[column] = checked(json.loads(row[column]), where, row[column])
+                row[column] = sanitize(json.loads(row[column]), where, row[column])
             note([(_AS_JSON if is_mixed else _IN_QUOTES)._replace(field=column)])
         yield where, row
 
@@ -152,4 +152,4 @@ def _no_header(above: Sequence[str], where: str, wanted: Collection[str]) -> Dat
     if not any(names) or not all(map(_COLUMN.fullmatch, names)):
         return DataError(f"{lack}: add a first row that names the columns, or name the column as `field` in the policy")
     sizes = {name: sum(len(row[at]) for row in rows if at < len(row)) for at, name in enumerate(names) if name}
-    return FieldError(f"{lack}, but {names_of(sizes)}", max(sizes, key=sizes.__getitem__))
+    return FieldError(f"{lack}, but {format_names(sizes)}", max(sizes, key=sizes.__getitem__))

@@ -12,12 +12,12 @@ from typing import BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.chat import Cause, ChatTemplate, Conversation, Tally, conversations, holds_conversations
+from peers.data.chat import Cause, ChatTemplate, Conversation, ConversationTally, conversations, holds_conversations
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, read_from
-from peers.data.masks import masked
+from peers.data.masks import mask_prompts
 from peers.data.shards.layout import CONVERSATIONS
-from peers.data.shards.pieces import TextFile, Told
+from peers.data.shards.pieces import OnProgress, TextFile
 from swarm.errors import UsageError
 from swarm.sovereignty.files.formats import format_of
 
@@ -25,7 +25,7 @@ MAX_TOKENS = 2**20
 """Of one packed conversation. A run cuts it again, at its own context."""
 Row = Conversation | Cause
 """A row's conversation, or the reason why it has none."""
-Rows = Callable[[Told, Remarks | None], Iterator[Row]]
+Rows = Callable[[OnProgress, Remarks | None], Iterator[Row]]
 """Reads a file from its beginning."""
 
 
@@ -47,7 +47,7 @@ class ConversationsError(UsageError):
         self.rows = rows
 
 
-def on_disk(file: DataFile) -> TextFile:
+def local_file(file: DataFile) -> TextFile:
     """A file of text, or a `ChatFile`. Raises DataError if the file is gone."""
     text = TextFile.on_disk(file)
     if not has_conversations(file):
@@ -70,20 +70,22 @@ def has_conversations_in(source: BinaryIO, file: DataFile) -> bool:
     return holds_conversations(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting)
 
 
-def conversations_in(source: BinaryIO, file: DataFile, tally: Tally, remarks: Remarks | None) -> Iterator[Conversation]:
+def conversations_in(
+    source: BinaryIO, file: DataFile, tally: ConversationTally, remarks: Remarks | None
+) -> Iterator[Conversation]:
     return conversations(
         source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting, tally=tally, remarks=remarks
     )
 
 
-def rows_of(file: DataFile, progress: Told | None = None, remarks: Remarks | None = None) -> Iterator[Row]:
+def rows_of(file: DataFile, progress: OnProgress | None = None, remarks: Remarks | None = None) -> Iterator[Row]:
     """The rows of a file on this machine. Raises DataError."""
     return read_from(file, lambda source: rows_in(source, file, remarks), progress)
 
 
 def rows_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[Row]:
     """The rows of an open file. Skipped ones stay in their places, so that resumed packing counts each once."""
-    skipped = Tally()
+    skipped = ConversationTally()
     for conversation in conversations_in(source, file, skipped, remarks):
         yield from skipped.counts.elements()
         skipped.counts.clear()
@@ -92,7 +94,7 @@ def rows_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterat
 
 
 def encode_rows(
-    template: ChatTemplate, rows: Sequence[Row], files: Sequence[str], tally: Tally
+    template: ChatTemplate, rows: Sequence[Row], files: Sequence[str], tally: ConversationTally
 ) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
     """The tokens [T], and where each row ends [P]. A skipped row has no tokens. Raises ModelError."""
     found = [np.empty(0, CONVERSATIONS)] * len(rows)
@@ -101,5 +103,5 @@ def encode_rows(
             tally.add(row, file=files[place])
         elif (tokens := template.encode(row, MAX_TOKENS, tally)) is not None:
             end = np.flatnonzero(tokens.is_target)[-1] + 1  # what follows the last target teaches nothing
-            found[place] = masked(tokens.ids[:end], tokens.is_target[:end])
+            found[place] = mask_prompts(tokens.ids[:end], tokens.is_target[:end])
     return np.concatenate(found), np.cumsum([len(each) for each in found], dtype=np.int64)

@@ -18,13 +18,13 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.chat import Cause, Tally
+from peers.data.chat import Cause, ConversationTally
 from peers.data.masks import is_target, sequence_of
-from peers.data.shards.held_out import held_conversations
+from peers.data.shards.held_out import held_out_conversations
 from peers.data.shards.layout import CONVERSATIONS, Shard, files_of
 from peers.data.shards.manifest import read_manifest
-from peers.data.shards.order import places
-from peers.data.text import OpenFile, open_piece
+from peers.data.shards.order import permute
+from peers.data.text import OpenFile, open_file
 
 _SHORT_SHARE = 0.1
 
@@ -48,11 +48,11 @@ class Conversations:
         self._firsts = [0]
         """The place of each shard's first token among the tokens of all."""
         self.count = 0
-        self._long = Tally()
+        self._long = ConversationTally()
         trained, held = [np.empty((0, 2), np.int64)], [np.empty((0, 2), np.int64)]
         for path in shards:
             spans_D2 = self._spans(shard := Shard(path))
-            is_held_D, fits_D = held_conversations(len(spans_D2)), spans_D2[:, 1] > 0
+            is_held_D, fits_D = held_out_conversations(len(spans_D2)), spans_D2[:, 1] > 0
             trained.append(spans_D2[fits_D & ~is_held_D])
             held.append(spans_D2[fits_D & is_held_D & ~shard.has_copy_D])
         self.trained = _Sequences(np.concatenate(trained), length, seed, self._read)
@@ -81,16 +81,16 @@ class Conversations:
         return np.frombuffer(piece.read((start - self._firsts[number]) * size, count * size), CONVERSATIONS)
 
 
-def too_long(folder: Path, length: int) -> list[str]:
+def length_warnings(folder: Path, length: int) -> list[str]:
     """Warnings on a corpus's conversations that exceed a context of `length` tokens. Raises DataError."""
     corpus = read_manifest(folder)
     shards = [folder / shard.name for shard in corpus.shards if shard.targets]
-    found = Conversations(shards, length, 0, lru_cache(1)(piece_at))
+    found = Conversations(shards, length, 0, lru_cache(1)(open_tokens_file))
     return [f"corpus {corpus.name}: {sentence}" for sentence in found.sentences]
 
 
-def piece_at(path: Path) -> OpenFile:
-    return open_piece(path, str(path))
+def open_tokens_file(path: Path) -> OpenFile:
+    return open_file(path, str(path))
 
 
 class _Sequences:
@@ -99,8 +99,8 @@ class _Sequences:
     def __init__(
         self, spans_C2: NDArray[np.int64], length: int, seed: int, read: Callable[[int, int], NDArray[np.uint32]]
     ) -> None:
-        spans_C2 = spans_C2[places(np.arange(len(spans_C2)), len(spans_C2), seed)]
-        order_C, self._ends_R = fill(spans_C2[:, 1], length + 1)
+        spans_C2 = spans_C2[permute(np.arange(len(spans_C2)), len(spans_C2), seed)]
+        order_C, self._ends_R = fill_sequences(spans_C2[:, 1], length + 1)
         self._spans_C2 = spans_C2[order_C]
         self._length = length
         self._read = read
@@ -114,7 +114,7 @@ class _Sequences:
         return sequence_of((self._read(start, count) for start, count in spans), self._length)
 
 
-def fill(sizes_C: NDArray[np.int64], room: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+def fill_sequences(sizes_C: NDArray[np.int64], room: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Fills sequences that have `room` for tokens. Each size is 1 to `room`.
 
     Conversations are taken in their order, and later ones that fit best close each sequence. Sorting them would fill

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from peers.data.shards.layout import TokenType, token_type
 from peers.data.shards.pieces import DocumentPart
-from peers.data.tokens import TextTokenizer, joined
+from peers.data.tokens import TextTokenizer, concatenate_tokens
 
 _WINDOW_BYTES = 128
 _WINDOWS = 384
@@ -22,7 +22,7 @@ BYTE_VALUES = 256
 LINE_END = 10
 
 
-def lost_bytes(words: TextTokenizer, texts: Sequence[bytes]) -> float:
+def estimate_lost_bytes(words: TextTokenizer, texts: Sequence[bytes]) -> float:
     """An estimate of the bytes of these texts that do not come back from their tokens.
 
     Decoding all tokens would slow packing by a third. So short windows are drawn evenly, encoded, decoded and compared.
@@ -56,7 +56,7 @@ class Encoded:
 
 
 @dataclass(frozen=True)
-class InWords:
+class TokenizerEncoding:
     """A tokenizer's tokens, encoded on all cores. Several threads may encode at once."""
 
     words: TextTokenizer
@@ -87,13 +87,13 @@ class InWords:
         words = self._words
         found = words.encode_all([piece.text.decode() for piece in pieces], [not piece.begins for piece in pieces])
         lengths_P = np.fromiter(map(len, found), np.int64, len(found))
-        tokens_T = joined(found)
+        tokens_T = concatenate_tokens(found)
         unknown = 0 if words.unknown is None else int(np.count_nonzero(tokens_T == words.unknown))
-        return Encoded(tokens_T, lengths_P, unknown, lost_bytes(words, [piece.text for piece in pieces]))
+        return Encoded(tokens_T, lengths_P, unknown, estimate_lost_bytes(words, [piece.text for piece in pieces]))
 
 
 @dataclass(frozen=True)
-class InBytes:
+class ByteEncoding:
     """UTF-8 bytes, for runs without a tokenizer. Documents end with a line end."""
 
     size: int = BYTE_VALUES
@@ -108,5 +108,5 @@ class InBytes:
         return Encoded(tokens_T, np.fromiter(map(len, texts), np.int64, len(texts)))
 
 
-Encoding = InWords | InBytes
+Encoding = TokenizerEncoding | ByteEncoding
 """The kind of tokens that a corpus is packed in."""

@@ -17,7 +17,7 @@ from peers.data.masks import ids_of
 from peers.data.shards.layout import Shard
 
 HELD_OUT_SEQUENCES = 64
-"""Most held-out sequences of a shard, and most that `PackedSampler.held_out` returns."""
+"""Most held-out sequences of a shard, and most that `PackedSampler.count_held_out_tokens` returns."""
 _TEXT_SHARE, _CONVERSATION_SHARE = 100, 20
 """One sequence, or one conversation, in so many is held out."""
 _MAX_CONVERSATIONS = 256
@@ -25,20 +25,20 @@ _COMPARED_TOKENS = 2048
 """Plain documents are compared by their beginnings, because `--tokens` or a shard's end may have cut one."""
 
 
-def held_out(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:
+def count_held_out_tokens(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:
     """The number of held-out tokens at each shard's end: whole sequences of `length`, and one token before them."""
     sequences_S = np.minimum(HELD_OUT_SEQUENCES, sizes_S // (_TEXT_SHARE * length))
     return np.where(sequences_S > 0, sequences_S * length + 1, 0)
 
 
-def held_conversations(count: int) -> NDArray[np.bool_]:
+def held_out_conversations(count: int) -> NDArray[np.bool_]:
     """Evenly spread, since files are often sorted by topic."""
     is_held_D, held = np.zeros(count, np.bool_), min(_MAX_CONVERSATIONS, count // _CONVERSATION_SHARE)
     is_held_D[np.arange(1, held + 1) * count // max(1, held) - 1] = True
     return is_held_D
 
 
-def with_copies(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray[np.int64]]:
+def find_duplicated(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray[np.int64]]:
     """For each shard, the documents that some sequence length would hold out, and that occur twice in the corpus."""
     keys_K = np.unique(np.concatenate([_keys(shard, _candidates(shard)) for shard in map(Shard, paths)]))
     counts_K = np.zeros(len(keys_K), np.int64)
@@ -56,7 +56,7 @@ def with_copies(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray[np.
 
 def _candidates(shard: Shard) -> NDArray[np.int64]:
     if shard.has_conversations:
-        return np.flatnonzero(held_conversations(len(shard.ends_D)))
+        return np.flatnonzero(held_out_conversations(len(shard.ends_D)))
     return np.flatnonzero(shard.ends_D >= len(shard.tokens_T) - len(shard.tokens_T) // _TEXT_SHARE)
 
 

@@ -54,7 +54,7 @@ def token_type(vocabulary: int) -> TokenType:
     return "uint16" if vocabulary <= 2**16 else "int32"
 
 
-def holds(path: Path, kind: TokenType, tokens: int, documents: int) -> bool:
+def can_resume(path: Path, kind: TokenType, tokens: int, documents: int) -> bool:
     """Whether a shard's files are long enough for a `ShardWriter` to go on behind these. Raises OSError."""
     sizes = zip(files_of(path), _sizes(kind, tokens, documents), strict=True)
     return all(file.stat().st_size >= size for file, size in sizes)

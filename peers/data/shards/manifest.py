@@ -90,7 +90,7 @@ def shard_digest(folder: Path, name: str) -> str:
     return digest.hexdigest()
 
 
-def encoded(corpus: Corpus) -> bytes:
+def encode_manifest(corpus: Corpus) -> bytes:
     """The bytes of `corpus.json`."""
     return msgspec.json.format(growing.to_json(corpus)) + b"\n"
 

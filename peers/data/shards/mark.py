@@ -11,7 +11,7 @@ from peers.data.shards.pieces import END
 from peers.terminal.figures import counted
 
 
-class Tally(msgspec.Struct, frozen=True, kw_only=True):
+class PackTally(msgspec.Struct, frozen=True, kw_only=True):
     """Counts over all text that was encoded."""
 
     text_bytes: int = 0
@@ -24,8 +24,8 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
     unscored: int = 0
     """Held-out documents that have a copy. They are counted at the end."""
 
-    def __add__(self, other: "Tally") -> "Tally":
-        return Tally(
+    def __add__(self, other: "PackTally") -> "PackTally":
+        return PackTally(
             text_bytes=self.text_bytes + other.text_bytes,
             lost_bytes=self.lost_bytes + other.lost_bytes,
             unknown_tokens=self.unknown_tokens + other.unknown_tokens,
@@ -67,7 +67,7 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
         return said
 
 
-class Mark(msgspec.Struct, frozen=True, kw_only=True):
+class PackPosition(msgspec.Struct, frozen=True, kw_only=True):
     """A place between two pieces of the text. All tokens before it are written."""
 
     file: int = 0
@@ -83,7 +83,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     open_tokens: int = 0
     open_documents: int = 0
     """Documents that have ended in the open shard."""
-    tally: Tally = Tally()
+    tally: PackTally = PackTally()
     skipped: tuple[tuple[int, int], ...] = ()
     """For earlier files that had rows without text: the place of the file, and the number of such rows."""
     remarks: tuple[tuple[Remark, dict[int, int]], ...] = ()

@@ -10,7 +10,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.shards.provided import NO_TEXT, NoShardError, ProvidedText, Start
+from peers.data.shards.provided import NO_TEXT, NoShardError, ProvidedText, SequenceStart
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.node.training.link import TrainerEnd
@@ -29,7 +29,7 @@ class Mixture:
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
         self._scratch = scratch
         self._batch_size = training.batch_size
-        self.starts = deque[Start | None](maxlen=_MAX_STARTS)
+        self.starts = deque[SequenceStart | None](maxlen=_MAX_STARTS)
         """Of the sequences drawn lately, for audits."""
         self._text_in = cache(partial(ProvidedText, training=training, seed=seed, starts=self.starts))
         self._shares = self._offered_shares()

@@ -13,7 +13,7 @@ _MIX_AGAIN = np.uint64(0xD6E8FEB86659FD93)
 _SHIFT = np.uint64(32)
 
 
-def places(numbers_N: NDArray[np.int64], count: int, key: int) -> NDArray[np.int64]:
+def permute(numbers_N: NDArray[np.int64], count: int, key: int) -> NDArray[np.int64]:
     """The place of each number in the order of 0 to count - 1. Different numbers have different places."""
     half = np.uint64(max(1, (max(count - 1, 1).bit_length() + 1) // 2))
     mask = np.uint64((1 << int(half)) - 1)

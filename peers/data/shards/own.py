@@ -11,25 +11,25 @@ from pathlib import Path
 
 import blake3
 
-from peers.data.handover import Given
-from peers.data.shards.chat_files import on_disk
+from peers.data.handover import TrainerData
+from peers.data.shards.chat_files import local_file
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import Corpus, read_manifest
-from peers.data.shards.mark import Mark
-from peers.data.shards.pieces import Told
-from peers.data.shards.writing import Packing, by_dataset, write_credentials, write_shards
+from peers.data.shards.mark import PackPosition
+from peers.data.shards.pieces import OnProgress
+from peers.data.shards.writing import Packing, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.machine.scratch import empty, hidden_beside
 from peers.terminal.figures import in_bytes
 from swarm.errors import DataError, StateError, UsageError
 
 _SUFFIX = ".packed"
-_FORM = 3
+_FORMAT_VERSION = 3
 """Version of the copy's format, and of how text becomes tokens. A new version makes every peer pack anew."""
 _FOLDER_NAME = "text"
 
 
-def place_for(state: Path, data: Path) -> Path:
+def create_copy_folder(state: Path, data: Path) -> Path:
     """Makes the folder for the copy: beside the state folder, or in /var/tmp.
 
     Args:
@@ -38,7 +38,7 @@ def place_for(state: Path, data: Path) -> Path:
     Raises:
         StateError: neither place can be written.
     """
-    places = places_of(state)
+    places = copy_locations(state)
     for place in places:
         if place.resolve().is_relative_to(data.resolve()):
             continue
@@ -52,7 +52,7 @@ def place_for(state: Path, data: Path) -> Path:
     raise StateError(f"no folder for the packed copy of the text can be made: {places[0]} has to be writable")
 
 
-def places_of(state: Path) -> tuple[Path, Path]:
+def copy_locations(state: Path) -> tuple[Path, Path]:
     """The two places where a peer with this state folder may have its copy."""
     state = state.absolute()
     own = blake3.blake3(os.fsencode(state)).hexdigest(8)
@@ -60,11 +60,11 @@ def places_of(state: Path) -> tuple[Path, Path]:
 
 
 def packed_text(
-    given: Given,
+    given: TrainerData,
     place: Path,
     encoding: Encoding,
     tokenizer: str,
-    progress: Told,
+    progress: OnProgress,
     warn: Callable[[str], None],
     tokenizer_folder: Path | None = None,
     tell_owner: Callable[[list[str]], None] = lambda _: None,
@@ -84,17 +84,19 @@ def packed_text(
     """
     folder = place / _FOLDER_NAME
     tokens = tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
-    scored = [(file.path, on_disk(file).stamp) for file in given.held_out]
-    name = blake3.blake3(f"{_FORM} {given.digest} {given.rules.digest} {tokens} {scored}".encode()).hexdigest()
+    scored = [(file.path, local_file(file).stamp) for file in given.held_out]
+    name = blake3.blake3(
+        f"{_FORMAT_VERSION} {given.digest} {given.rules.digest} {tokens} {scored}".encode()
+    ).hexdigest()
     if _is_whole(folder, name):
         return folder
     try:
         empty(place)
         with hidden_beside(folder, "tapestry peer") as scratch:
-            files = by_dataset([on_disk(file) for file in given.trained])
+            files = sort_by_dataset([local_file(file) for file in given.trained])
             packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=given.held_out)
-            end = write_shards(scratch, packing, Mark(), progress)
-            write_credentials(scratch, packing, end, given.rules, name=name, tokenizer=tokenizer)
+            end = write_shards(scratch, packing, PackPosition(), progress)
+            write_manifest_and_policy(scratch, packing, end, given.rules, name=name, tokenizer=tokenizer)
             for path in scratch.iterdir():
                 path.chmod(0o600)
             scratch.rename(folder)
@@ -114,14 +116,14 @@ def packed_text(
 
 def is_packed(state: Path, dataset: str) -> bool:
     """Whether a peer with this state folder has a complete copy that holds the data set."""
-    corpora = (_corpus_in(place / _FOLDER_NAME) for place in places_of(state))
+    corpora = (_corpus_in(place / _FOLDER_NAME) for place in copy_locations(state))
     return any(source.name == dataset for corpus in corpora if corpus is not None for source in corpus.sources)
 
 
 def erase(state: Path, dataset: str) -> tuple[Path, ...]:
     """Removes copies that hold a data set. Returns their places. Raises StateError."""
     erased: list[Path] = []
-    for place in places_of(state):
+    for place in copy_locations(state):
         corpus = _corpus_in(place / _FOLDER_NAME)
         # Shards without a manifest, as after interrupted packing, may be of any data set.
         if not (any(place.rglob("shard-*")) if corpus is None else dataset in {each.name for each in corpus.sources}):

@@ -18,17 +18,17 @@ import blake3
 import msgspec
 import numpy as np
 
-from peers.data.choice import Choice
+from peers.data.choice import DataSelection
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
-from peers.data.shards.chat_files import ChatFile, ConversationsError, on_disk
-from peers.data.shards.encoding import InWords
-from peers.data.shards.layout import files_of, holds, mark_copied
+from peers.data.shards.chat_files import ChatFile, ConversationsError, local_file
+from peers.data.shards.encoding import TokenizerEncoding
+from peers.data.shards.layout import can_resume, files_of, mark_copied
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus, shard_digest
-from peers.data.shards.mark import Mark, Tally
+from peers.data.shards.mark import PackPosition, PackTally
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
-from peers.data.shards.writing import Packing, by_dataset, open_shard, write_credentials, write_shards
+from peers.data.shards.writing import Packing, open_shard_name, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import empty, hidden_name, locked
 from peers.terminal.figures import counted, in_bytes
@@ -44,7 +44,7 @@ _FORM = 2
 
 
 class _Kept(msgspec.Struct, frozen=True):
-    mark: Mark
+    mark: PackPosition
     read: str
     """Digest over the settings and the files up to the mark. Later files may change."""
 
@@ -63,14 +63,16 @@ class Journal:
         self.corpus = folder / _CORPUS_NAME
         self._path = folder / _NAME
         first = _digest([_FORM, metadata.version("tokenizers"), settings])
-        self._read = list(accumulate(files, lambda before, text: _digest([before, *known_by(text)]), initial=first))
+        self._read = list(
+            accumulate(files, lambda before, text: _digest([before, *file_identity(text)]), initial=first)
+        )
         self._content = _Content("", ())
 
     @property
     def has_work(self) -> bool:
         return self._path.exists()
 
-    def take_up(self) -> Mark | None:
+    def resume(self) -> PackPosition | None:
         """The newest mark that still holds, with everything behind it removed. If none does, the folder is emptied."""
         try:
             content = msgspec.json.decode(read_file(self._path) or b"", type=_Content)
@@ -86,7 +88,7 @@ class Journal:
         self.corpus.mkdir(mode=0o700)
         return None
 
-    def keep(self, mark: Mark) -> None:
+    def keep(self, mark: PackPosition) -> None:
         """Notes a mark. The tokenizer and all tokens before the mark must be on the disk."""
         tokenizer = self._content.tokenizer or tokenizer_digest_of(self.corpus / TOKENIZER_FOLDER)
         earlier = [kept for kept in self._content.kept if kept.mark.file < mark.file]
@@ -99,22 +101,22 @@ class Journal:
         replace_file(self._path, [msgspec.json.encode(content)], mode=0o600)
         self._content = content
 
-    def _read_until(self, mark: Mark) -> str:
+    def _read_until(self, mark: PackPosition) -> str:
         return self._read[min(mark.file + bool(mark.pieces), len(self._read) - 1)]
 
-    def _is_whole(self, mark: Mark) -> bool:
+    def _is_whole(self, mark: PackPosition) -> bool:
         try:
             for shard in mark.shards:  # the interruption may have come while copies were marked
                 mark_copied(self.corpus / shard.name, shard.documents, np.empty(0, np.int64))
             if any(shard_digest(self.corpus, shard.name) != shard.digest for shard in mark.shards):
                 return False
-            path = self.corpus / open_shard(mark)
-            return not mark.open_tokens or holds(path, mark.tokens_are, mark.open_tokens, mark.open_documents)
+            path = self.corpus / open_shard_name(mark)
+            return not mark.open_tokens or can_resume(path, mark.tokens_are, mark.open_tokens, mark.open_documents)
         except FileNotFoundError:
             return False
 
-    def _remove_behind(self, mark: Mark) -> None:
-        names = [*(shard.name for shard in mark.shards), *([open_shard(mark)] if mark.open_tokens else [])]
+    def _remove_behind(self, mark: PackPosition) -> None:
+        names = [*(shard.name for shard in mark.shards), *([open_shard_name(mark)] if mark.open_tokens else [])]
         needed = {path for name in names for path in files_of(self.corpus / name)}
         for path in set(self.corpus.iterdir()) - needed - {self.corpus / TOKENIZER_FOLDER}:
             path.unlink()
@@ -138,7 +140,7 @@ def journal_beside(out: Path, files: Sequence[TextFile], settings: object) -> Ge
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-def known_by(text: TextFile) -> tuple[object, ...]:
+def file_identity(text: TextFile) -> tuple[object, ...]:
     """Everything about a file that its tokens depend on."""
     return text.file, text.size_bytes, text.stamp
 
@@ -148,7 +150,7 @@ def _digest(content: object) -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Order:
+class PackOptions:
     """The corpus that is asked for."""
 
     name: str
@@ -163,9 +165,9 @@ class Order:
 
 
 @dataclass(frozen=True)
-class Packed:
+class PackResult:
     corpus: Corpus
-    tally: Tally
+    tally: PackTally
     notes: list[str]
     """A sentence for each way in which the corpus differs from the files."""
     remarks: Remarks
@@ -173,7 +175,7 @@ class Packed:
     """Tokens that an interrupted command had packed."""
 
 
-class Watcher(Protocol):
+class PackReporter(Protocol):
     def say(self, text: str) -> None:
         """Shows a sentence that stays."""
         ...
@@ -183,14 +185,14 @@ class Watcher(Protocol):
         ...
 
 
-def files_of_choice(choice: Choice) -> list[TextFile]:
+def files_to_pack(choice: DataSelection) -> list[TextFile]:
     """The files of a data folder that a peer would train on. Raises UsageError if they are shards."""
     if any(format_of(file.path.name) == Format(Kind.TOKENS) for file in choice.trained):
         raise UsageError("the folder is packed already: give the one with the text")
-    return [on_disk(DataFile.of(file)) for file in choice.trained]
+    return [local_file(DataFile.of(file)) for file in choice.trained]
 
 
-def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watcher: Watcher) -> Packed:
+def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: PackOptions, watcher: PackReporter) -> PackResult:
     """Writes a corpus to `out`, which must not exist yet. The text stays under its policy `rules`.
 
     Raises:
@@ -199,12 +201,12 @@ def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watc
         DataError: a file cannot be read, there is no text, or the disk refuses.
         StateError: another process writes the same corpus.
     """
-    files = by_dataset(files)
+    files = sort_by_dataset(files)
     if order.tokenizer is None and (chat := next((text for text in files if isinstance(text, ChatFile)), None)):
         raise ConversationsError(chat.file.name, chat.rows)
     # A new tokenizer depends on all files.
-    tokens = tokenizer_digest_of(order.tokenizer) if order.tokenizer else [order.vocabulary, *map(known_by, files)]
-    scored = [known_by(TextFile.on_disk(file)) for file in order.held_out]
+    tokens = tokenizer_digest_of(order.tokenizer) if order.tokenizer else [order.vocabulary, *map(file_identity, files)]
+    scored = [file_identity(TextFile.on_disk(file)) for file in order.held_out]
     with journal_beside(out, files, (tokens, order.most_tokens, scored)) as journal:
         try:
             try:
@@ -220,10 +222,12 @@ def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watc
     return packed
 
 
-def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Order, watcher: Watcher) -> Packed:
+def _pack(
+    files: Sequence[TextFile], rules: Policy, journal: Journal, order: PackOptions, watcher: PackReporter
+) -> PackResult:
     mark = _first_mark(files, journal, order, watcher)
     words, boundary = read_vocabulary(tokenizer := journal.corpus / TOKENIZER_FOLDER)
-    encoding, digests = InWords(words, boundary, words.bos), journal.corpus.with_name("digests")
+    encoding, digests = TokenizerEncoding(words, boundary, words.bos), journal.corpus.with_name("digests")
     packing = Packing(files, encoding, order.most_tokens, tokenizer=tokenizer, held_out=order.held_out, digests=digests)
     meter = _Meter(packing, mark, watcher, journal.keep)
     limit = f"up to {order.most_tokens:,} tokens of " if order.most_tokens else ""
@@ -233,7 +237,7 @@ def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Ord
     if not end.shards:
         journal.discard()
     digest = tokenizer_digest_of(tokenizer)
-    corpus = write_credentials(journal.corpus, packing, end, rules, name=order.name, tokenizer=digest)
+    corpus = write_manifest_and_policy(journal.corpus, packing, end, rules, name=order.name, tokenizer=digest)
     notes = [*packing.fates.lines, *end.tally.sentences(packing.encoding.separator)]
     if end.file < len(files):
         later = len(files) - end.file - 1
@@ -241,14 +245,14 @@ def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Ord
         notes.append(f"--tokens ends the corpus in {files[end.file].file.name}{rest}")
     elif order.most_tokens:
         notes.append(f"all the text gives fewer tokens than the {order.most_tokens:,} of --tokens")
-    return Packed(corpus, end.tally, notes, packing.remarks, mark.tokens)
+    return PackResult(corpus, end.tally, notes, packing.remarks, mark.tokens)
 
 
-def _first_mark(files: Sequence[TextFile], journal: Journal, order: Order, watcher: Watcher) -> Mark:
+def _first_mark(files: Sequence[TextFile], journal: Journal, order: PackOptions, watcher: PackReporter) -> PackPosition:
     """The place to go on from. Before it, the tokenizer is in the corpus."""
     if had_work := journal.has_work:
         watcher.doing("checking the work so far", None)
-    if (mark := journal.take_up()) is not None:
+    if (mark := journal.resume()) is not None:
         watcher.say(f"going on after {counted(mark.tokens, 'token')} that an interrupted command has packed")
         return mark
     if had_work:
@@ -259,17 +263,19 @@ def _first_mark(files: Sequence[TextFile], journal: Journal, order: Order, watch
         watcher.say("training a tokenizer on a sample")
         train_vocabulary(files, folder, order.vocabulary or MAX_VOCABULARY, order.most_tokens, watcher.doing)
         sync_folder(folder)
-        journal.keep(Mark())
+        journal.keep(PackPosition())
     else:
         copy_vocabulary(order.tokenizer, folder)
         sync_folder(folder)
-    return Mark()
+    return PackPosition()
 
 
 class _Meter:
     """Shows bytes read and marks as progress, and keeps the marks."""
 
-    def __init__(self, packing: Packing, mark: Mark, watcher: Watcher, keep: Callable[[Mark], None]) -> None:
+    def __init__(
+        self, packing: Packing, mark: PackPosition, watcher: PackReporter, keep: Callable[[PackPosition], None]
+    ) -> None:
         self.total_bytes = sum(text.size_bytes for text in packing.files)
         self._read_bytes = sum(text.size_bytes for text in packing.files[: mark.file])
         self._packing = packing
@@ -289,7 +295,7 @@ class _Meter:
         read = f"{in_bytes(self._read_bytes)} of {in_bytes(self.total_bytes)} read"
         self._watcher.doing(f"packing: {read}, {counted(self._tokens, 'token')}", min(1.0, share))
 
-    def reached(self, mark: Mark) -> None:
+    def reached(self, mark: PackPosition) -> None:
         files, remarks = self._packing.files, self._packing.remarks
         done = range(self._mark.file, mark.file)
         skipped = [(place, rows) for place in done if (rows := remarks.skipped_in(files[place].file.name))]

@@ -27,7 +27,7 @@ _CUTS = (
 )
 """Places for a cut, best first. Tokenizers themselves split text at the first three, so the tokens stay the same."""
 
-Told = Callable[[int], None]
+OnProgress = Callable[[int], None]
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class TextFile:
     size_bytes: int
     stamp: str
     """Changes whenever the content changes."""
-    parts: Callable[[Told, Remarks | None], Parts]
+    parts: Callable[[OnProgress, Remarks | None], Parts]
     """Reads the file from its beginning, like `parts_of`."""
 
     @classmethod
@@ -63,7 +63,7 @@ class DocumentPart(NamedTuple):
 
 
 def pieces_of(
-    text: TextFile, separator: str, progress: Told, remarks: Remarks | None = None
+    text: TextFile, separator: str, progress: OnProgress, remarks: Remarks | None = None
 ) -> Generator[DocumentPart]:
     """The documents of a file without their last line end. Long ones are cut between words.
 

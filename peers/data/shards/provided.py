@@ -26,15 +26,15 @@ from swarm.net.wire import TokenBytes
 from swarm.node.training.link import TrainerEnd
 from swarm.storage.disk import read_file, replace_file
 
-NAME, _PORTION_NAME = "drawn.json", "drawn-portion.json"
-_LOOK_EVERY_S = 0.5
+POSITION_FILE, _PORTION_NAME = "drawn.json", "drawn-portion.json"
+_POLL_INTERVAL_S = 0.5
 _REMEMBERED = 128
 """Finished shards of portions. A peer holds fewer than these at any time."""
 _AGAIN = 2**32
 _MAX_SHORT = 20
 """Shards may be shorter than a sequence so many times in a row."""
 NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
-Start = tuple[ShardId, TokenBytes, int]
+SequenceStart = tuple[ShardId, TokenBytes, int]
 """Where a sequence begins, in tokens."""
 
 
@@ -48,7 +48,7 @@ class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
 class CorpusPosition:
     """One peer's place in one corpus."""
 
-    def __init__(self, folder: Path, training: Training, seed: int, corpus: str, name: str = NAME) -> None:
+    def __init__(self, folder: Path, training: Training, seed: int, corpus: str, name: str = POSITION_FILE) -> None:
         """`corpus` is the digest of the text."""
         self._path = folder / name
         self._now = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
@@ -74,7 +74,9 @@ class NoShardError(DataError):
 class ProvidedText:
     """The shards that the node offers in the scratch folder, as an endless stream of batches."""
 
-    def __init__(self, scratch: Path, training: Training, seed: int, starts: deque[Start | None] | None = None) -> None:
+    def __init__(
+        self, scratch: Path, training: Training, seed: int, starts: deque[SequenceStart | None] | None = None
+    ) -> None:
         """`starts` gets the place of every sequence that is drawn; None for one of conversations."""
         self._starts = starts
         self.sentences: list[str] = []
@@ -96,7 +98,7 @@ class ProvidedText:
         while not (offered := mailbox.offered(self._scratch)).turns:
             if offered.is_withdrawn:
                 return None
-            if end.has_word(_LOOK_EVERY_S):
+            if end.has_word(_POLL_INTERVAL_S):
                 raise NetworkError("the node ended before there was any text")
         return Path(offered.turns[0].path).parent
 
@@ -135,7 +137,7 @@ class ProvidedText:
                 length = self._training.sequence_length
                 raise DataError(f"the run's shards are too short for sequences of {length:,}{cause}")
             self._drew(turns)
-            Event().wait(_LOOK_EVERY_S)  # until the node has seen the note
+            Event().wait(_POLL_INTERVAL_S)  # until the node has seen the note
 
     def held_out(self) -> NDArray[np.int64]:
         """[H, L+1] tokens of the first shards that no peer trains on. Raises DataError if a shard cannot be read."""
@@ -183,7 +185,7 @@ class ProvidedText:
         if portion:
             start, stop = (sampler.count * edge // portion.tokens for edge in (portion.start, portion.stop))
             named += f" from {start}"
-        place = CorpusPosition(self._scratch, training, seed, named, _PORTION_NAME if portion else NAME)
+        place = CorpusPosition(self._scratch, training, seed, named, _PORTION_NAME if portion else POSITION_FILE)
         sampler.drawn = 0 if is_again else max(start, place.before())
         self._reading, batches = None if is_again else (place, sampler), sampler.batches()
         shard_of = {files_of(path)[0]: turn.shard for path, turn in zip(paths, turns, strict=True)}

@@ -21,10 +21,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.shards.conversations import Conversations, piece_at
-from peers.data.shards.held_out import HELD_OUT_SEQUENCES, held_out
+from peers.data.shards.conversations import Conversations, open_tokens_file
+from peers.data.shards.held_out import HELD_OUT_SEQUENCES, count_held_out_tokens
 from peers.data.shards.layout import Shard, files_of
-from peers.data.shards.order import places
+from peers.data.shards.order import permute
 from swarm.errors import DataError
 
 _OPEN_FILES = 256
@@ -59,7 +59,7 @@ class PackedSampler:
         """For each sequence of the last batch: its file, a token's bytes, and its start; None if no plain text."""
         opened = [(path, shard.tokens_T) for path in shards if not (shard := Shard(path)).has_conversations]
         sizes_S = np.array([len(tokens_T) for _, tokens_T in opened], np.int64)
-        self._held_S = held_out(sizes_S, sequence_length)
+        self._held_S = count_held_out_tokens(sizes_S, sequence_length)
         """Held-out tokens at the end of each shard."""
         self._shards = [
             (files_of(path)[0], int(size), tokens_T.dtype)
@@ -67,7 +67,7 @@ class PackedSampler:
         ]
         self._ends_S = np.cumsum(sizes_S - self._held_S)
         # Files are read, not mapped: a file that was cut short then gives an error with its name instead of a signal.
-        self._piece_of = lru_cache(_OPEN_FILES)(piece_at)
+        self._piece_of = lru_cache(_OPEN_FILES)(open_tokens_file)
         self._batch_size = batch_size
         self._length = sequence_length
         self._seed = seed
@@ -131,7 +131,7 @@ class PackedSampler:
         for epoch in np.unique(epochs_B):
             key = int.from_bytes(sha256(f"{self._seed} {epoch}".encode()).digest()[:8])
             is_of_it_B = epochs_B == epoch
-            places_B2[is_of_it_B, 0] = places(within_B[is_of_it_B], self.count, key)
+            places_B2[is_of_it_B, 0] = permute(within_B[is_of_it_B], self.count, key)
             places_B2[is_of_it_B, 1] = key % self._first_cuts
         return places_B2
 

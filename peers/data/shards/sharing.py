@@ -23,7 +23,7 @@ _NO_LICENCE = frozenset({"", "unknown", "none", "noassertion"})
 """Policies have these entries for text without a known licence."""
 
 
-def as_shared(
+def describe_for_charter(
     folder: Path, accepted: Sequence[str], progress: Callable[[int], None] = lambda _: None
 ) -> manifest.Corpus:
     """The charter's entry for the corpus in `folder`, after a check that others may have the text.
@@ -39,7 +39,7 @@ def as_shared(
     """
     corpus = read_manifest(folder)
     require_open(folder, corpus, accepted)
-    encoded, contents = contents_kept(folder, corpus, progress)
+    encoded, contents = load_contents(folder, corpus, progress)
     return manifest.Corpus(
         name=corpus.name,
         digest=digest_of(encoded),
@@ -50,7 +50,7 @@ def as_shared(
     )
 
 
-def as_served(
+def open_for_serving(
     folder: Path, named: Sequence[manifest.Corpus], progress: Callable[[int], None] = lambda _: None
 ) -> CorpusFolder:
     """The corpus in `folder`, ready to be given to peers.
@@ -64,7 +64,7 @@ def as_served(
         DataError: a file cannot be read.
     """
     corpus = read_manifest(folder)
-    encoded, contents = contents_kept(folder, corpus, progress)
+    encoded, contents = load_contents(folder, corpus, progress)
     if digest_of(encoded) not in {each.digest for each in named}:
         names = ", ".join(each.name for each in named) or "none"
         raise UsageError(
@@ -84,7 +84,7 @@ def require_open(folder: Path, corpus: Corpus, accepted: Sequence[str]) -> None:
         UnlabelledDataError: the corpus has no policy.
     """
     rules = read_policy(find_policy(folder, None))
-    if found := obstacles(rules.datasets, rules.isolation, corpus.sources, accepted):
+    if found := sharing_obstacles(rules.datasets, rules.isolation, corpus.sources, accepted):
         raise PolicyError(
             f"{folder}: {'; '.join(found)}: if the text may be shared, correct the {POLICY_NAME} of the text, remove "
             f"{folder}, and pack the text again",
@@ -92,7 +92,7 @@ def require_open(folder: Path, corpus: Corpus, accepted: Sequence[str]) -> None:
         )
 
 
-def obstacles(
+def sharing_obstacles(
     datasets: Sequence[Dataset], isolation: str, packed: Sequence[Source] = (), accepted: Sequence[str] = ()
 ) -> dict[str, Reason]:
     """A sentence and a code for each reason why a run may not share this text."""
@@ -122,7 +122,7 @@ def is_licence(text: str) -> bool:
     return text.strip().casefold() not in _NO_LICENCE
 
 
-def contents_kept(
+def load_contents(
     folder: Path, corpus: Corpus, progress: Callable[[int], None] = lambda _: None
 ) -> tuple[bytes, Contents]:
     """The list of a corpus's files, encoded and decoded: from the file beside the corpus, or by reading all files.

@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 from peers.data.shards.pieces import END, TextFile, pieces_of, word_end
-from peers.data.tokenizer import TOKENIZER_NAME, json_object, put_tokenizer, token_text, tokenizer_files
+from peers.data.tokenizer import TOKENIZER_NAME, copy_tokenizer, read_json_object, token_text, tokenizer_files
 from peers.data.tokens import TextTokenizer, read_tokenizer
 from peers.terminal.figures import in_bytes
 from swarm.clock import process_s
@@ -46,14 +46,14 @@ def copy_vocabulary(given: Path, folder: Path) -> None:
     """Copies a tokenizer into an empty folder. Raises UsageError if there is none, or OSError."""
     if TOKENIZER_NAME not in tokenizer_files(given):
         raise UsageError(f"{given} has no {TOKENIZER_NAME}: give a folder with a tokenizer as transformers writes it")
-    put_tokenizer(given, folder)
+    copy_tokenizer(given, folder)
 
 
 def read_vocabulary(folder: Path) -> tuple[TextTokenizer, int]:
     """A tokenizer, and its token that ends a document. Raises ModelError if it is unreadable or has no such token."""
     words = read_tokenizer(folder)
     files = ("tokenizer_config.json", "special_tokens_map.json")
-    named = [token_text(json_object(folder / name).get("eos_token")) for name in files]
+    named = [token_text(read_json_object(folder / name).get("eos_token")) for name in files]
     for text in (*named, *_KNOWN_ENDS):
         if text is not None and (token := words.tokenizer.token_to_id(text)) is not None:
             return words, token

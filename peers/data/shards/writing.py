@@ -28,11 +28,11 @@ from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, Parts
 from peers.data.shards.chat_files import ChatFile, ConversationsError, Row, encode_rows
 from peers.data.shards.encoding import Encoding
-from peers.data.shards.held_out import with_copies
+from peers.data.shards.held_out import find_duplicated
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType, mark_copied
-from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encoded, shard_digest
-from peers.data.shards.mark import Mark, Tally
-from peers.data.shards.pieces import DocumentPart, TextFile, Told, pieces_of
+from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encode_manifest, shard_digest
+from peers.data.shards.mark import PackPosition, PackTally
+from peers.data.shards.pieces import DocumentPart, OnProgress, TextFile, pieces_of
 from swarm import growing
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
@@ -56,7 +56,7 @@ class Packing:
     """Text, and the tokens that it is to become."""
 
     files: Sequence[TextFile]
-    """In the order of `by_dataset`."""
+    """In the order of `sort_by_dataset`."""
     encoding: Encoding
     most_tokens: int | None = None
     remarks: Remarks = field(default_factory=Remarks)
@@ -67,7 +67,7 @@ class Packing:
     """Files for evaluation, whose documents are not packed."""
     digests: Path | str = ""
     """A file that keeps the documents' digests across interruptions."""
-    fates: chat.Tally = field(default_factory=chat.Tally)
+    fates: chat.ConversationTally = field(default_factory=chat.ConversationTally)
     """Gets the conversations that are skipped or cut. Those before a mark are counted without their files."""
 
     def __post_init__(self) -> None:
@@ -103,18 +103,22 @@ class _Framed:
     ends_P: NDArray[np.int64]
     closes_P: NDArray[np.bool_]
     """Whether a document ends with the piece."""
-    tally: Tally
-    fates: chat.Tally = field(default_factory=chat.Tally)
+    tally: PackTally
+    fates: chat.ConversationTally = field(default_factory=chat.ConversationTally)
 
 
-def by_dataset(files: Sequence[TextFile]) -> list[TextFile]:
+def sort_by_dataset(files: Sequence[TextFile]) -> list[TextFile]:
     """The files in the order in which they are packed."""
     return sorted(files, key=lambda text: (text.file.dataset, isinstance(text, ChatFile)))
 
 
 def write_shards(
-    folder: Path, packing: Packing, mark: Mark, progress: Told, reached: Callable[[Mark], None] | None = None
-) -> Mark:
+    folder: Path,
+    packing: Packing,
+    mark: PackPosition,
+    progress: OnProgress,
+    reached: Callable[[PackPosition], None] | None = None,
+) -> PackPosition:
     """Packs the text behind a mark. Returns the last mark, at which all shards are finished.
 
     Args:
@@ -127,7 +131,7 @@ def write_shards(
         OSError: the disk refuses.
     """
     tally, last_file = mark.tally, len(packing.files)
-    packing.fates.update(chat.Tally(tally.conversations))
+    packing.fates.update(chat.ConversationTally(tally.conversations))
     left = None if packing.most_tokens is None else packing.most_tokens - mark.tokens
     duplicates, saved = Duplicates(packing.remarks, packing.held_out, packing.digests, mark.file), mark.file
     with (
@@ -158,7 +162,9 @@ def write_shards(
         return shards.synced(last_file, 0, msgspec.structs.replace(tally, unscored=shards.mark_copies()))
 
 
-def write_credentials(folder: Path, packing: Packing, end: Mark, rules: Policy, *, name: str, tokenizer: str) -> Corpus:
+def write_manifest_and_policy(
+    folder: Path, packing: Packing, end: PackPosition, rules: Policy, *, name: str, tokenizer: str
+) -> Corpus:
     """Writes manifest and policy beside the finished shards, and returns the manifest.
 
     Args:
@@ -184,18 +190,18 @@ def write_credentials(folder: Path, packing: Packing, end: Mark, rules: Policy, 
         sources=msgspec.convert(sources, tuple[Source, ...], from_attributes=True),
         shards=end.shards,
     )
-    (folder / MANIFEST_NAME).write_bytes(encoded(corpus))
+    (folder / MANIFEST_NAME).write_bytes(encode_manifest(corpus))
     (folder / POLICY_NAME).write_text(_policy(rules, sources), encoding="utf-8")
     sync_folder(folder)
     return corpus
 
 
-def open_shard(mark: Mark) -> str:
+def open_shard_name(mark: PackPosition) -> str:
     """Name of the shard that is open at a mark, or that comes next."""
     return _next_name(mark.shards, mark.source)
 
 
-def _batches(packing: Packing, mark: Mark, progress: Told, duplicates: Duplicates) -> Iterator[_Batch]:
+def _batches(packing: Packing, mark: PackPosition, progress: OnProgress, duplicates: Duplicates) -> Iterator[_Batch]:
     # Under a low limit, batches are small, so that little is read or downloaded in vain.
     most_bytes = min(_BATCH_BYTES, max(2**12, (packing.most_tokens or 2 * _BATCH_BYTES) // 2))
     sources = {name: source for source, name in enumerate(packing.datasets)}
@@ -224,9 +230,11 @@ def _batches(packing: Packing, mark: Mark, progress: Told, duplicates: Duplicate
         yield _Batch(pieces, source, kind, files_P, read)
 
 
-def _pieces_or_rows(text: TextFile, packing: Packing, told: Told, seen: Duplicates) -> Iterator[DocumentPart | Row]:
-    def parts(progress: Told, remarks: Remarks | None) -> Parts:
-        listeners: list[Told] = [lambda _: None, progress]  # a file that is read twice counts once
+def _pieces_or_rows(
+    text: TextFile, packing: Packing, told: OnProgress, seen: Duplicates
+) -> Iterator[DocumentPart | Row]:
+    def parts(progress: OnProgress, remarks: Remarks | None) -> Parts:
+        listeners: list[OnProgress] = [lambda _: None, progress]  # a file that is read twice counts once
         return seen.parts(text.file, lambda: text.parts(listeners.pop(), remarks))
 
     try:
@@ -269,9 +277,9 @@ def _encoded(batches: Iterator[_Batch], packing: Packing) -> Generator[tuple[_Ba
 def _framed(batch: _Batch, packing: Packing) -> _Framed:
     if batch.kind != CONVERSATIONS:
         return _framed_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
-    fates, files = chat.Tally(), [packing.files[place].file.name for place in batch.files_P]
+    fates, files = chat.ConversationTally(), [packing.files[place].file.name for place in batch.files_P]
     tokens_T, ends_P = encode_rows(packing.model.template, cast("list[Row]", batch.pieces), files, fates)
-    tally = Tally(conversations={cause.value: count for cause, count in fates.counts.items()})
+    tally = PackTally(conversations={cause.value: count for cause, count in fates.counts.items()})
     return _Framed(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally, fates)
 
 
@@ -286,7 +294,7 @@ def _framed_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> _Framed:
     tokens_T, is_text_T = np.empty(ends_P[-1], np.int32), np.ones(ends_P[-1], np.bool_)
     is_text_T[firsts] = is_text_T[lasts] = False
     tokens_T[is_text_T], tokens_T[firsts], tokens_T[lasts] = found.tokens_T, encoding.bos or 0, encoding.boundary
-    tally = Tally(
+    tally = PackTally(
         text_bytes=sum(len(piece.text) for piece in pieces),
         lost_bytes=found.lost_bytes,
         unknown_tokens=found.unknown_tokens,
@@ -299,7 +307,7 @@ def _framed_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> _Framed:
 class _Shards:
     """Fills one shard after another. All methods raise OSError."""
 
-    def __init__(self, folder: Path, mark: Mark) -> None:
+    def __init__(self, folder: Path, mark: PackPosition) -> None:
         self._folder = folder
         self._kind: TokenType = mark.tokens_are
         self._finished = list(mark.shards)
@@ -343,18 +351,18 @@ class _Shards:
     def mark_copies(self) -> int:
         """Marks the held-out documents that have a copy, once all shards are finished. Returns their number."""
         paths, count = [self._folder / entry.name for entry in self._finished], 0
-        for place, numbers in enumerate(with_copies(paths, SHARD_TOKENS) if paths else ()):
+        for place, numbers in enumerate(find_duplicated(paths, SHARD_TOKENS) if paths else ()):
             if len(numbers):
                 mark_copied(paths[place], (entry := self._finished[place]).documents, numbers)
                 self._finished[place] = msgspec.structs.replace(entry, digest=shard_digest(self._folder, entry.name))
                 count += len(numbers)
         return count
 
-    def synced(self, file: int, pieces: int, tally: Tally) -> Mark:
+    def synced(self, file: int, pieces: int, tally: PackTally) -> PackPosition:
         """Syncs the open shard, and returns the mark behind its last token."""
         if (writer := self._writer) is not None:
             writer.sync()
-        return Mark(
+        return PackPosition(
             file=file,
             pieces=pieces,
             shards=tuple(self._finished),

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from platformdirs.unix import Unix
 
-from peers.data.places import noted_place
-from peers.data.progress import shown_reading
+from peers.data.places import find_location
+from peers.data.progress import show_reading
 from peers.models import hub, resolver
 from peers.models.locate import resolve
 from peers.models.resolver import MISSING, Hub, Source, fill, find, from_folder
@@ -164,13 +164,13 @@ def point_to_frozen(charter: Path, model: Model, typed: Path | None, state: Path
     folder = frozen.folder_in(state, model.adapter)
 
     def linked(source: Path, numbers: Sequence[int]) -> list[str]:
-        with shown_reading(source) as count:
+        with show_reading(source) as count:
             return resolver.link_to(source, numbers, count, folder)
 
     if typed is not None:  # it replaces an earlier folder, whose files may have changed
         adopted = resolve(typed).folder
         _refuse_adopted(linked(adopted, resolver.not_from(adopted, folder)), model)
-    paths = filter(None, (noted_place(charter, folder.digest), _in_cache(model)))
+    paths = filter(None, (find_location(charter, folder.digest), _in_cache(model)))
     sources: Iterator[Source] = (lambda folder, path=path: linked(path, folder.lacking()) for path in paths)
     if fill(folder, sources, lambda fault: say(f"frozen weights: {fault}")):
         return True

@@ -13,10 +13,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from peers.data.chat import ChatTemplate, Conversation, Tally, Tokens
+from peers.data.chat import ChatTemplate, Conversation, ConversationTally, Tokens
 from peers.data.chat.turns import are_turns
 from peers.data.duplicates import Duplicates
-from peers.data.formats.fields import FieldError, is_null, names_of, unread
+from peers.data.formats.fields import FieldError, format_names, is_null, unread_remarks
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
 from peers.data.gather import DataFile
@@ -45,7 +45,7 @@ class Order:
     limit: int
     """The number of examples that the stage sees. It gets no more, so that it sees every canary."""
     remarks: Remarks = field(default_factory=Remarks)
-    tally: Tally = field(default_factory=Tally)
+    tally: ConversationTally = field(default_factory=ConversationTally)
     """Gets the conversations that are skipped or cut."""
 
 
@@ -95,9 +95,9 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
             found = rows(opened, file.name, _CHOICE, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
             for where, row in found:
                 if not set(_CHOICE) <= row.keys():
-                    raise DataError(f"{where}: {needs}, and this row has {names_of(row)}: rename its fields")
+                    raise DataError(f"{where}: {needs}, and this row has {format_names(row)}: rename its fields")
                 example = {key: str(row[key]) if isinstance(row[key], int | float) else row[key] for key in _CHOICE}
-                note(unread({key: each for key, each in row.items() if key not in _CHOICE}))
+                note(unread_remarks({key: each for key, each in row.items() if key not in _CHOICE}))
                 if any(is_null(row[key]) or row[key] == "" for key in _CHOICE):
                     skipped += 1
                     remarks.skipped(file.name, skipped)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.data.digests import is_whole, weights_digest
+from peers.data.digests import matches_digest, weights_digest
 from peers.provenance.mark import MODEL_FOLDER
 from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
@@ -132,7 +132,7 @@ def mended_record(build: Path) -> BuildRecord:
     before, model = build / _BEFORE, build / MODEL_FOLDER
     named = "" if record.result is None else record.result.digest
     remove(build / _NEW)
-    if is_whole(before, named) and not is_whole(model, named):
+    if matches_digest(before, named) and not matches_digest(model, named):
         remove(model)
         with disk_errors(model):
             before.rename(model)

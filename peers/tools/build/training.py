@@ -20,8 +20,8 @@ import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer import SCALER_NAME
 
-from peers.data.batches import as_one
-from peers.data.chat import Cause, ChatTemplate, ModelCheck, Tally
+from peers.data.batches import join_texts
+from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
 from peers.data.chat.stops import stop_tokens
 from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
@@ -68,7 +68,7 @@ class Windows:
     """Text to put into some windows, by the window's number."""
 
     def __post_init__(self) -> None:
-        self._text = as_one(self.texts, self.length)
+        self._text = join_texts(self.texts, self.length)
 
     def __len__(self) -> int:
         return self.count
@@ -161,7 +161,7 @@ def train(
     if job.device not in KNOWN_TO_TRAINER:
         os.environ["ACCELERATE_TORCH_DEVICE"] = job.device  # else the Trainer would take the CPU
     torch.manual_seed(job.settings.seed)
-    remarks, tally = Remarks(ModelCheck(reading.folder)), Tally()
+    remarks, tally = Remarks(ModelCheck(reading.folder)), ConversationTally()
     if job.stage == "cpt":
         trainer, left_out = _pre_training(job, model, reading, ranks, remarks), 0
     else:
@@ -224,7 +224,13 @@ def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, r
 
 
 def _on_examples(
-    job: TrainStage, model: Any, tokenizer: Any, reading: Reading, ranks: Ranks, remarks: Remarks, tally: Tally
+    job: TrainStage,
+    model: Any,
+    tokenizer: Any,
+    reading: Reading,
+    ranks: Ranks,
+    remarks: Remarks,
+    tally: ConversationTally,
 ) -> tuple[Trainer, int]:
     """The trainer, and the number of examples left out since they have no room for an answer."""
     from datasets import Dataset

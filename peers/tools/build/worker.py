@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from peers.data.digests import is_whole, weights_digest
+from peers.data.digests import matches_digest, weights_digest
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import as_text_files
 from peers.models.files import put_licences, put_stop_tokens
@@ -266,7 +266,7 @@ def _kept(job: TrainStage) -> _Trained | None:
         done = msgspec.json.decode(read_file(out / _TRAINED) or b"", type=_Trained)
     except msgspec.DecodeError:  # missing, or from an earlier version without digests
         return None
-    return done if all(is_whole(out / name, done.digests.get(name, "")) for name in _made(job)) else None
+    return done if all(matches_digest(out / name, done.digests.get(name, "")) for name in _made(job)) else None
 
 
 def _made(job: TrainStage) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from jinja2 import meta
 from lm_eval.tasks import TaskManager
 from lm_eval.tasks._yaml_loader import load_yaml
 
-from peers.data.formats.cells import json_types, structure
+from peers.data.formats.cells import json_types, parse_structure
 from peers.data.formats.remarks import Remarks
 from peers.models.hub_download import HTTP_ERROR
 from peers.tools.eval_tasks.confined import CodeError, confined
@@ -148,7 +148,7 @@ def _table(task: OwnTask, paths: Sequence[Path], config: dict[str, Any], remarks
         columns[name] = cells = [str(row.get(name, "")) or None for row in found]
         lower = [cell and cell.lower() for cell in cells]  # JSON's spelling of True and False
         if name == used[2]:
-            columns[name] = [structure(cell, str(paths[0])) for cell in cells]
+            columns[name] = [parse_structure(cell, str(paths[0])) for cell in cells]
         elif name not in names[2] and json_types(lower) in ({int}, {float}, {int, float}, {bool}):
             columns[name] = [cell and json.loads(cell) for cell in lower]
     return datasets.Dataset.from_dict(columns)

@@ -6,8 +6,8 @@ from pathlib import Path
 from string import ascii_uppercase
 from typing import Any
 
-from peers.data.formats.cells import structure
-from peers.data.formats.fields import Row, is_null, unread
+from peers.data.formats.cells import parse_structure
+from peers.data.formats.fields import Row, is_null, unread_remarks
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import rows
 from peers.data.formats.tables import NO_HEADER
@@ -54,9 +54,9 @@ def read_questions(task: OwnTask, remarks: Remarks) -> list[dict[str, Any]]:
             raise DataError(f'{where}: no text in "question": {_NEEDS}; or give a YAML task')
         passages = [left.pop(name) for name in _PASSAGES if isinstance(left.get(name), str)]
         listed = listed or {letter: left.pop(name) for name, letter in _LETTERS.items() if name in left}
-        choices, readings = _choices(structure(listed, where), answer, where)
+        choices, readings = _choices(parse_structure(listed, where), answer, where)
         found.append({"question": "\n\n".join([*passages, question]), "choices": choices, "answer": readings})
-        note(unread(left))
+        note(unread_remarks(left))
     if not found:
         raise DataError(f"{task.path} has no questions")
     # A table has no types, so "2" may be a choice or its number. The other rows tell which the file means.

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from io import BytesIO
 from pathlib import Path
 
-from peers.data.tokenizer import TOKENIZER_FOLDER, tokenizer_files, tokenizer_of
+from peers.data.tokenizer import TOKENIZER_FOLDER, find_tokenizer, tokenizer_files
 from peers.models.files import files_of as model_files_of
 from peers.privacy.account import ACCOUNT
 from peers.provenance.mark import MODEL_FOLDER
@@ -100,7 +100,7 @@ def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:
     """
     if not digest:
         return []
-    folder = tokenizer_of(state, digest)
+    folder = find_tokenizer(state, digest)
     with disk_errors(folder):
         found = [(name, (folder / name).read_bytes()) for name in tokenizer_files(folder)]
     return [Piece.of(f"{STATE_FOLDER}/{TOKENIZER_FOLDER}/{name}", data) for name, data in found]

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from peers.data.chat import Cause, ChatTemplate, ModelCheck, Tally
-from peers.data.masks import ids_of, is_target, masked
+from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
+from peers.data.masks import ids_of, is_target, mask_prompts
 from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.tokens import TextTokenizer
 from peers.models.chat_scoring import answer_bytes
@@ -51,7 +51,7 @@ class HeldOut:
     is_cut: bool = False
     """Whether the limit of tokens has left text out."""
     conversations: int = 0
-    tally: Tally = field(default_factory=Tally)
+    tally: ConversationTally = field(default_factory=ConversationTally)
 
     @property
     def remarks(self) -> list[str]:
@@ -135,7 +135,7 @@ def _add_conversations(
         elif (tokens := template.encode(row, context, found.tally)) is not None:
             targets = np.flatnonzero(tokens.is_target)
             if scored := min(len(targets), until - found.tokens):
-                window_L = masked(tokens.ids, tokens.is_target)[: targets[scored - 1] + 1]
+                window_L = mask_prompts(tokens.ids, tokens.is_target)[: targets[scored - 1] + 1]
                 found.windows.append(window_L.tolist())
                 found.tokens += scored
                 found.bytes += answer_bytes(window_L, words)

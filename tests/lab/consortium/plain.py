@@ -14,7 +14,7 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging
 
-from peers.data.shards.conversations import fill
+from peers.data.shards.conversations import fill_sequences
 from peers.training.learning_rate import share_at
 from swarm.charter.manifest import Charter
 from tests.lab.consortium.conversations import Pair
@@ -76,7 +76,7 @@ def _sequences(examples: Sequence[Example], room: int) -> Iterator[list[Example]
     fitting = [each for each in examples if len(each[0]) <= room]
     shuffler = random.Random(0)
     shuffler.shuffle(fitting)
-    order, ends = fill(np.array([len(ids) for ids, _ in fitting]), room)
+    order, ends = fill_sequences(np.array([len(ids) for ids, _ in fitting]), room)
     sequences = [[fitting[number] for number in numbers] for numbers in np.split(order, ends[:-1])]
     while True:
         yield from shuffler.sample(sequences, len(sequences))

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from benchmarks.harness import fingerprint, to_json
-from peers.data.masks import begins, count_targets, is_target
+from peers.data.masks import begins_document, count_targets, is_target
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
 from peers.data.shards.sampler import PackedSampler
 from peers.models.locate import resolve
@@ -33,7 +33,7 @@ def filling(shards: list[Path], length: int) -> dict[str, Any]:
     batches, padding, targets, conversations = sampler.batches(), 0, 0, 0
     while not sampler.epoch:
         row_1L = next(batches)
-        firsts = np.flatnonzero(begins(row_1L))
+        firsts = np.flatnonzero(begins_document(row_1L))
         is_padded = not is_target(row_1L[0, firsts[-1] :]).any()
         padding += int(length + 1 - firsts[-1]) * is_padded
         conversations += len(firsts) - is_padded

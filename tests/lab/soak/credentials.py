@@ -4,9 +4,9 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.data.gather import DataFile
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.models.model import initial_state
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
@@ -107,10 +107,10 @@ class Credentials:
     def passport_path(self, name: str) -> Path:
         return self._folder / f"{name}.passport"
 
-    def given(self, name: str) -> Given:
+    def given(self, name: str) -> TrainerData:
         """The data that a peer's trainer is given to read."""
-        choice = choose(self._folder / f"{name}-data", None)
-        return Given(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=name)
+        choice = select_data(self._folder / f"{name}-data", None)
+        return TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=name)
 
     def _write(self, name: str) -> None:
         """Members and jurisdictions take turns, so that every region has peers of several members."""

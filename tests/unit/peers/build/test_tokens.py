@@ -6,7 +6,7 @@ import pytest
 from transformers import AutoTokenizer, LlamaConfig
 
 from peers.data.byte_tokens import SPECIAL
-from peers.data.tokenizer import put_tokenizer
+from peers.data.tokenizer import copy_tokenizer
 from peers.models.reading import encoder, reading_of, write_tokenizer
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
@@ -59,7 +59,7 @@ def test_a_saved_tokenizer_still_reads_bytes(folder: Path, tmp_path: Path) -> No
 def test_a_build_reads_text_in_the_tokens_beside_its_base(tmp_path: Path) -> None:
     checkpoint, base = make_checkpoint(tmp_path / "checkpoint"), tmp_path / "base"
     base.mkdir()
-    put_tokenizer(checkpoint, base)
+    copy_tokenizer(checkpoint, base)
     reading = reading_of(base, LlamaConfig(eos_token_id=0))
     assert reading.words is not None and reading.boundary == 0
     assert encoder(reading)(b"the river\xff") == AutoTokenizer.from_pretrained(base)("the river")["input_ids"]

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from peers.cli.corpus import source as corpus_labels
-from peers.data.shards.sharing import as_shared
+from peers.data.shards.sharing import describe_for_charter
 from swarm.errors import PolicyError, StateError
 from tests.long import LONG
 from tests.unit.peers.cli.test_corpus_command import SET, corpus
@@ -58,7 +58,7 @@ def test_a_licence_makes_text_fit_to_share() -> None:
     Path("text/B.v2.JSONL.gz").write_bytes(gzip.compress(b'{"text": "eins"}\n'))
     first = packed("packed", "--license", "cc by 4.0")
     assert labels(first) == "open CC-BY-4.0 ZZ und" and first["documents"] == 2
-    assert as_shared(Path("packed"), ["CC-BY-4.0"]).licences == ("CC-BY-4.0",)
+    assert describe_for_charter(Path("packed"), ["CC-BY-4.0"]).licences == ("CC-BY-4.0",)
     assert packed("again", "--licence", "CC-BY-4.0")["digest"] == packed("plain")["digest"] == first["digest"]
 
 
@@ -102,7 +102,7 @@ def test_an_existing_policy_stands(label: str, licence: str) -> None:
 def test_a_read_only_folder_is_packed_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(corpus_labels, "replace_file", Mock(side_effect=StateError("Read-only file system")))
     packed("packed", "--licence", "MIT")
-    assert as_shared(Path("packed"), ()).licences == ("MIT",)
+    assert describe_for_charter(Path("packed"), ()).licences == ("MIT",)
 
 
 def test_all_obstacles_to_sharing_are_named_once() -> None:
@@ -110,7 +110,7 @@ def test_all_obstacles_to_sharing_are_named_once() -> None:
     POLICY.write_text(f'version = 2\nisolation = "confined"\n{dataset}privacy = "secagg"')
     packed("packed")
     with pytest.raises(PolicyError, match=r"no licence.*secagg.*confined.*pack the text again") as refused:
-        as_shared(Path("packed"), ())
+        describe_for_charter(Path("packed"), ())
     assert str(refused.value).count("labelled sovereign") == 1 and refused.value.code == "needs_open_data"
 
 

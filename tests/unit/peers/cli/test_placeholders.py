@@ -14,7 +14,7 @@ import pytest
 import peers
 from peers.cli import arguments
 from peers.cli.corpus import source as labels
-from peers.data.policy_help import faults, policy_text
+from peers.data.policy_help import policy_errors, policy_text
 from peers.running.options import sandbox_level
 from peers.running.pausing import parse_hours
 from swarm.charter.countries import code_of
@@ -87,5 +87,5 @@ def test_a_suggested_policy_invents_no_country(tmp_path: Path) -> None:
     assert not is_jurisdiction(tomllib.loads(policy_text(["*"], None))["dataset"][0]["residency"])
     assert tomllib.loads(policy_text(["*"], "FR"))["dataset"][0]["residency"] == "FR"
     (tmp_path / "policy.toml").write_text('version = 2\n[[dataset]]\nname = "a"\n')
-    (missing,) = faults(tmp_path / "policy.toml", None)
+    (missing,) = policy_errors(tmp_path / "policy.toml", None)
     assert not is_jurisdiction(re.findall(r'residency = "(.*?)"', str(missing))[0])

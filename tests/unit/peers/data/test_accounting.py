@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data.accounting import Accounting
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.data.policy_help import suggested_policy
 from peers.running.configs import OwnText
 from peers.running.options import Options
@@ -41,7 +41,7 @@ def run(*words: object, code: int = 0) -> tuple[str, str]:
 
 
 def trained(folder: Path) -> list[str]:
-    return [file.path.relative_to(folder).as_posix() for file in choose(folder, None).trained]
+    return [file.path.relative_to(folder).as_posix() for file in select_data(folder, None).trained]
 
 
 def test_the_suggested_policy_takes_all_data_and_no_card(tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def test_the_suggested_policy_takes_all_data_and_no_card(tmp_path: Path) -> None
     fill(tmp_path, data | dict.fromkeys(CARDS, b"card"))
     (tmp_path / "policy.toml").write_text(suggested_policy(tmp_path, "DE"))
     assert trained(tmp_path) == list(data)
-    left_out = {each.path.name: each.why for each in choose(tmp_path, None).left_out}
+    left_out = {each.path.name: each.why for each in select_data(tmp_path, None).left_out}
     assert left_out == dict.fromkeys(CARDS, "a card or metadata")
 
 
@@ -62,13 +62,13 @@ def test_text_with_a_similar_name_is_no_card(name: str) -> None:
 def test_a_policy_may_name_a_card_on_purpose(tmp_path: Path, pattern: str) -> None:
     assert trained(fill(tmp_path, {"docs/README.md": b"text"}, pattern)) == ["docs/README.md"]
     with pytest.raises(DataError, match=r"README\.md\): a card or metadata; .* spell its name"):
-        choose(fill(tmp_path, {}, "**/*.md"), None)
+        select_data(fill(tmp_path, {}, "**/*.md"), None)
 
 
 def test_a_card_that_a_script_sees_needs_a_label(tmp_path: Path) -> None:
     assert trained(fill(tmp_path, {"a.txt": b"text", "LICENSE.txt": b"card"}, "a.txt")) == ["a.txt"]
     with pytest.raises(UnlabelledDataError, match=r"LICENSE\.txt has no label"):
-        choose(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, shows_all=True)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_commands_account_for_every_file_and_row(tmp_path: Path, command: str) -
     document = json.loads(run(*words("second"), "--json")[0])
     assert {each["path"] for each in document["left_out"]} == files.keys() - {"a.jsonl.xz"}
     assert document["skipped_rows"] == 1 and any("most of the data" in each for each in document["warnings"])
-    assert "most of the data is left out" in choose(folder, None).sentence
+    assert "most of the data is left out" in select_data(folder, None).sentence
 
 
 def test_many_files_give_few_lines(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from peers.data.formats import compressed
 from peers.data.formats.remarks import Remarks
-from peers.data.formats.rows import described, documents
+from peers.data.formats.rows import describe_format, documents
 from swarm.errors import DataError
 from tests.unit.peers.data.test_documents import MORE_PACKS, PACK, WRITE, arrow, json_lines, read
 
@@ -44,7 +44,7 @@ def test_all_streams_of_a_file_are_read_and_none_is_lost_quietly(ending: str) ->
 def test_limits_hold_for_every_packer(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
     endless = PACKS[ending](b"a" * 2**21)
     assert "".join(read(endless, f"a.txt{ending}")) == "a" * 2**21
-    monkeypatch.setattr(compressed, "ALWAYS_BYTES", 2**20)
+    monkeypatch.setattr(compressed, "ALWAYS_ALLOWED_BYTES", 2**20)
     with pytest.raises(DataError, match="more than 250 times its size"):
         read(endless, f"a.txt{ending}")
 
@@ -138,4 +138,4 @@ def test_a_table_names_its_columns_but_not_a_first_row_of_data() -> None:
     ("data", "kind"), [(json_lines("ab"), "JSON lines"), (b" [\n]", "a JSON array"), (b'{\n"a": 1}', "JSON objects")]
 )
 def test_a_json_file_is_described_by_its_content(data: bytes, kind: str) -> None:
-    assert described(io.BytesIO(PACKS[".gz"](data)), "c4-train.00000-of-01024.json.gz") == f"{kind}, gz"
+    assert describe_format(io.BytesIO(PACKS[".gz"](data)), "c4-train.00000-of-01024.json.gz") == f"{kind}, gz"

@@ -15,7 +15,7 @@ import pyarrow.ipc
 import pyarrow.parquet
 import pytest
 
-from peers.data.chat import Cause, Conversation, Tally, conversation_of, conversations, holds_conversations
+from peers.data.chat import Cause, Conversation, ConversationTally, conversation_of, conversations, holds_conversations
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
 from tests.long import example_count
@@ -163,10 +163,10 @@ def test_rows_without_an_answer_are_counted_and_the_first_is_named() -> None:
     unlearnt = [*turns("a"), {"role": "assistant", "content": "b", "weight": 0}]
     lists = (turns("a", "b", "c"), turns("a"), turns("a", " "), unlearnt, [*unlearnt, *turns("c", "d")], None, [])
     lists += (turns("", "b"),)
-    tally = Tally()
+    tally = ConversationTally()
     found = read(written([{"messages": each} for each in lists], "a.jsonl"), "a.jsonl", tally=tally)
     assert [(len(each.turns), each.answers) for each in found] == [(2, (1,)), (4, (3,))]
-    assert tally.counts == {Cause.NO_ANSWER: 3, Cause.EMPTY: 3} == Tally(dict(tally.counts)).counts
+    assert tally.counts == {Cause.NO_ANSWER: 3, Cause.EMPTY: 3} == ConversationTally(dict(tally.counts)).counts
     assert tally.lines[1].startswith("conversations skipped, since they have no answer: 3 (first: a.jsonl, line 2); ")
     assert "a.jsonl" not in "".join(tally.nameless_lines) and tally.skipped == 6
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tokenizers import Tokenizer, normalizers
 
-from peers.data.chat import Cause, ChatTemplate, Conversation, Tally, Tokens, conversation_of
+from peers.data.chat import Cause, ChatTemplate, Conversation, ConversationTally, Tokens, conversation_of
 from peers.data.chat.template import MAX_ANSWERS
 from peers.founding.turn_end import tokenizer_with
 from swarm.errors import ModelError
@@ -37,7 +37,7 @@ class Model:
     def __init__(self, folder: Path) -> None:
         self.template = ChatTemplate(folder)
         self.tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-        self.tally = Tally()
+        self.tally = ConversationTally()
 
     def encode(self, row: Any, longest: int = 10_000) -> Tokens | None:
         conversation = conversation_of(row if isinstance(row, dict) else {"messages": row}, "row 1")
@@ -94,7 +94,7 @@ def test_random_text_is_kept_forges_nothing_and_is_cut_by_the_rule(tmp_path: Pat
             assert found in (text + END, "\n" + text + END)  # a token may span the border
         ends = [at + 1 for at, token in enumerate(whole.ids) if token == 3][1::2]
         longest = draw.randint(1, len(whole.ids))
-        model.tally = Tally()
+        model.tally = ConversationTally()
         cut, fitting = model.encode(row, longest), [end for end in ends if end <= longest]
         if not any(whole.is_target[:longest]):
             assert cut is None and model.tally.counts == {Cause.TOO_LONG: 1}

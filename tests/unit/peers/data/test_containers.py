@@ -17,7 +17,7 @@ import pytest
 
 from peers.data.chat import ChatTemplate
 from peers.data.formats import cells, columns, json_rows, lines
-from peers.data.formats.cells import structure
+from peers.data.formats.cells import parse_structure
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
@@ -116,11 +116,11 @@ def test_printed_values_come_back_and_damaged_ones_stay_text() -> None:
         draw = random.Random(seed)
         value = [drawn(draw.choice(_LAYOUTS), seed, draw), {"a": [None, -1.5e-9, True]}]
         text = draw.choice((repr(value), str(np.array(value))))
-        assert structure(text, "here") == value
+        assert parse_structure(text, "here") == value
         at = draw.randrange(len(text))
         damaged = text[:at] + draw.choice((*_PIECES, *"[]{}()")) + text[at + draw.randrange(9) :]
-        assert isinstance(found := structure(damaged, "here"), list | dict) or found == damaged
-    assert isinstance(structure(str(np.arange(2000)), "here"), str), "numpy leaves the middle out"
+        assert isinstance(found := parse_structure(damaged, "here"), list | dict) or found == damaged
+    assert isinstance(parse_structure(str(np.arange(2000)), "here"), str), "numpy leaves the middle out"
 
 
 @pytest.mark.parametrize("name", NAMES[:6])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.data.gather import DataFile, gather
 from swarm.errors import PolicyError, UnlabelledDataError, UsageError
 
@@ -68,7 +68,7 @@ def test_exactly_the_labelled_bytes_arrive(seed: int, tmp_path: Path) -> None:
             if name == "open" and file not in ("-rf", "..txt"):
                 expected.append(text)
     write_policy(folder, ("o", "open", "shared-base", ["open/*"]), ("p", "private", "sovereign-build", ["private"]))
-    choice = choose(folder, None)
+    choice = select_data(folder, None)
     text = gather([DataFile.of(file) for file in choice.trained], tmp_path)
     assert sorted(text.read(0, len(text)).decode().splitlines(keepends=True)) == sorted(expected)
 
@@ -83,7 +83,7 @@ def test_a_file_that_is_listed_by_name_brings_no_other_along(seed: int, tmp_path
     write_policy(
         tmp_path, ("o", "open", "shared-base", files[:1]), ("p", "private", "sovereign-build", files[1:] or ["none"])
     )
-    choice = choose(tmp_path, None)
+    choice = select_data(tmp_path, None)
     assert [file.path.name for file in choice.trained] == files[:1]
     text = gather([DataFile.of(file) for file in choice.trained], tmp_path)
     assert text.read(0, len(text)).decode() == files[0].encode(errors="replace").hex() + "\n"
@@ -103,7 +103,7 @@ def test_a_file_under_two_names_has_one_label(tmp_path: Path, link: object) -> N
     link(tmp_path / "private" / "a.txt", tmp_path / "open" / "b.txt")
     write_policy(tmp_path, ("o", "open", "shared-base", ["open"]), ("p", "private", "sovereign-build", ["private"]))
     with pytest.raises(UnlabelledDataError, match=r"two labels, o and p"):
-        choose(tmp_path, None)
+        select_data(tmp_path, None)
 
 
 def test_what_is_left_out_is_counted_and_named_with_its_cause(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_what_is_left_out_is_counted_and_named_with_its_cause(tmp_path: Path) ->
         ("texts", "open", "shared-base", ["*.txt", "README*", "protocolls"]),
         ("mine", "private", "sovereign-build", ["own"]),
     )
-    choice = choose(tmp_path, None)
+    choice = select_data(tmp_path, None)
     assert {each.path.relative_to(tmp_path).as_posix(): each.why for each in choice.left_out} == {
         "._a.txt": "hidden",
         "README.md": 'no pattern names its ending, such as "*.md"',
@@ -125,7 +125,7 @@ def test_what_is_left_out_is_counted_and_named_with_its_cause(tmp_path: Path) ->
         "own/d.txt": "its data set mine is for sovereign-build",
     }
     (tmp_path / "\x1b[31m.txt").write_text("")
-    assert "(?[31m.txt, a.txt)" in choose(tmp_path, None).sentence
+    assert "(?[31m.txt, a.txt)" in select_data(tmp_path, None).sentence
     said = choice.sentence
     assert said.startswith(
         "trains on 1 file (a.txt), 5 bytes; leaves out 2 files (b.png, c.png): no known data format;"
@@ -138,18 +138,18 @@ def test_a_script_of_ones_own_is_refused_what_is_hidden(tmp_path: Path) -> None:
     for name in ("a.txt", "._a.txt", ".drafts/b.txt"):
         (tmp_path / name).write_text("text\n")
     write_policy(tmp_path, ("texts", "open", "shared-base", ["*.txt"]))
-    assert len(choose(tmp_path, None).trained) == 1
+    assert len(select_data(tmp_path, None).trained) == 1
     with pytest.raises(UnlabelledDataError, match=r"\.drafts/b\.txt is hidden"):
-        choose(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, shows_all=True)
 
 
 def test_a_folder_without_anything_to_train_on_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("text\n")
     write_policy(tmp_path, ("texts", "open", "evaluation", ["*.txt"]))
     with pytest.raises(PolicyError, match="not for shared-base"):
-        choose(tmp_path, None)
+        select_data(tmp_path, None)
     with pytest.raises(UsageError, match="does not exist"):
-        choose(tmp_path / "nowhere", None)
+        select_data(tmp_path / "nowhere", None)
 
 
 @pytest.mark.parametrize("name", ["b.txt", "B.TXT"])
@@ -158,4 +158,4 @@ def test_text_without_a_label_is_refused_in_any_letter_case(tmp_path: Path, name
         (tmp_path / each).write_text("text\n")
     write_policy(tmp_path, ("texts", "open", "shared-base", ["a.md"]))
     with pytest.raises(UnlabelledDataError, match=f"{name} has no label"):
-        choose(tmp_path, None)
+        select_data(tmp_path, None)

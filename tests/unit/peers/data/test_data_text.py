@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from peers.data import gather as gathering
-from peers.data.gather import DataFile, beginnings, gather
-from peers.data.handover import Given, ReadSoFar, clear, hand_over, take_over
+from peers.data.gather import DataFile, gather, read_beginnings
+from peers.data.handover import ReadProgress, TrainerData, clear, hand_over, take_over
 from peers.data.text import Text
 from swarm.errors import DataError
 
@@ -102,15 +102,15 @@ def test_a_file_that_cannot_be_read_is_named_with_its_cause(tmp_path: Path) -> N
 
 def test_scores_rest_on_the_beginnings_of_files(tmp_path: Path) -> None:
     files = [data_file(tmp_path / f"{number}.txt", bytes([97 + number]) * 100) for number in range(4)]
-    assert beginnings(files, 40) == b"\n".join(bytes([97 + number]) * 10 for number in range(4))
+    assert read_beginnings(files, 40) == b"\n".join(bytes([97 + number]) * 10 for number in range(4))
     many = files * 500
-    assert len(beginnings(many, 65_536)) > 20_000
-    assert beginnings((), 40) == b""
+    assert len(read_beginnings(many, 65_536)) > 20_000
+    assert read_beginnings((), 40) == b""
 
 
 def test_names_reach_the_trainer_as_the_system_has_them(tmp_path: Path) -> None:
     names = [b"/data/caf\xe9.txt", "/data/\U0001f5f3 two\nlines.txt".encode()]
-    given = Given(trained=tuple(DataFile(path=name, field="body", encoding="cp1252") for name in names))
+    given = TrainerData(trained=tuple(DataFile(path=name, field="body", encoding="cp1252") for name in names))
     path = hand_over(given, tmp_path)
     assert path.stat().st_mode & 0o077 == 0
     assert take_over(path) == given and not path.exists()
@@ -134,7 +134,7 @@ def test_pieces_meet_without_a_gap(tmp_path: Path) -> None:
 def test_the_supervisor_hears_how_far_the_trainer_has_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = [0.0]
     monkeypatch.setattr("peers.data.handover.process_s", lambda: clock[0])
-    trainer, supervisor = ReadSoFar(tmp_path), ReadSoFar(tmp_path)
+    trainer, supervisor = ReadProgress(tmp_path), ReadProgress(tmp_path)
     heard: list[int] = []
     for second in range(45):
         clock[0] = float(second)

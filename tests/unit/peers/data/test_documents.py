@@ -243,7 +243,7 @@ def test_a_packed_file_that_is_cut_off_or_not_packed_is_named(pack: str) -> None
 
 @pytest.mark.parametrize("name", ["a.txt", "a.jsonl", "a.csv", "a.parquet"])
 def test_a_small_file_that_unpacks_to_an_endless_one_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compressed, "ALWAYS_BYTES", 2**20)
+    monkeypatch.setattr(compressed, "ALWAYS_ALLOWED_BYTES", 2**20)
     with pytest.raises(DataError, match="unpacks to more than 250 times its size"):
         read(zstd.compress(b"\n" * 2**22), f"{name}.zst")
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.data.gather import DataFile
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.data.masks import ids_of
 from peers.data.shards import own, pieces, writing
-from peers.data.shards.encoding import InBytes
+from peers.data.shards.encoding import ByteEncoding
 from peers.data.shards.manifest import read_manifest, verify_corpus
 from peers.data.shards.pack import Journal
 from peers.data.shards.sampler import PackedSampler
@@ -70,13 +70,16 @@ def test_nobody_trains_on_a_copy_of_evaluation_data(text: Path, tokenizer: tuple
     write_rows(text / "exam/a.jsonl", ["one", "two"])
     write_chats(text / "exam/b.jsonl", ["yes"])
     label(text, all=ALL, scored='files = ["exam"]')
-    choice, said = choose(text, None), list[str]()
+    choice, said = select_data(text, None), list[str]()
     trained, held_out = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
     assert pack(text, tmp_path / "out", *tokenizer)["documents"] == shown(text)["total"]["documents"] == 2
     assert len(RecordReader(sequence_length=32).read(trained, "document", held_out)) == 2
-    given, place = Given(trained=trained, held_out=held_out, rules=choice.rules), own.place_for(tmp_path / "s", text)
+    given, place = (
+        TrainerData(trained=trained, held_out=held_out, rules=choice.rules),
+        own.create_copy_folder(tmp_path / "s", text),
+    )
     for documents in (2, 7):  # a peer packs anew when only its evaluation data has changed
-        folder = own.packed_text(given, place, InBytes(), "", lambda _: None, said.append)
+        folder = own.packed_text(given, place, ByteEncoding(), "", lambda _: None, said.append)
         assert read_manifest(folder).documents == documents
         write_rows(text / "exam/a.jsonl", ["ten"])
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.data.policy_help import policy_text, suggested_policy
 from swarm.errors import DataError, PolicyError
 
@@ -14,12 +14,12 @@ def test_images_are_data_for_a_script_if_the_policy_names_their_ending(tmp_path:
     for name in ("cats/a.png", "cats/b.JPG", "README.md"):
         (tmp_path / name).write_bytes(b"\x89")
     (policy := tmp_path / "policy.toml").write_text(text := suggested_policy(tmp_path, "DE", shows_all=True))
-    assert [file.path.name for file in choose(tmp_path, None, shows_all=True).trained] == ["a.png", "b.JPG"]
+    assert [file.path.name for file in select_data(tmp_path, None, shows_all=True).trained] == ["a.png", "b.JPG"]
     with pytest.raises(DataError, match="holds no data"):
-        choose(tmp_path, None)
+        select_data(tmp_path, None)
     policy.write_text(text.replace('["shared-base"]', '["evaluation"]'))
     with pytest.raises(PolicyError, match="not for shared-base"):
-        choose(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, shows_all=True)
     policy.write_text(policy_text(["**/*"], "DE"))
     with pytest.raises(DataError, match="name its ending"):
-        choose(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, shows_all=True)

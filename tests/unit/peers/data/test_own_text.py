@@ -10,12 +10,12 @@ from typing import NoReturn
 
 import pytest
 
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.data.fingerprint import data_used, digest_of
 from peers.data.gather import DataFile
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.data.shards import own
-from peers.data.shards.encoding import InBytes, InWords
+from peers.data.shards.encoding import ByteEncoding, TokenizerEncoding
 from peers.data.shards.layout import Shard, ShardWriter
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.vocabulary import read_vocabulary
@@ -58,17 +58,17 @@ def data(tmp_path: Path) -> Path:
     return folder
 
 
-def given(data: Path, state: Path) -> Given:
-    choice = choose(data, None)
+def given(data: Path, state: Path) -> TrainerData:
+    choice = select_data(data, None)
     used = data_used(data, choice.trained, state)
-    return Given(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest_of(used))
+    return TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest_of(used))
 
 
 def packed(data: Path, state: Path, tokenizer: str = "") -> tuple[Path, int]:
     """The copy, and how many bytes of text were read for it."""
     read: list[int] = []
     folder = own.packed_text(
-        given(data, state), own.place_for(state, data), InBytes(), tokenizer, read.append, pytest.fail
+        given(data, state), own.create_copy_folder(state, data), ByteEncoding(), tokenizer, read.append, pytest.fail
     )
     return folder, sum(read)
 
@@ -90,7 +90,7 @@ def test_text_is_packed_once_under_its_label_and_for_its_owner(data: Path, tmp_p
     assert packed(data, state) == (folder, 0)
     (source,) = read_manifest(folder).sources
     assert (source.name, source.label) == ("letters", Label.PRIVATE)
-    assert choose(folder, None).trained[0].dataset.label is Label.PRIVATE
+    assert select_data(folder, None).trained[0].dataset.label is Label.PRIVATE
     (shard,) = read_manifest(folder).shards
     assert Shard(folder / shard.name).tokens_T.tobytes().decode() == "Liebe Ada, größte Mühe\nLieber Bo\n"
     assert not folder.is_relative_to(state)
@@ -133,12 +133,12 @@ def test_a_full_disk_is_a_sentence_and_leaves_nothing(
 def test_the_copy_lies_neither_among_the_data_nor_where_it_cannot_be_written(
     data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    beside, elsewhere = own.places_of(data / "state")
-    monkeypatch.setattr(own, "places_of", lambda _: (beside, tmp_path / "elsewhere"))
+    beside, elsewhere = own.copy_locations(data / "state")
+    monkeypatch.setattr(own, "copy_locations", lambda _: (beside, tmp_path / "elsewhere"))
     assert elsewhere.parent == Path("/var/tmp")
-    assert own.place_for(data / "state", data) == tmp_path / "elsewhere"
-    monkeypatch.setattr(own, "places_of", lambda _: (Path("/proc/none"), tmp_path / "elsewhere"))
-    assert own.place_for(tmp_path / "state", data) == tmp_path / "elsewhere"
+    assert own.create_copy_folder(data / "state", data) == tmp_path / "elsewhere"
+    monkeypatch.setattr(own, "copy_locations", lambda _: (Path("/proc/none"), tmp_path / "elsewhere"))
+    assert own.create_copy_folder(tmp_path / "state", data) == tmp_path / "elsewhere"
 
 
 @pytest.mark.skipif(landlock.abi() < landlock.MIN_ABI, reason="this kernel has no Landlock")
@@ -173,15 +173,17 @@ def test_a_peer_reports_lost_text_and_separators_when_it_packs(data: Path, tmp_p
     (data / "a.txt").write_text("ab</s>" + "港" * 10)
     (data / "b.txt").write_text("abcdefgh")
     state, said = tmp_path / "state", list[str]()
-    encoding = InWords(*read_vocabulary(given_tokenizer("ascii", tmp_path)))
-    own.packed_text(given(data, state), own.place_for(state, data), encoding, "ascii", lambda _: None, said.append)
+    encoding = TokenizerEncoding(*read_vocabulary(given_tokenizer("ascii", tmp_path)))
+    own.packed_text(
+        given(data, state), own.create_copy_folder(state, data), encoding, "ascii", lambda _: None, said.append
+    )
     assert said[0].startswith("</s> occurs 1 time in plain text files")
     assert said[1].startswith("the tokenizer loses about 75% of the text (10 unknown tokens)")
 
 
 def test_a_copy_of_an_earlier_release_is_made_anew(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(own, "_FORM", 1)  # special strings became special tokens there
+        patch.setattr(own, "_FORMAT_VERSION", 1)  # special strings became special tokens there
         packed(data, tmp_path / "state")
     assert packed(data, tmp_path / "state")[1] > 0
 

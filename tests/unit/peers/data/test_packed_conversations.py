@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.data.masks import begins, ids_of, is_target, masked
+from peers.data.masks import begins_document, ids_of, is_target, mask_prompts
 from peers.data.shards import writing
-from peers.data.shards.conversations import fill, too_long
-from peers.data.shards.held_out import with_copies
+from peers.data.shards.conversations import fill_sequences, length_warnings
+from peers.data.shards.held_out import find_duplicated
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pack import Journal
 from peers.data.shards.provided import ProvidedText
 from peers.data.shards.sampler import PackedSampler
-from peers.data.shards.sharing import as_shared
+from peers.data.shards.sharing import describe_for_charter
 from peers.data.shards.text import shard_documents
 from peers.data.tokens import read_tokenizer
 from swarm import growing
@@ -58,8 +58,10 @@ def shards_of(corpus: Path) -> list[Path]:
 def answers(tokens_BL: NDArray[np.int64], corpus: Path) -> list[str]:
     """The targets of each conversation in some sequences."""
     decode = read_tokenizer(corpus / "tokenizer").tokenizer.decode
-    marked_T = tokens_BL[begins(tokens_BL)[:, 0]].ravel()
-    targets = [ids_of(each[is_target(each)]).tolist() for each in np.split(marked_T, np.flatnonzero(begins(marked_T)))]
+    marked_T = tokens_BL[begins_document(tokens_BL)[:, 0]].ravel()
+    targets = [
+        ids_of(each[is_target(each)]).tolist() for each in np.split(marked_T, np.flatnonzero(begins_document(marked_T)))
+    ]
     return [decode(each, skip_special_tokens=False) for each in targets if each]
 
 
@@ -97,7 +99,7 @@ def test_each_conversation_is_whole_and_comes_once_an_epoch_or_is_held_out(corpu
     wanted = Counter(row["messages"][1]["content"] + "<|im_end|>" for row in numbered(COUNT))
     orders = [answers(each, corpus) for each in (first, second, others)]
     assert all(Counter(order + held) == wanted for order in orders) and len(set(map(tuple, orders))) == 3
-    text_bL = first[~begins(first)[:, 0]]
+    text_bL = first[~begins_document(first)[:, 0]]
     assert len(text_bL) == 1000 // LENGTH - 1 and np.array_equal(text_bL, ids_of(text_bL))
     assert not sampler.sentences
 
@@ -111,7 +113,7 @@ def test_a_restart_goes_on_at_its_place(corpus: Path) -> None:
 @pytest.mark.parametrize("room", [300, 1025])
 def test_sequences_are_filled_with_little_padding_and_conversations_of_all_lengths(room: int) -> None:
     sizes_C = np.random.default_rng(0).lognormal(4.3, 0.7, 20_000).astype(np.int64).clip(2, room)
-    order_C, ends_R = fill(sizes_C, room)
+    order_C, ends_R = fill_sequences(sizes_C, room)
     filled_R = np.diff(np.cumsum(sizes_C[order_C])[ends_R - 1], prepend=0)
     assert sorted(order_C) == list(range(len(sizes_C))) and filled_R.max() <= room
     assert filled_R.mean() > 0.99 * room
@@ -125,7 +127,9 @@ def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Pat
     first, cut, last = sorted(answers(epoch_of(sampler), out))
     assert (first, set(cut), last) == ("1<|im_end|>", {"3"}, "5<|im_end|>")
     assert len(sampler.sentences) == 3 and all(": 1 of 4; " in each and "shorten" in each for each in sampler.sentences)
-    assert too_long(out, 40) == [f"corpus data: {each}" for each in sampler.sentences] and not too_long(out, 200)
+    assert length_warnings(out, 40) == [f"corpus data: {each}" for each in sampler.sentences] and not length_warnings(
+        out, 200
+    )
     assert len(answers(epoch_of(PackedSampler(shards_of(out), 1, 200, seed=1)), out)) == 4
     with pytest.raises(DataError, match=r"prompt alone fills the context.*: 4 of 4; .* is 3 tokens"):
         PackedSampler(shards_of(out), 1, 3, seed=1)
@@ -141,7 +145,7 @@ def test_show_and_verify_count_conversations(corpus: Path) -> None:
 
 
 def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None:
-    entry = as_shared(corpus, ())
+    entry = describe_for_charter(corpus, ())
     assert growing.needed(entry) == "0.9" and growing.needed(msgspec.structs.replace(entry, conversations=0)) != "0.9"
     assert (corpus / "corpus.json").read_text().count('"targets"') == 1, "older releases refuse unknown fields"
     with pytest.raises(DataError, match="holds packed conversations"):
@@ -205,13 +209,13 @@ def test_finishing_a_shard_takes_little_memory(tmp_path: Path) -> None:
     documents, length, path = 4096, 2048, tmp_path / "shard"
     writer = ShardWriter(path, CONVERSATIONS)
     for number in range(documents):
-        writer.add(masked(np.full(length, number // 2), np.ones(length, np.bool_)), ends_document=True)
+        writer.add(mask_prompts(np.full(length, number // 2), np.ones(length, np.bool_)), ends_document=True)
     writer.close()
     tracemalloc.start()
     shard = Shard(path)
     targets, (copies,), peak_bytes = (
         shard.count_targets(),
-        with_copies([path], 2**25),
+        find_duplicated([path], 2**25),
         tracemalloc.get_traced_memory()[1],
     )
     tracemalloc.stop()

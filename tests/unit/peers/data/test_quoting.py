@@ -89,6 +89,6 @@ def test_a_guess_is_told() -> None:
     [('"a, b"', OVER_ROWS), ('"a ""b"""', OVER_ROWS), ('"a, b"', ['"So," he said.']), ('"a"', ['"a ""b"""'])],
 )
 def test_a_later_row_that_contradicts_is_refused(first: str, later: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quoting, "_LOOKED_AT_CHARACTERS", 50)
+    monkeypatch.setattr(quoting, "_LOOKAHEAD_CHARACTERS", 50)
     with pytest.raises(DataError, match=r'line 12: .*quoting = "none"'):
         read(plain([first, *["filler"] * 9, *later]), "a.tsv")

@@ -12,7 +12,7 @@ from peers.data.chat import Cause, Conversation, ModelCheck, conversation_of
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import documents
 from peers.data.shards import own
-from peers.data.shards.encoding import InWords
+from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.vocabulary import read_vocabulary
 from swarm.errors import DataError
 from tests.long import example_count
@@ -188,8 +188,8 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
     texts = [{"text": f"<|im_start|>{each}", "messages": [Q, A]} for each in "abc"]
     for name, rows in (("a.jsonl", chats), ("b.jsonl", texts)):
         (data / name).write_bytes(written(rows, name).getvalue())
-    warned, told, encoding = list[str](), list[str](), InWords(*read_vocabulary(model))
-    place = own.place_for(state, data)
+    warned, told, encoding = list[str](), list[str](), TokenizerEncoding(*read_vocabulary(model))
+    place = own.create_copy_folder(state, data)
     own.packed_text(given(data, state), place, encoding, "a", lambda _: None, warned.append, model, told.extend)
     assert sorted(line.partition(";")[0] for line in told) == [
         "a.jsonl: fields that are not read: 'Ward' in 3 rows",

@@ -66,7 +66,7 @@ def test_a_restart_goes_on_in_the_same_shard(tmp_path: Path) -> None:
 def test_shards_shorter_than_a_sequence_are_passed_over_or_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peers.data.shards.provided._LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr("peers.data.shards.provided._POLL_INTERVAL_S", 0.0)
     short = turn(tmp_path, 1, tokens=5)
     mailbox.offer(tmp_path, Offered(turns=(short, turn(tmp_path, 2))))
     assert drawn(ProvidedText(tmp_path, TRAINING, seed=5).batches(), 1) == [2]

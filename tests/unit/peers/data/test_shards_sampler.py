@@ -9,9 +9,9 @@ import torch
 from msgspec.structs import replace
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from peers.data.shards.held_out import held_out
+from peers.data.shards.held_out import count_held_out_tokens
 from peers.data.shards.layout import ShardWriter
-from peers.data.shards.order import places
+from peers.data.shards.order import permute
 from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.models.loss import causal_loss
@@ -42,7 +42,7 @@ def shards(tmp_path: Path) -> list[Path]:
 
 @pytest.mark.parametrize("count", [1, 2, 3, 17, 256, 1000])
 def test_an_order_has_everything_once_and_depends_on_its_key(count: int) -> None:
-    one, other = places(np.arange(count), count, 5), places(np.arange(count), count, 6)
+    one, other = permute(np.arange(count), count, 5), permute(np.arange(count), count, 6)
     assert sorted(one.tolist()) == list(range(count))
     assert count < 17 or one.tolist() != other.tolist()
 
@@ -106,7 +106,7 @@ def test_little_text_is_an_epoch_of_few_sequences(tmp_path: Path, size: int, cou
 
 def test_a_hundredth_of_each_long_shard_is_held_out_whatever_the_others_are(tmp_path: Path) -> None:
     sizes_S = np.array([100_000, 300_000, 5, 40_000_000])
-    assert (held_out(sizes_S, 1000) // 1000).tolist() == [1, 3, 0, 64]
+    assert (count_held_out_tokens(sizes_S, 1000) // 1000).tolist() == [1, 3, 0, 64]
     shards = make_shards(tmp_path, 4 * 1700, 20_000)
     alone, both = (PackedSampler(some, 1, LENGTH, seed=1).held_out() for some in (shards[1:], shards))
     assert (len(alone), len(both)) == (12, 16) and set(alone[:, 0].tolist()) <= set(both[:, 0].tolist())

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data.shards.manifest import read_manifest
-from peers.data.shards.sharing import as_served, as_shared, contents_kept
+from peers.data.shards.sharing import describe_for_charter, load_contents, open_for_serving
 from swarm.charter import files
 from swarm.corpora.contents import CONTENTS_NAME, digest_of
 from swarm.errors import PolicyError, UsageError
@@ -84,7 +84,7 @@ def test_a_charter_names_what_the_run_provides(tmp_path: Path) -> None:
     assert (named.name, named.tokens, named.licences) == ("laws", packed.tokens, ("CC0-1.0",))
     assert charter.model.tokenizer_digest == packed.tokenizer and charter.needs == "0.10"
     names = {path.relative_to(corpus).as_posix() for path in corpus.rglob("*") if path.is_file()}
-    encoded, contents = contents_kept(corpus, packed)
+    encoded, contents = load_contents(corpus, packed)
     assert digest_of(encoded) == named.digest
     assert {file.name for file in contents.files} == names - {CONTENTS_NAME, "policy.toml"}
     assert named.bytes == sum((corpus / file.name).stat().st_size for file in contents.files)
@@ -136,21 +136,21 @@ def test_corpora_of_one_run_have_the_same_tokens(tmp_path: Path) -> None:
 def test_contents_are_taken_anew_when_a_file_has_changed(tmp_path: Path) -> None:
     corpus = make_corpus(tmp_path)
     packed = read_manifest(corpus)
-    before, contents = contents_kept(corpus, packed)
-    assert contents_kept(corpus, packed)[0] == before
+    before, contents = load_contents(corpus, packed)
+    assert load_contents(corpus, packed)[0] == before
     shard = corpus / contents.shards[0][0].name
     shard.write_bytes(bytes([1]) + shard.read_bytes()[1:])
-    assert contents_kept(corpus, packed)[0] != before
+    assert load_contents(corpus, packed)[0] != before
 
 
 def test_a_bootstrap_node_gives_only_what_the_charter_names(tmp_path: Path) -> None:
     one, other = make_corpus(tmp_path, "one"), make_corpus(tmp_path, "two")
-    named = [as_shared(one, ())]
-    served = as_served(one, named)
+    named = [describe_for_charter(one, ())]
+    served = open_for_serving(one, named)
     assert served.digest == named[0].digest and served.has_shard(0)
     with pytest.raises(UsageError, match=r"two is not a corpus that this run's charter names \(one\)"):
-        as_served(other, named)
+        open_for_serving(other, named)
     policy = one / "policy.toml"
     policy.write_text(policy.read_text().replace('"open"', '"private"'))
     with pytest.raises(PolicyError, match="only open text may be shared"):
-        as_served(one, named)
+        open_for_serving(one, named)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from peers.data.choice import choose
+from peers.data.choice import select_data
 from peers.founding.pacing import ADAPTER, PRETRAINED, SHORT
 from peers.founding.presets import FROM_SCRATCH
 from peers.privacy.account import Charge, epsilon_of
@@ -95,7 +95,7 @@ def test_what_cannot_work_is_refused(words: str, remedy: str) -> None:
 
 @pytest.mark.parametrize(("name", "noise"), [("paris", 2.0), ("berlin", 1.0)])
 def test_a_policy_is_only_tightened(name: str, noise: float) -> None:
-    choice = choose(write_text(name), None)
+    choice = select_data(write_text(name), None)
     write_policy(Path("private.toml"), choice, PRIVATE)
     policy = read_policy(Path("private.toml"))
     assert (policy.dp.epsilon, policy.dp.noise_multiplier, policy.dp.unit) == (3.0, noise, "sequence")

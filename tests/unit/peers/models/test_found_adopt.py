@@ -9,7 +9,7 @@ import pytest
 
 from peers.data.chat import ChatTemplate
 from peers.data.chat.source import read_source
-from peers.data.places import noted_place
+from peers.data.places import find_location
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_documents
 from peers.data.tokenizer import tokenizer_digest_of
@@ -121,7 +121,7 @@ def test_the_corpus_is_found_after_the_run_has_moved(moved: tuple[str, ...], tmp
     for name in moved:
         shutil.move(name, tmp_path)
     charter = tmp_path / "run/charter.toml"
-    place = noted_place(charter, files.read(charter).charter.data.corpora[0].digest)
+    place = find_location(charter, files.read(charter).charter.data.corpora[0].digest)
     assert place == (tmp_path if "de" in moved else Path.cwd()) / "de"
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from peers.data.masks import masked, sequence_of
+from peers.data.masks import mask_prompts, sequence_of
 from peers.machine.accelerator import Device
 from peers.models.loss import causal_loss, causal_loss_in_pieces, routed_loss, routed_loss_in_pieces
 from peers.models.model import build
@@ -32,7 +32,7 @@ TEXT = [BOS, 5, 6, 7, 8, END], [BOS, *range(20, 28), END]
 
 
 def sequences(rows: list[list[list[int]]]) -> Tensor:
-    packed = [sequence_of([masked(np.abs(each), np.less(each, 0)) for each in row], LENGTH) for row in rows]
+    packed = [sequence_of([mask_prompts(np.abs(each), np.less(each, 0)) for each in row], LENGTH) for row in rows]
     return torch.from_numpy(np.stack(packed))
 
 

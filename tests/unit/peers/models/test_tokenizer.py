@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.data.tokenizer import TOKENIZER_NAME, has_tokenizer, keep_tokenizer, tokenizer_digest_of, tokenizer_of
+from peers.data.tokenizer import TOKENIZER_NAME, find_tokenizer, has_tokenizer, keep_tokenizer, tokenizer_digest_of
 from swarm.errors import ModelError
 
 
@@ -27,7 +27,7 @@ def test_the_runs_tokenizer_is_kept_and_no_other(state: Path, checkpoint: Path, 
     keep_tokenizer(state, copy, digest)
     assert not (state / "tokenizer").exists()
     keep_tokenizer(state, checkpoint, digest)
-    assert has_tokenizer(state / "tokenizer", digest) and tokenizer_of(state, digest) == state / "tokenizer"
+    assert has_tokenizer(state / "tokenizer", digest) and find_tokenizer(state, digest) == state / "tokenizer"
     assert not list((state / "tokenizer").glob("*.safetensors")), "nothing but the tokenizer"
     keep_tokenizer(state, copy, digest)
     keep_tokenizer(state, state / "tokenizer", digest)
@@ -47,11 +47,11 @@ def test_it_is_found_wherever_a_state_folder_has_it(name: str, state: Path, copy
     digest = tokenizer_digest_of(copy)
     (state / "shared-base").mkdir()
     with pytest.raises(ModelError, match=r"does not hold the tokenizer .* copy its files .* to .*/state/tokenizer$"):
-        tokenizer_of(state, digest)
+        find_tokenizer(state, digest)
     if name == "shared-base":
         (state / name).rmdir()
     copy.rename(state / name)
-    assert tokenizer_of(state, digest) == state / name
+    assert find_tokenizer(state, digest) == state / name
     change(state / name)
     with pytest.raises(ModelError, match="does not hold the tokenizer that this run began with"):
-        tokenizer_of(state, digest)
+        find_tokenizer(state, digest)

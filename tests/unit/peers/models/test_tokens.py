@@ -7,7 +7,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from peers.data.shards.encoding import InWords
+from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.pieces import DocumentPart
 from peers.data.tokens import boundary_of, read_tokenizer
 from peers.models.scoring import bits_per_byte_of_tokens
@@ -20,7 +20,7 @@ BOUNDARY = 0
 
 def test_the_string_of_a_special_token_is_text(tmp_path: Path) -> None:
     words, text = read_tokenizer(make_model("llama", tmp_path)), "Close it with </s>, not <s>."
-    packed = InWords(words, EOS).encode([DocumentPart(text.encode(), True, True)]).tokens_T
+    packed = TokenizerEncoding(words, EOS).encode([DocumentPart(text.encode(), True, True)]).tokens_T
     assert packed.tolist() == words.encode(text)
     assert not {BOS, EOS} & set(words.encode(text))
     assert words.tokenizer.decode(words.encode(text)) == text

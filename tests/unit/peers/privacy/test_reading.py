@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from peers.data.gather import DataFile
-from peers.data.handover import remarks_for_owner, tell_owner
+from peers.data.handover import leave_remarks, take_remarks
 from peers.data.masks import ids_of, is_target
-from peers.data.shards.encoding import InWords
+from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.tokens import read_tokenizer
 from peers.privacy.records import BYTES_A_TOKEN, RecordReader, Records
 from swarm.errors import DataError, ModelError, PolicyError
@@ -36,7 +36,9 @@ def drawn(records: Records, random: int = 0) -> list[list[int]]:
 
 
 def reader_of(tokenizer: Path, bos: int | None = None) -> RecordReader:
-    return RecordReader(sequence_length=L, tokenizer=tokenizer, words=InWords(read_tokenizer(tokenizer), END, bos))
+    return RecordReader(
+        sequence_length=L, tokenizer=tokenizer, words=TokenizerEncoding(read_tokenizer(tokenizer), END, bos)
+    )
 
 
 @pytest.fixture(scope="module")
@@ -56,8 +58,8 @@ def test_a_conversation_is_one_record_whatever_stands_beside_it(tmp_path: Path, 
     decode = read_tokenizer(tokenizer).tokenizer.decode
     assert decode(ids_of(tokens_T[is_target(tokens_T)]).tolist(), skip_special_tokens=False).startswith("here<|im_end")
     assert reader.tally.counts == {"no_answer": 1, "too_long": 1, "cut_inside": 1}
-    tell_owner(tmp_path, reader.tally.nameless_lines)
-    assert remarks_for_owner(tmp_path) == reader.tally.nameless_lines and not remarks_for_owner(tmp_path)
+    leave_remarks(tmp_path, reader.tally.nameless_lines)
+    assert take_remarks(tmp_path) == reader.tally.nameless_lines and not take_remarks(tmp_path)
 
 
 def test_a_changed_word_changes_one_sequence_and_no_sequence_has_two_rows(tmp_path: Path, tokenizer: Path) -> None:

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.machine.trainer_memory import Choices
 from peers.running import supervisor
 from peers.running.stall_watch import StallWatch
@@ -73,7 +73,7 @@ def test_a_peer_warns_of_its_own_trainer_on_a_gpu(
     monkeypatch.setattr(supervisor, "process_s", itertools.count().__next__)
     seen: list[events.Stamped] = []
     options = Choices(on_accelerator=on_gpu)
-    training = TrainerLaunch(given=Given(trained=()), data=tmp_path, options=options, command=command)
+    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, options=options, command=command)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
     peer._follow(cast(NodeProcess, SilentNode()), None)
     warnings = [each.event.text for each in seen if isinstance(each.event, events.Note) and each.event.is_warning]

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.options import Options
@@ -113,7 +113,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
     seen: list[events.Stamped] = []
     peer = Peer(
         NodeConfig(join=(), state=str(state)),
-        TrainerLaunch(given=Given(trained=()), data=tmp_path, adopted=adopted),
+        TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, adopted=adopted),
         seen.append,
     )
     peer._follow(cast(NodeProcess, Node(ready)), cast("subprocess.Popen[bytes]", Trainer()))
@@ -123,7 +123,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
 
 def test_the_output_of_a_script_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.running.supervisor.MAX_OUTPUT_BYTES", 1000)
-    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
+    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
     with (tmp_path / "output.log").open("a+b", buffering=0) as output:
         output.write(b"".join(b"%d\n" % number for number in range(1000)))
@@ -150,7 +150,7 @@ def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
         def kill(self) -> None:
             self.ended = True
 
-    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
+    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
     peer, node = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None), Saving()
     peer._asked_s, peer._is_hurried = process_s() - 60, is_hurried
     peer._follow(cast(NodeProcess, node), None)
@@ -174,7 +174,7 @@ class VotingNode:
 
 def test_the_earliest_limit_of_a_stop_cuts_a_hand_over_off(tmp_path: Path) -> None:
     seen: list[events.Stamped] = []
-    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
+    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
     peer.limit_stop(0.0, 0.0)
     assert not peer._is_trainer_overdue, "a limit alone stops nothing"

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from peers.data.masks import masked, sequence_of
+from peers.data.masks import mask_prompts, sequence_of
 from peers.machine.accelerator import MemoryMode, cpu
 from peers.models.model import build
 from peers.models.scoring import bits_per_byte
@@ -63,7 +63,8 @@ def test_gradients_are_those_of_the_plain_pass(name: str) -> None:
 
 def test_gradients_add_up_over_passages_and_only_targets_count() -> None:
     rows = [
-        sequence_of([masked(row.tolist(), [at > 4 * n for at in range(17)])], 16) for n, row in enumerate(TOKENS_BL)
+        sequence_of([mask_prompts(row.tolist(), [at > 4 * n for at in range(17)])], 16)
+        for n, row in enumerate(TOKENS_BL)
     ]
     chats_BL = torch.stack([torch.from_numpy(row) for row in rows])
     require_same_gradients(step_of("llama", "streamed", room_bytes=1), step_of("llama", "lean"), chats_BL)

@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 import psutil
 import pytest
 
-from peers.data.handover import Given
+from peers.data.handover import TrainerData
 from peers.running import supervisor
 from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, TrainerLaunch
 from peers.training import launcher
@@ -36,7 +36,7 @@ def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
 
 
 def peer_in(folder: Path, *command: str) -> Peer:
-    training = TrainerLaunch(given=Given(trained=()), data=folder, command=command)
+    training = TrainerLaunch(given=TrainerData(trained=()), data=folder, command=command)
     return Peer(NodeConfig(join=(), state=str(folder)), training, lambda _: None)
 
 
@@ -82,7 +82,7 @@ def test_an_export_is_ended_when_it_does_not_get_on(
     (tmp_path / name).parent.mkdir(exist_ok=True)
     peer = Peer(
         NodeConfig(join=(), state=str(tmp_path)),
-        TrainerLaunch(given=Given(trained=()), data=tmp_path, command=["script"]),
+        TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, command=["script"]),
         lambda _: None,
     )
     peer._movement = Movement(0, tmp_path, OUTPUT)
@@ -96,7 +96,9 @@ def test_a_second_ctrl_c_ends_at_once_and_the_same_one_twice_does_not(
 ) -> None:
     clock = Clock(monkeypatch)
     peer = Peer(
-        NodeConfig(join=(), state=str(tmp_path)), TrainerLaunch(given=Given(trained=()), data=tmp_path), lambda _: None
+        NodeConfig(join=(), state=str(tmp_path)),
+        TrainerLaunch(given=TrainerData(trained=()), data=tmp_path),
+        lambda _: None,
     )
     peer.stop()
     peer.stop()  # as `timeout` signals a process and then its group
@@ -151,7 +153,7 @@ def test_a_trainer_that_survives_sigkill_is_given_up_with_the_remedy(
 ) -> None:
     monkeypatch.setattr(launcher, "_DYING_LIMIT_S", 0.05)
     seen: list[events.Stamped] = []
-    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
+    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
     with subprocess.Popen(OUTLIVES_ITS_LAUNCHER, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stuck:
         assert stuck.stdout is not None and stuck.stdout.readline() == b"started\n"
