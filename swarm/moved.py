@@ -56,6 +56,7 @@ MOVED = {
     "peers.live": "peers.running.messages",
     "peers.loss": "peers.models.loss",
     "peers.model": "peers.models.model",
+    "peers.models.state0_file": "peers.models.initial_state_file",
     "peers.needs": "peers.machine.needs",
     "peers.page": "peers.tools.page",
     "peers.room": "peers.machine.resources",

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from peers.models.state0_file import create_initial_state_file
+from peers.models.initial_state_file import create_initial_state_file
 from swarm.corpora.model_files import Files
 from swarm.vector.grid import Vector
 

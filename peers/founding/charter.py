@@ -104,7 +104,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
     lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
 
     from peers.founding.first_weights import first_weights  # imports numpy
-    from peers.models.state0_file import create_initial_state_file
+    from peers.models.initial_state_file import create_initial_state_file
     from swarm.chain.run import outer_rule
 
     with create_initial_state_file(state0_beside(out)) as file:

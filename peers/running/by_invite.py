@@ -14,8 +14,8 @@ from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.fit import Planned, check_fit, frozen_in_words
 from peers.machine.wear import HOME_BPS
 from peers.models.hub import cached
+from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.models.resolver import Hub
-from peers.models.state0_file import write_initial_state_from_weights
 from peers.running import cluster, consent, jurisdiction, messages
 from peers.running.messages import sentences
 from peers.running.options import Options, monthly_bytes

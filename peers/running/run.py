@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from peers.machine.contention import Contention
 from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
-from peers.models.state0_file import write_initial_state_from_weights
+from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
 from peers.running.options import Options, monthly_bytes
 from peers.running.pausing import Hours, parse_hours

@@ -21,13 +21,13 @@ from peers.data.tokenizer import tokenizer_files
 from peers.models import hub, locate, resolver
 from peers.models.card import CHARTER_COPY, hub_repository, read_place
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of
+from peers.models.initial_state_file import create_initial_state_file
 from peers.models.locate import resolve
 from peers.models.lora.adapter_folder import frozen_named_in, on_frozen, read_adapter
 from peers.models.lora.frozen import load_frozen
 from peers.models.lora.frozen_sources import frozen_of, require_frozen
 from peers.models.model import initial_state, load_vector, new_base
 from peers.models.reading import write_tokenizer
-from peers.models.state0_file import create_initial_state_file
 from peers.models.weights import adopted_buffers, around, load_each, load_model, outline_of, with_settings
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, run_in

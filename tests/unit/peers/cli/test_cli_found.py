@@ -92,7 +92,7 @@ def test_what_cannot_be_leaves_nothing_behind(tmp_path: Path, config: Path, monk
     def refuse(*_: object) -> None:
         raise StateError("cannot write state 0: No space left on device")
 
-    monkeypatch.setattr("peers.models.state0_file.InitialStateWriter.finish", refuse)
+    monkeypatch.setattr("peers.models.initial_state_file.InitialStateWriter.finish", refuse)
     assert "No space left" in _found(tmp_path / "run", "--config", config, code=1)
     assert sorted(os.listdir(tmp_path)) == before
 

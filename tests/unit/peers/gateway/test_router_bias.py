@@ -12,9 +12,9 @@ from transformers import AutoModelForCausalLM
 
 from peers.cluster.engine import Layer
 from peers.gateway.tensors import Tensors
+from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.models.model import build
 from peers.models.outline import weightless
-from peers.models.state0_file import write_initial_state_from_weights
 from peers.models.weights import flat, load_model, save_model
 from peers.tools.lineage.weights import is_base
 from peers.training.step import model_for

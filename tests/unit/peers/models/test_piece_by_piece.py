@@ -15,9 +15,9 @@ from transformers import AutoConfig
 
 from peers.models import model, shard_writer
 from peers.models.checkpoint import adopt
+from peers.models.initial_state_file import create_initial_state_file
 from peers.models.model import build, initial_state
 from peers.models.outline import Outline, weightless
-from peers.models.state0_file import create_initial_state_file
 from peers.models.weights import flat, load_model, save_model
 from peers.tools.lineage.weights import is_base
 from swarm.charter.manifest import Nesterov, Reduce
