@@ -170,7 +170,7 @@ class BootstrapNode:
                 sink=self._sink,
                 wall_clock=unix_s,
             )
-            audited = AuditedTransport(transport, ledger, self._gate.standing, least_release(self._run.charter))
+            audited = AuditedTransport(transport, ledger, self._gate.protocol_permit, least_release(self._run.charter))
             observatory = Observatory(
                 run=self._run,
                 gate=self._gate,

@@ -50,7 +50,7 @@ from swarm.node.engine import Engine
 from swarm.node.training.interface import Update
 from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
@@ -319,7 +319,7 @@ class Simulation:
         jurisdiction: str = "DE",
         training_s: Callable[[], float] | None = None,
         skew_s: float = 0.0,
-        policy: InForce | None = None,
+        policy: ActivePolicy | None = None,
         ledger: Ledger | None = None,
         expires_in_s: float = 10**7,
         trains: bool = True,
@@ -349,7 +349,7 @@ class Simulation:
             label=Label.OPEN if policy is None else policy.restrictions.label,
             min_contributors=self.run_info.least_members,
             policy=policy,
-            decided=lambda decision: ledger.note(decision.reason.encode(), decision.line),
+            on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),
         )
         peer.engine = Engine(
             run=self.run_info,
@@ -404,7 +404,7 @@ class Simulation:
                 case _:
                     await stream.send(wire.Refusal("witness", "a witness only votes"))
 
-        transport = AuditedTransport(self.network.transport(peer.id), Ledger(None, lambda: 0.0), gate.standing)
+        transport = AuditedTransport(self.network.transport(peer.id), Ledger(None, lambda: 0.0), gate.protocol_permit)
         server = Server(
             transport=transport,
             charter=self.charter,

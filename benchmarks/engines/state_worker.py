@@ -50,7 +50,7 @@ class Newcomer(Worker):
         """Downloads the state once."""
         footing, run = self._footing, self._footing.run
         hello = wire.Hello(run.id, passports.encode(footing.passport))
-        transport = AuditedTransport(footing.transport, footing.ledger, footing.gate().standing)
+        transport = AuditedTransport(footing.transport, footing.ledger, footing.gate().protocol_permit)
         catching = CatchUp(
             run,
             DiskStore(self._folder),

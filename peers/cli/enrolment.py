@@ -50,8 +50,8 @@ from swarm.net.transport import StreamLostError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.printable import shell_word
-from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
+from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.uses import Privacy, Use
@@ -176,8 +176,10 @@ class _Enrolment:
             raise UsageError(
                 'the run trains a model of its own: give --trainer "python SCRIPT" with the founder\'s script'
             )
-        request = Request(Use.SHARED_BASE, self._invitation.country, charter, {Privacy.DP, *protections_of(charter)})
-        if denied := check_dispatch(InForce("", bound), request):
+        request = WorkRequest(
+            Use.SHARED_BASE, self._invitation.country, charter, {Privacy.DP, *protections_of(charter)}
+        )
+        if denied := check_dispatch(ActivePolicy("", bound), request):
             raise PolicyError(f"{denied.reason}. Nothing was signed: tell the other members", denied.code)
 
     def _consents(self, rules: Rules, how_to_read: str) -> bool:

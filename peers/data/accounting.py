@@ -11,7 +11,7 @@ from peers.data.chat.tally import ConversationTally
 from peers.data.formats.remarks import Remarks
 from peers.terminal.figures import in_bytes
 from swarm.printable import printable
-from swarm.sovereignty.files.data_folder import LeftOut, by_cause, causes, counted
+from swarm.sovereignty.files.data_folder import LeftOut, describe_left_out, format_file_count, group_by_cause
 from swarm.sovereignty.files.labelling import LabelledFile, Survey
 
 _LISTED = 100
@@ -40,18 +40,18 @@ class Accounting:
         lost_bytes = sum(each.data_bytes for each in lost)
         if lost_bytes <= self.read_bytes:
             return list(self.hints)
-        most = f"warning: most of the data is left out: {in_bytes(lost_bytes)} in {counted([e.path for e in lost])}"
+        most = f"warning: most of the data is left out: {in_bytes(lost_bytes)} in {format_file_count([e.path for e in lost])}"
         return [*self.hints, f"{most}, while {in_bytes(self.read_bytes)} are read"]
 
     @property
     def lines(self) -> list[str]:
         """A few sentences that are safe for a terminal; none if every file is read."""
-        return [printable(line) for line in (*causes(self.left_out), *self.warnings)]
+        return [printable(line) for line in (*describe_left_out(self.left_out), *self.warnings)]
 
     @property
     def about_files(self) -> dict[str, Any]:
         """Fields for the `--json` of a command that leaves the reading to another process."""
-        groups = by_cause(self.left_out)
+        groups = group_by_cause(self.left_out)
         return {
             "left_out": [self.entry(each) for files in groups.values() for each in files[:_LISTED]],
             "left_out_counts": {why: len(files) for why, files in groups.items()},

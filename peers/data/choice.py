@@ -13,7 +13,7 @@ from peers.terminal.figures import in_bytes
 from swarm.errors import UnlabelledDataError, UsageError
 from swarm.printable import printable
 from swarm.sovereignty.files import labelling
-from swarm.sovereignty.files.data_folder import HIDDEN, LeftOut, counted
+from swarm.sovereignty.files.data_folder import HIDDEN, LeftOut, format_file_count
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
@@ -45,7 +45,7 @@ class DataSelection:
     @property
     def sentence(self) -> str:
         """The files that are trained on, and those left out with causes, in one line."""
-        trained = f"trains on {counted([file.path for file in self.trained])}, {in_bytes(self.size_bytes)}"
+        trained = f"trains on {format_file_count([file.path for file in self.trained])}, {in_bytes(self.size_bytes)}"
         return "; ".join((printable(trained), *self.for_peer().lines))
 
     @property
@@ -83,21 +83,25 @@ def select_data(folder: Path, policy: Path | None, *, shows_all: bool = False) -
 
 def select_by_policy(folder: Path, rules: Policy, *, shows_all: bool = False) -> DataSelection:
     """`select_data` under a policy that need not be in a file."""
-    found = labelling.survey(folder, rules, shows_all=shows_all)
+    found = labelling.survey(folder, rules, script_sees_folder=shows_all)
     if shows_all:
         _require_nothing_hidden(found.left_out)
-    trained = labelling.files_for(found.labelled, Use.SHARED_BASE, all_of_them=shows_all)
+    trained = labelling.files_for(found.labelled, Use.SHARED_BASE, require_all=shows_all)
     held_out = tuple(file for file in found.labelled if labelling.is_held_out(file.dataset))
     left_out = accounting_of(folder, found, (*trained, *held_out)).left_out
     hints = [*found.hints, *_on_splits(folder, trained)]
     documents = [file.path for file in trained if (form := format_of(file.path.name)) and form.is_document]
     if documents and not shows_all:  # releases before 0.10 left them out, even if a pattern named them
-        hints.append(f"extracts the text of {counted(documents)} for training: `tapestry data show --text` prints it")
+        hints.append(
+            f"extracts the text of {format_file_count(documents)} for training: `tapestry data show --text` prints it"
+        )
     return DataSelection(
         rules=rules,
         trained=trained,
         held_out=held_out,
-        silent=tuple(sorted({file.dataset.name for file in found.labelled if labelling.is_silent(file.dataset)})),
+        silent=tuple(
+            sorted({file.dataset.name for file in found.labelled if labelling.is_held_out_without_votes(file.dataset)})
+        ),
         left_out=tuple(each for each in left_out if not _is_of_corpus(each.path)),
         hints=tuple(hints),
         folder=folder,
@@ -110,7 +114,7 @@ def require_state_outside(state: Path, folder: Path, policy: Path | None, *, sho
     if not inner.is_relative_to(outer):
         return
     is_hidden = any(part.startswith(".") for part in inner.relative_to(outer).parts)
-    if not is_hidden or shows_all or labelling.names_hidden(read_policy(find_policy(folder, policy))):
+    if not is_hidden or shows_all or labelling.names_hidden_paths(read_policy(find_policy(folder, policy))):
         raise UsageError(
             f"the state folder {state} lies inside the data folder {folder}, where its logs would count as text: give "
             "--state a place outside, and move the state folder there if it exists"
@@ -125,7 +129,7 @@ def _on_splits(folder: Path, trained: Sequence[labelling.LabelledFile]) -> list[
     if not tests or {"train"} not in splits:
         return []
     remedy = 'to hold it out, give it a data set with uses = ["evaluation"]'
-    return [f"a test or validation split is trained on, in {counted(tests)}: {remedy}"]
+    return [f"a test or validation split is trained on, in {format_file_count(tests)}: {remedy}"]
 
 
 def _is_of_corpus(path: Path) -> bool:

@@ -20,7 +20,7 @@ from peers.data.formats.remarks import Remark, Remarks
 from peers.data.gather import DataFile, Parts, parts_of
 from peers.data.shards.chat_files import has_conversations, rows_of
 from swarm.errors import DataError
-from swarm.sovereignty.files.formats import Kind, format_of
+from swarm.sovereignty.files.formats import FileKind, format_of
 
 _KEPT = Remark("duplicates of earlier documents are kept", "`drop_duplicates = true` in the policy drops them")
 _DROPPED = Remark("duplicates of earlier documents are dropped")
@@ -54,7 +54,7 @@ class Duplicates:
     def parts(self, file: DataFile, read: Callable[[], Parts] | None = None) -> Parts:
         """Filters the `parts_of` a file. Plain text may not fit into memory, so to drop it takes two readings."""
         form, read = format_of(file.name), read or partial(parts_of, file, remarks=self._remarks)
-        if form is None or form.kind is not Kind.TEXT:
+        if form is None or form.kind is not FileKind.TEXT:
             yield from (part for part in read() if self._keeps(file, blake3(part[0])))
             return
         digest, may_drop = blake3(), file.drop_duplicates or self._has_held_out

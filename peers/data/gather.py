@@ -25,7 +25,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
 from peers.data.text import OpenFile, Text, open_file, read_errors
 from swarm.errors import DataError
-from swarm.sovereignty.files.formats import Format, Kind, format_of
+from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset, Quoting
 from swarm.version import RELEASE
@@ -133,7 +133,7 @@ def read_from(
     """Opens a file, and yields what `read` finds in it. `progress` is as in `parts_of`. Raises DataError."""
     form = format_of(file.name)
     # Parquet's reader starts with the last bytes, so its place in the file tells nothing.
-    goes_forward, told = form is not None and form.kind is not Kind.PARQUET, 0
+    goes_forward, told = form is not None and form.kind is not FileKind.PARQUET, 0
     with read_errors(file.name):
         descriptor = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -152,7 +152,7 @@ def read_from(
 def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Parts:
     """`parts_of` for a file that is open already. Raises DataError."""
     form, read = format_of(file.name), documents_in(source, file, remarks)
-    if form is not None and form.kind is Kind.TEXT:
+    if form is not None and form.kind is FileKind.TEXT:
         return _one_document(read)
     return ((_encoded(row if row.endswith("\n") else row + "\n"), True) for row in read if row)
 
@@ -164,7 +164,7 @@ def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> I
         found = extracted(source, name, form, file.encoding, remarks)
     else:
         found = documents(source, name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
-    return without_base64(cut_outside_base64(found) if form and form.kind is Kind.TEXT else found, name, remarks)
+    return without_base64(cut_outside_base64(found) if form and form.kind is FileKind.TEXT else found, name, remarks)
 
 
 def read_beginnings(files: Sequence[DataFile], limit_bytes: int, remarks: Remarks | None = None) -> bytes:
@@ -228,7 +228,7 @@ def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | N
 def _is_plain(file: DataFile) -> bool:
     """Whether the file is UTF-8 text without a mark or base64, which is used in place. Raises DataError."""
     path = Path(file.name)
-    if format_of(path.name) not in (Format(Kind.TEXT), None) or file.encoding:
+    if format_of(path.name) not in (Format(FileKind.TEXT), None) or file.encoding:
         return False
     with read_errors(path), path.open("rb") as source:
         if mark_of(source.read(4))[1]:
@@ -251,7 +251,7 @@ def _name_of_copy(file: DataFile) -> str:
 def _write_copy(file: DataFile, copy: Path, remarks: Remarks | None) -> None:
     """Writes the file's text, with a line end behind each document."""
     form, part = format_of(file.name), copy.with_suffix(".part")
-    separator = b"" if form is None or form.kind is Kind.TEXT else b"\n"
+    separator = b"" if form is None or form.kind is FileKind.TEXT else b"\n"
     try:
         copy.parent.mkdir(exist_ok=True)
         with part.open("wb") as text:

@@ -7,9 +7,16 @@ from typing import Any, cast
 import msgspec
 
 from swarm.errors import DataError, PolicyError, TapestryError, UnlabelledDataError, UsageError
-from swarm.sovereignty.files.data_folder import ABOUT_DATA, NO_DATA_FORMAT, LeftOut, card_word, causes, list_folder
+from swarm.sovereignty.files.data_folder import (
+    ABOUT_DATA,
+    NO_DATA_FORMAT,
+    LeftOut,
+    describe_left_out,
+    list_folder,
+    metadata_keyword,
+)
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
-from swarm.sovereignty.files.patterns import alike
+from swarm.sovereignty.files.patterns import normalise_name
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.written import NotTextError, as_text
@@ -35,13 +42,16 @@ def data_patterns(folder: Path, *, shows_all: bool = False) -> tuple[str, ...]:
         DataError: the folder cannot be listed, or holds no data; the message names the files that it does hold.
     """
     listing = list_folder(folder, enter_hidden=False)
-    patterns = {pattern_for(file.path.name) for file in listing.files if not card_word(file.path.name)}
+    patterns = {pattern_for(file.path.name) for file in listing.files if not metadata_keyword(file.path.name)}
     if shows_all:
         others = (each.path.name for each in listing.left_out if each.why == NO_DATA_FORMAT)
-        patterns |= {f"**/*{alike(ending)}" for name in others if (ending := Path(name).suffix)[1:].isalnum()}
+        patterns |= {f"**/*{normalise_name(ending)}" for name in others if (ending := Path(name).suffix)[1:].isalnum()}
     if not patterns:
         left_out = (*listing.left_out, *(LeftOut(file.path, ABOUT_DATA) for file in listing.files))
-        known, said = " or ".join(f"*{each}" for each in DATA_SUFFIXES), "".join(f"; {e}" for e in causes(left_out))
+        known, said = (
+            " or ".join(f"*{each}" for each in DATA_SUFFIXES),
+            "".join(f"; {e}" for e in describe_left_out(left_out)),
+        )
         raise DataError(f"{folder} holds neither a {POLICY_NAME} nor data: no {known} file with text in it{said}")
     return tuple(sorted(patterns))
 

@@ -103,7 +103,7 @@ def _text(settings: Settings, say: Callable[[str], None]) -> tuple[FolderText, _
         files = label_folder(home, policy)
         uses = (Use.SHARED_BASE, Use.EVALUATION)  # the pilot trains on some of the text and scores with the rest
         for use in (*uses, Use.SOVEREIGN_BUILD) if settings.build else uses:
-            files_for(files, use, all_of_them=True)
+            files_for(files, use, require_all=True)
         of_all = join_all(restrictions_of(file.dataset, policy.isolation) for file in files)
         bound[region.name] = of_all, policy.dp
     text = read_folder(settings.data, settings.out / "text")

@@ -25,8 +25,15 @@ from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
 from swarm.errors import DataError, UsageError
 from swarm.printable import shell_word
-from swarm.sovereignty.files.data_folder import ABOUT_DATA, HIDDEN, LeftOut, card_word, causes, unknown_format
-from swarm.sovereignty.files.formats import Kind, format_of
+from swarm.sovereignty.files.data_folder import (
+    ABOUT_DATA,
+    HIDDEN,
+    LeftOut,
+    describe_left_out,
+    metadata_keyword,
+    unknown_format,
+)
+from swarm.sovereignty.files.formats import FileKind, format_of
 from swarm.sovereignty.files.patterns import Patterns
 from swarm.sovereignty.policy import Dataset
 
@@ -123,11 +130,11 @@ def _no_text(name: str, size_bytes: int, typed: str) -> LeftOut | None:
     path, form = Path(name), format_of(name)
     if any(part.startswith(".") for part in path.parts):
         return LeftOut(path, HIDDEN)
-    if form is None or form.kind is Kind.TOKENS:
+    if form is None or form.kind is FileKind.TOKENS:
         return unknown_format(path, size_bytes)
     if form.is_document and not typed.lower().endswith(path.suffix.lower()):  # such as the data set's paper
         return LeftOut(path, "its text is extracted only if the address names its ending", size_bytes)
-    return LeftOut(path, ABOUT_DATA) if card_word(path.name) else None
+    return LeftOut(path, ABOUT_DATA) if metadata_keyword(path.name) else None
 
 
 RETRIES = 5
@@ -293,7 +300,7 @@ def find(typed: str) -> HubText:
         raise UsageError(f"{address} has no config, folder or file {path}" + (f", but {there}" if there else ""))
     if not names:
         raise DataError(
-            f"{'; '.join([f'{address} holds no data file', *causes(left_out)])}; the hub keeps many data sets as "
+            f"{'; '.join([f'{address} holds no data file', *describe_left_out(left_out)])}; the hub keeps many data sets as "
             f"Parquet too: try hf://datasets/{named.repo}@refs/convert/parquet"
         )
     return HubText(

@@ -14,7 +14,7 @@ from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.data.shards.text import shard_path
 from peers.models.loss import Loss
-from swarm.sovereignty.files.formats import Format, Kind, format_of
+from swarm.sovereignty.files.formats import FileKind, Format, format_of
 
 _NO_TOKEN = -1
 
@@ -46,7 +46,7 @@ def packed_among(files: Sequence[DataFile]) -> PackedText | None:
         DataError: the manifest cannot be read.
     """
     folders = {Path(file.name).parent for file in files}
-    if len(folders) != 1 or any(format_of(file.name) != Format(Kind.TOKENS) for file in files):
+    if len(folders) != 1 or any(format_of(file.name) != Format(FileKind.TOKENS) for file in files):
         return None
     return PackedText(folders.pop(), [shard_path(Path(file.name)) for file in files])
 

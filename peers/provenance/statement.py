@@ -21,7 +21,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import SecureSum
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.artefacts import Artefact, view
+from swarm.sovereignty.artefacts import Artefact, visible_fields
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Use
@@ -215,7 +215,7 @@ def decode(payload: bytes, what: str) -> Statement:
 def source_of(artefact: Artefact, tier: Tier) -> DataSource:
     """A data set as a tier may see it. No statement is for the private tier."""
     assert tier is not Tier.PRIVATE, "a statement is for others"
-    return msgspec.convert(view(artefact, tier), DataSource)
+    return msgspec.convert(visible_fields(artefact, tier), DataSource)
 
 
 def check_rules(lineage: Lineage) -> None:

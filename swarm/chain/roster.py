@@ -33,7 +33,7 @@ from swarm.errors import PassportError, ProtocolError, RulesApartError
 from swarm.identity.peer_id import AuthorCache, PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.sovereignty.privacy import fault_of
+from swarm.sovereignty.privacy import find_fault
 from swarm.vector.masks import KEY_BYTES
 from swarm.vector.weights import effective_peers
 
@@ -233,7 +233,7 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Participant]:
         raise ProtocolError("a join with an impossible number of tokens")
     if not 0 <= join.tokens_per_s <= wire.MAX_ROUND:
         raise ProtocolError("a join with an impossible pace")
-    if join.privacy is not None and (fault := fault_of(join.privacy)) is not None:
+    if join.privacy is not None and (fault := find_fault(join.privacy)) is not None:
         raise ProtocolError(f"a join whose statement of privacy is none: {fault}")
     if not (0 <= join.up_bps <= MAX_BPS and 0 <= join.down_bps <= MAX_BPS):
         raise ProtocolError("a join with an impossible rate")

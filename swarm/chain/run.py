@@ -14,7 +14,7 @@ from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Oute
 from swarm.charter.sizes import fragments_of
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.gate import Border
+from swarm.sovereignty.gate import BorderRules
 from swarm.vector.codec import Codec, make_codec
 from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
@@ -200,9 +200,9 @@ class Run:
         return self.charter.reduce.least_members if len(self.charter.regions) > 1 else 1
 
     @cached_property
-    def border(self) -> Border:
+    def border(self) -> BorderRules:
         """The charter's rules for a gate."""
-        return Border(self.least_members, self.charter.data.licences)
+        return BorderRules(self.least_members, self.charter.data.licences)
 
     def check_part(self, data: Buffer, elements: int) -> None:
         """Checks the encoding and the norm of a part or a sum.

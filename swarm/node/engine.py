@@ -117,7 +117,7 @@ class Engine:
         self._sink = seen
         self._wall_clock = wall_clock
         self._relay = relay.Relay(ends)
-        audited = AuditedDHT(dht, ledger, gate.standing)
+        audited = AuditedDHT(dht, ledger, gate.protocol_permit)
         self._shelf = DocumentStore(store, seen)
         self._rulebook = Rulebook(run, self._shelf)
         own = self.passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
@@ -125,9 +125,9 @@ class Engine:
         self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
         self._presence.needs_all = self._needs_all
         finding = LookupTransport(transport, self._presence)
-        self._transport = AuditedTransport(finding, ledger, gate.standing, least_release(run.charter), throttle)
+        self._transport = AuditedTransport(finding, ledger, gate.protocol_permit, least_release(run.charter), throttle)
         self._gate = gate
-        gate.follow(lambda: self.run_now.border)
+        gate.follow_charter(lambda: self.run_now.border)
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
         self._donor = Donor(run, store, self._upload)
         self.giver = CorpusServer(gate, self._upload, self._say)
@@ -221,7 +221,7 @@ class Engine:
 
     async def come_up(self) -> None:
         """Follows rounds committed since `start`: trainers import for seconds, and steps on an old base are wasted."""
-        await self._following.follow(self._context, self._chains)
+        await self._following.follow_charter(self._context, self._chains)
 
     async def run(self, trainer: Trainer | None, max_rounds: int | None) -> None:
         """Takes part in rounds until the head has reached `max_rounds` or the run's last round, or for ever.

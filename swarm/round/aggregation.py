@@ -204,7 +204,7 @@ class Aggregator:
     def _withholds(self, offer: Offer) -> bool:
         """Whether the gate keeps an update back from secure sums. Asked before the join, so that no sum waits."""
         if not offer.is_withheld:
-            denied = self._peer.gate.keep(
+            denied = self._peer.gate.precheck_update(
                 round_number=self._replica.round,
                 update_N=offer.x_N,
                 grid=self._replica.run.grid,

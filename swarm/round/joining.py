@@ -72,7 +72,7 @@ def _is_spent(ctx: Context) -> bool:
 
 def _held_out(ctx: Context, scored: HeldOutScore | None) -> tuple[float | None, int]:
     """The trainer's newest loss on the run's held-out text, and its age in rounds."""
-    if scored is None or scored.term != ctx.voter_set.term or not ctx.peer.gate.may_tell_loss:
+    if scored is None or scored.term != ctx.voter_set.term or not ctx.peer.gate.may_publish_loss:
         return None, 0  # after a rollback, the loss may be of a base that was given up
     age = ctx.head.round - scored.round
     # In the last record, older scores of slow trainers must not outvote that of the final model.

@@ -107,7 +107,7 @@ class QualityFloor:
             base_digest=head.state_digest,
             candidate=successor.state_digest,
             accepts=said.accepts,
-            change_percent=said.change_percent if self._peer.gate.may_tell_change else None,
+            change_percent=said.change_percent if self._peer.gate.may_report_loss_change else None,
         )
         return Word(wire.CastQuality(self._peer.seal(vote)), permit)
 

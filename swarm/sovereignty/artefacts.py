@@ -93,18 +93,18 @@ _CONSORTIUM = ("owner", "rights", "residency", "privacy", "language", "lineage")
 _PRIVATE = ("source", "provenance", "version", "salt")
 
 
-def id_of(salt: bytes, source: str, version: str) -> str:
+def compute_id(salt: bytes, source: str, version: str) -> str:
     """The commitment by which an artefact is known."""
     return hashlib.sha256(salt + msgspec.json.encode([source, version])).hexdigest()
 
 
-def record_of(data: DataUsed, restrictions: Restrictions, *, owner: str, salt: bytes) -> Artefact:
+def make_artefact(data: DataUsed, restrictions: Restrictions, *, owner: str, salt: bytes) -> Artefact:
     """The record of a data set, under a salt of 32 bytes from the system's generator, drawn once for each content."""
     assert len(salt) == SALT_BYTES, len(salt)
     residency = restrictions.residency
     measured = f"{data.files} files, {data.bytes} bytes, on the owner's machine"
     return Artefact(
-        artifact_id=id_of(salt, data.name, data.digest),
+        artifact_id=compute_id(salt, data.name, data.digest),
         artifact_type="dataset",
         visibility=restrictions.label,
         use_constraints=tuple(sorted(restrictions.uses)),
@@ -120,12 +120,12 @@ def record_of(data: DataUsed, restrictions: Restrictions, *, owner: str, salt: b
     )
 
 
-def is_what_it_says(artefact: Artefact) -> bool:
+def has_valid_id(artefact: Artefact) -> bool:
     """Whether the id is the commitment to the artefact's name and digest."""
-    return artefact.artifact_id == id_of(artefact.salt, artefact.source, artefact.version)
+    return artefact.artifact_id == compute_id(artefact.salt, artefact.source, artefact.version)
 
 
-def view(artefact: Artefact, tier: Tier) -> dict[str, object]:
+def visible_fields(artefact: Artefact, tier: Tier) -> dict[str, object]:
     """The fields that a tier may see, in their order."""
     hidden = {Tier.PUBLIC: (*_CONSORTIUM, *_PRIVATE), Tier.CONSORTIUM: _PRIVATE, Tier.PRIVATE: ()}[tier]
     fields: dict[str, object] = growing.to_builtins(artefact)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from swarm.charter.manifest import Charter, SecureSum
-from swarm.sovereignty.gate import InForce, licence_fault
+from swarm.sovereignty.gate import ActivePolicy, find_licence_fault
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.reasons import Reason
@@ -25,7 +25,7 @@ from swarm.sovereignty.uses import Privacy, Use
 
 
 @dataclass(frozen=True)
-class Request:
+class WorkRequest:
     """Planned work on data: its purpose, place and run."""
 
     use: Use
@@ -36,13 +36,13 @@ class Request:
     """Protections that the run and the machine can give."""
 
 
-def check_dispatch(policy: InForce, request: Request) -> Denied | None:
+def check_dispatch(policy: ActivePolicy, request: WorkRequest) -> Denied | None:
     """The refusal by the first rule that forbids the work; None if it may begin."""
     bound, deny = policy.restrictions, partial(Denied, policy=policy.digest)
     if request.use not in bound.uses:
         allowed = ", ".join(sorted(bound.uses)) or "no use that all of it allows"
         return deny(Reason.PURPOSE_MISMATCH, f"the data may be used for {allowed}, not for {request.use}")
-    refused = None if request.charter is None else licence_fault(bound, request.charter.data.licences)
+    refused = None if request.charter is None else find_licence_fault(bound, request.charter.data.licences)
     if refused is not None:
         return deny(Reason.LICENCE_NOT_ACCEPTED, refused)
     if not bound.may_be_used_in(request.jurisdiction):

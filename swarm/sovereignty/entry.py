@@ -101,7 +101,7 @@ def commitment(salt: bytes, revealed: ForConsortium | ForOwner) -> str:
     return hashlib.sha256(salt + _encode(revealed)).hexdigest()
 
 
-def to_the_millisecond(unix_s: float) -> float:
+def truncate_to_ms(unix_s: float) -> float:
     """A time as the ledger keeps it."""
     return _canonical(int(unix_s * 1000) / 1000)
 
@@ -144,7 +144,7 @@ def decode_line(line: bytes) -> Entry:
     return entry
 
 
-def follows(line: bytes, entry: Entry, check_before: int) -> bool:
+def has_valid_check(line: bytes, entry: Entry, check_before: int) -> bool:
     """Whether an entry's check fits its line and the check of the entry before."""
     return crc32(line[: line.rindex(b',"check":')], check_before) == entry.check
 

@@ -33,9 +33,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.sandbox.levels import NONE, is_enough
 from swarm.sovereignty import permit as permits
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.lattice import Restrictions, unaccepted
+from swarm.sovereignty.lattice import Restrictions, unaccepted_licences
 from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Permit
-from swarm.sovereignty.privacy import Budget, Receipt, judge
+from swarm.sovereignty.privacy import Budget, Receipt, check_receipt
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.grid import Grid, Readable, all_fit
@@ -43,7 +43,7 @@ from swarm.vector.turns import largest_rms, rms_by_turns
 
 
 @dataclass(frozen=True)
-class InForce:
+class ActivePolicy:
     """The part of a policy that binds this peer's training data."""
 
     digest: str
@@ -55,7 +55,7 @@ class InForce:
 
 
 @dataclass(frozen=True)
-class Border:
+class BorderRules:
     """Rules of the charter in force for everything that leaves a region or a peer."""
 
     min_contributors: int
@@ -73,9 +73,9 @@ class Gate:
         region: str,
         label: Label,
         min_contributors: int,
-        policy: InForce | None = None,
+        policy: ActivePolicy | None = None,
         budget: Budget | None = None,
-        decided: Callable[[Decision], None] | None = None,
+        on_decision: Callable[[Decision], None] | None = None,
         held_out: Restrictions | None = None,
     ) -> None:
         """Without a `policy` the label alone decides, as it must before there is any data.
@@ -87,18 +87,18 @@ class Gate:
         """
         self._region = region
         self._label = label
-        self._charters = partial(Border, min_contributors)
-        self._policy = policy or InForce("", Restrictions(label=label, votes=label is not Label.PRIVATE))
+        self._charters = partial(BorderRules, min_contributors)
+        self._policy = policy or ActivePolicy("", Restrictions(label=label, votes=label is not Label.PRIVATE))
         assert self._policy.restrictions.label is label, "one label, said twice"
         self._budget = budget
-        self._decided = decided
+        self._decided = on_decision
         self._held_out = held_out
         self._protections = frozenset[Privacy]()
         self._isolation = NONE
         self._weighed: tuple[Readable, float] | None = None
         self._last_denied: Decision | None = None
         """The last denied aggregate, which is recorded once a round and not for every chunk."""
-        self.standing = self._permit("protocol", PROTOCOL_KINDS, None)
+        self.protocol_permit = self._permit("protocol", PROTOCOL_KINDS, None)
         """For frames that carry neither an update nor a fresh aggregate."""
 
     def protect(self, by: Privacy) -> None:
@@ -108,12 +108,12 @@ class Gate:
         """
         self._protections |= {by}
 
-    def rebind(self, policy: InForce) -> None:
+    def set_policy(self, policy: ActivePolicy) -> None:
         """Judges by another policy of the same label: the run has given this peer more of its own text."""
         assert policy.restrictions.label is self._label, "the run's text is always open"
         self._policy = policy
 
-    def follow(self, border: Callable[[], Border]) -> None:
+    def follow_charter(self, border: Callable[[], BorderRules]) -> None:
         """Asks `border` for the charter's rules at each judgement from now on. The member's own policy stays."""
         self._charters = border
 
@@ -121,7 +121,7 @@ class Gate:
     def _min_contributors(self) -> int:
         return self._charters().min_contributors
 
-    def isolated(self, level: str) -> None:
+    def set_isolation(self, level: str) -> None:
         """Notes the trainer's isolation, as its launcher reported it. Until then it counts as not isolated."""
         self._isolation = level
 
@@ -163,7 +163,7 @@ class Gate:
         stays_in = self._region if self._min_contributors > 1 else ""
         return self._permit(f"update/{round_number}", frozenset({Kind.UPDATE}), frozenset(recipients), stays_in)
 
-    def keep(
+    def precheck_update(
         self, *, round_number: int, update_N: Readable, grid: Grid, max_rms: float, receipt: Receipt | None
     ) -> Denied | None:
         """Why this peer's own update may go to no peer at all; None if that depends on the recipients.
@@ -178,7 +178,7 @@ class Gate:
 
     def _unpaid(self, receipt: Receipt | None) -> Denied | None:
         """The refusal if a receipt for differential privacy is needed, and this one is missing or not good."""
-        wrong = None if self._budget is None else judge(receipt, self._budget)
+        wrong = None if self._budget is None else check_receipt(receipt, self._budget)
         return None if wrong is None else self._deny(*wrong)
 
     def _refusal(self, update_N: Readable, grid: Grid, max_rms: float, receipt: Receipt | None) -> Denied | None:
@@ -191,7 +191,7 @@ class Gate:
                 Reason.PURPOSE_MISMATCH,
                 f"the policy allows {', '.join(sorted(bound.uses)) or 'nothing'}, not {Use.SHARED_BASE}",
             )
-        refused = licence_fault(bound, self._charters().licences)
+        refused = find_licence_fault(bound, self._charters().licences)
         if refused is not None:
             return self._deny(Reason.LICENCE_NOT_ACCEPTED, refused)
         if exposed := self._too_exposed(bound):
@@ -268,7 +268,7 @@ class Gate:
     def check_verdict(self, *, round_number: int) -> Permit | Denied:
         """Whether this peer's vote on a candidate base may go to the peers in the round. The decision is recorded.
 
-        `may_tell_change` says whether the vote may tell more than one bit.
+        `may_report_loss_change` says whether the vote may tell more than one bit.
         """
         bound = self._scored_on
         if Use.EVALUATION not in bound.uses:
@@ -285,12 +285,12 @@ class Gate:
             )
         else:
             denied = self._too_exposed(bound)
-        allowed = Reason.ALLOWED if self.may_tell_change else Reason.VERDICT_ONLY
+        allowed = Reason.ALLOWED if self.may_report_loss_change else Reason.VERDICT_ONLY
         self._record("verdict", round_number, denied, allowed=allowed)
         return denied or self._permit(f"verdict/{round_number}", frozenset({Kind.VERDICT}), None)
 
     @property
-    def may_tell_change(self) -> bool:
+    def may_report_loss_change(self) -> bool:
         """Whether a verdict may say by how much the loss on the held-out data has changed."""
         return self._scored_on.label is Label.OPEN and not self._scored_on.privacy
 
@@ -324,7 +324,7 @@ class Gate:
         kind, ending = (Kind.CORPUS, permits.SHARDS_PERMIT) if is_text else (Kind.MODEL_FILES, "")
         return self._permit(f"{kind}/{corpus[:16]}{ending}", frozenset({kind}), frozenset({recipient}))
 
-    def check_audit(self, auditor: PeerId) -> Permit:
+    def permit_spot_check(self, auditor: PeerId) -> Permit:
         """For parts of peers that have named the run's open text as their source. Such a run has one region."""
         return self._permit("audit", frozenset({Kind.AUDITED}), frozenset({auditor}))
 
@@ -340,13 +340,13 @@ class Gate:
         return denied or self._permit(f"figures/{address}", frozenset({Kind.FIGURES}), frozenset({address}))
 
     @property
-    def may_tell_loss_outside(self) -> bool:
+    def may_export_loss(self) -> bool:
         """Whether figures for a service outside the run may hold the training loss."""
         bound = self._policy.restrictions
         return bound.label is Label.OPEN and not bound.privacy and self._budget is None
 
     @property
-    def may_tell_loss(self) -> bool:
+    def may_publish_loss(self) -> bool:
         """Whether this peer's training loss may be published: it is derived from the data."""
         return self._label is not Label.PRIVATE and self._budget is None
 
@@ -371,11 +371,11 @@ class Gate:
         return Permit(permits._GATE_TOKEN, id, kinds, peers, region)  # pyright: ignore[reportPrivateUsage]
 
 
-def licence_fault(bound: Restrictions, accepted: Collection[str]) -> str | None:
+def find_licence_fault(bound: Restrictions, accepted: Collection[str]) -> str | None:
     """Why data under these licences may not be trained on in a run that accepts some; None if it may."""
     if not accepted:
         return None
-    others = unaccepted(bound.licences, accepted) if bound.licences else ["no licence"]
+    others = unaccepted_licences(bound.licences, accepted) if bound.licences else ["no licence"]
     if not others:
         return None
     return f"the data is under {' and '.join(others)}, and this run's charter accepts {', '.join(sorted(accepted))}"

@@ -57,7 +57,7 @@ def join_all(restrictions: Iterable[Restrictions]) -> Restrictions:
     return reduce(Restrictions.join, restrictions, Restrictions())
 
 
-def unaccepted(licences: Iterable[str], accepted: Iterable[str]) -> list[str]:
+def unaccepted_licences(licences: Iterable[str], accepted: Iterable[str]) -> list[str]:
     """The licences that are not accepted; an empty `accepted` accepts all. `A AND B` names both, as in SPDX."""
     known = frozenset(accepted)
     terms = [(licence, licence.split(" AND ")) for licence in sorted(licences)]

@@ -24,10 +24,10 @@ import blake3
 from swarm.clock import WallClock
 from swarm.errors import StateError, disk_errors
 from swarm.printable import shell_word
-from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, to_the_millisecond
+from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, truncate_to_ms
 from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.receipts import Buffer, Inbox
+from swarm.sovereignty.receipts import Buffer, FrameInbox
 from swarm.sovereignty.statements import ends_inside_a_line
 
 _FLUSH_BYTES = 64 * 1024
@@ -46,7 +46,7 @@ def stored_nodes(size: int) -> int:
     return 2 * size - size.bit_count()
 
 
-def position(level: int, index: int) -> int:
+def node_position(level: int, index: int) -> int:
     """Where a node lies, in nodes: after the last leaf under it and the smaller nodes that leaf completes."""
     return stored_nodes((index + 1 << level) - 1) + level
 
@@ -90,7 +90,7 @@ class TreeFile:
 
     def node(self, level: int, index: int) -> bytes:
         """A complete node. Raises OSError."""
-        at = position(level, index)
+        at = node_position(level, index)
         if at >= self._flushed:
             first = (at - self._flushed) * HASH_BYTES
             return bytes(self._fresh[first : first + HASH_BYTES])
@@ -129,7 +129,7 @@ class Ledger(AbstractContextManager["Ledger", None]):
         self.totals: Counter[Kind] = Counter()
         self.sent_to: Counter[str] = Counter()
         """Bytes by recipient since it was opened."""
-        self.inbox: Inbox | None = None if path is None else Inbox()
+        self.inbox: FrameInbox | None = None if path is None else FrameInbox()
         """Frames that arrived; None in a ledger that keeps totals only."""
         if path is not None:
             try:
@@ -204,7 +204,7 @@ class Ledger(AbstractContextManager["Ledger", None]):
         if not self._salts:  # two for an entry; many are drawn at once, since each call to the system is slow
             drawn = os.urandom(_SALTS_AT_ONCE * 2 * SALT_BYTES)
             self._salts = [drawn[at : at + 2 * SALT_BYTES] for at in range(0, len(drawn), 2 * SALT_BYTES)]
-        now_s = to_the_millisecond(self._clock())
+        now_s = truncate_to_ms(self._clock())
         line = Line(self.size, now_s, peer, kind, size, digest, permit_id, self._salts.pop())
         data, check = encode_line(line, self._check)
         left = b"\n" + data if self._is_torn else data
@@ -247,7 +247,7 @@ class _Log:
     def grow(self) -> Generator[None]:
         """Takes in what was appended, some lines at a time. Raises OSError or StateError."""
         for taken, line in enumerate(self._lines, 1):
-            entry = whole(line)
+            entry = try_decode_line(line)
             if entry is not None:
                 if entry.n != self.edge.size:
                     command = f"tapestry audit verify {shell_word(self._path)}"
@@ -267,7 +267,7 @@ class _Log:
         if number < 0:
             return None
         self._lines.seek(max(0, self._lines.seek(0, os.SEEK_END) - _NEAR_BYTES))
-        for entry in map(whole, self._lines):
+        for entry in map(try_decode_line, self._lines):
             if entry is not None and entry.n == number:
                 return entry if event_of(entry).leaf() == self.tree.node(0, number) else None
         return None
@@ -281,7 +281,7 @@ def read_lines(path: Path) -> Iterator[bytes]:
 
 def read_entries(path: Path) -> Iterator[Entry]:
     """The entries of a ledger file. A torn line is left out, since its frame did not leave. Raises StateError."""
-    return filter(None, map(whole, read_lines(path)))
+    return filter(None, map(try_decode_line, read_lines(path)))
 
 
 def read_totals(path: Path) -> dict[str, int]:
@@ -296,7 +296,7 @@ def read_totals(path: Path) -> dict[str, int]:
     return dict(totals)
 
 
-def whole(line: bytes) -> Entry | None:
+def try_decode_line(line: bytes) -> Entry | None:
     """The entry in a line, or None for one that was torn."""
     try:
         return decode_line(line)

@@ -53,7 +53,7 @@ class Frontier:
         return root
 
 
-class Levels:
+class InMemoryTree:
     """Every complete node of a log that fits in memory."""
 
     def __init__(self, leaves: Sequence[bytes]) -> None:

@@ -17,13 +17,13 @@ from swarm.sovereignty import statements
 from swarm.sovereignty.merkle import is_extension
 from swarm.sovereignty.signed import Signed, TreeHead
 
-WITNESS_NAME = "witness"
+NOTARY_FOLDER = "witness"
 KEPT_HEADS = 64
 MAX_FORK_LINES = 32
-MAX_WITNESSED = 4096
+MAX_NOTARISED_PEERS = 4096
 
 
-def fork_between(known: TreeHead, shown: TreeHead, proof: Sequence[bytes]) -> str | None:
+def describe_fork(known: TreeHead, shown: TreeHead, proof: Sequence[bytes]) -> str | None:
     """Why no single ledger can have both heads; None if a consistency proof shows that they are of one."""
     old, new = sorted((known, shown), key=lambda head: head.size)
     if is_extension(old.size, old.root, new.size, new.root, proof):
@@ -33,12 +33,12 @@ def fork_between(known: TreeHead, shown: TreeHead, proof: Sequence[bytes]) -> st
     return f"no proof that its first {old.size} of {new.size} entries are the ones it had signed"
 
 
-class Witnesses:
+class Notary:
     """The tree heads of other peers that this peer holds."""
 
     def __init__(self, folder: Path) -> None:
         """Makes the folder. Raises StateError."""
-        self._folder = folder / WITNESS_NAME
+        self._folder = folder / NOTARY_FOLDER
         self._known: dict[PeerId, tuple[Signed, TreeHead]] = {}
         self._lines: dict[Path, int] = {}
         with disk_errors(self._folder):
@@ -56,7 +56,7 @@ class Witnesses:
         return None if found is None else found[1]
 
     def has_room(self, peer: PeerId) -> bool:
-        return peer in self._known or len(self._known) < MAX_WITNESSED
+        return peer in self._known or len(self._known) < MAX_NOTARISED_PEERS
 
     def keep(self, signed: Signed, head: TreeHead) -> None:
         """Saves a head that continues the known one. Raises StateError."""

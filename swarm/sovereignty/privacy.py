@@ -61,13 +61,13 @@ def budget_of(rules: DpRules, delta: float) -> Budget:
     )
 
 
-def judge(receipt: Receipt | None, budget: Budget) -> tuple[Reason, str] | None:
+def check_receipt(receipt: Receipt | None, budget: Budget) -> tuple[Reason, str] | None:
     """Why an update with this receipt may not leave; None if it may."""
     if receipt is None:
         return Reason.PRIVACY_RECEIPT_MISSING, "the update came without a receipt for the privacy it has cost"
     spent = receipt.spent
-    if fault_of(spent) is not None:
-        return Reason.PRIVACY_RECEIPT_WRONG, f"the update's privacy receipt is none: {fault_of(spent)}"
+    if find_fault(spent) is not None:
+        return Reason.PRIVACY_RECEIPT_WRONG, f"the update's privacy receipt is none: {find_fault(spent)}"
     said = (spent.unit, spent.delta, spent.noise_multiplier, spent.max_grad_norm)
     asked = (budget.unit, budget.delta, budget.noise_multiplier, budget.max_grad_norm)
     if said != asked:
@@ -85,7 +85,7 @@ def judge(receipt: Receipt | None, budget: Budget) -> tuple[Reason, str] | None:
     return None
 
 
-def fault_of(spent: Spent) -> str | None:
+def find_fault(spent: Spent) -> str | None:
     """A fault that no honest statement has: a number out of range, or an unprintable name. None if there is none."""
     if not (math.isfinite(spent.epsilon) and spent.epsilon >= 0):
         return "epsilon is no number from 0 on"

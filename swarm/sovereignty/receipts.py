@@ -27,11 +27,11 @@ MAX_SENDERS = 4096
 """Peers whose frames wait at once."""
 MAX_WAITING_FRAMES = 16 * MAX_RECEIPT_FRAMES
 """Of one peer. Frames beyond these are never countersigned."""
-MAX_WAITING_IN_ALL = 4 * MAX_WAITING_FRAMES
+MAX_TOTAL_WAITING_FRAMES = 4 * MAX_WAITING_FRAMES
 """Of all peers together: about 20 MB."""
 _DIGEST_BYTES = 32
 RECEIPTS_NAME = "receipts"
-MAX_AT_ONCE = 16
+MAX_RECEIPTS_PER_FRAME = 16
 """Receipts in one frame."""
 MAX_UNSENT_PEERS = 256
 """Peers whose untaken receipts are kept in memory."""
@@ -47,7 +47,7 @@ class _Waiting:
     sizes: "array[int]" = field(default_factory=lambda: array("Q"))
 
 
-class Inbox:
+class FrameInbox:
     """The frames that arrived and are not yet on a receipt, by sender.
 
     The notes are kept in memory, so a crash loses them. Their number is limited for each sender and for all together.
@@ -73,7 +73,7 @@ class Inbox:
         waiting.digests += digest or blake3(payload).digest()
         waiting.sizes.append(len(payload))
         self._waiting += 1
-        if self._waiting > MAX_WAITING_IN_ALL:
+        if self._waiting > MAX_TOTAL_WAITING_FRAMES:
             self._forget_oldest()
 
     def take(self, sender: PeerId) -> list[tuple[bytes, int]]:
@@ -132,11 +132,11 @@ class Receipts:
             for path in (self._given, self._got):
                 path.mkdir(parents=True, exist_ok=True)
 
-    def countersign(self, inbox: Inbox, sender: PeerId, at: float) -> tuple[Signed, ...]:
+    def countersign(self, inbox: FrameInbox, sender: PeerId, at: float) -> tuple[Signed, ...]:
         """Signs receipts for the frames in the inbox; returns all that `sender` has not taken. Raises StateError."""
         unsent = self._unsent.get(sender, [])
         fresh: list[Signed] = []
-        while len(unsent) + len(fresh) < MAX_AT_ONCE and (frames := inbox.take(sender)):
+        while len(unsent) + len(fresh) < MAX_RECEIPTS_PER_FRAME and (frames := inbox.take(sender)):
             if sender not in self._numbers:
                 given = statements.newest_first(self._given / f"{sender}.jsonl", Receipt.read)
                 self._numbers[sender] = next((receipt.number for _, receipt in given), 0)
@@ -153,7 +153,7 @@ class Receipts:
                 self._unsent.popitem(last=False)
         return tuple(unsent)
 
-    def taken(self, sender: PeerId) -> None:
+    def mark_delivered(self, sender: PeerId) -> None:
         """Notes that `sender` has taken its receipts."""
         self._unsent.pop(sender, None)
 
@@ -192,6 +192,6 @@ def _read_count(path: Path) -> _Count:
         # A power cut may tear the count, or take the end of the receipts.
         if text.endswith("\n") and 0 <= counted_bytes <= statements.size_bytes(path):
             offset, count = counted_bytes, _Count(newest, frames)
-    for _, receipt in statements.opened(path, Receipt.read, offset):
+    for _, receipt in statements.read_verified(path, Receipt.read, offset):
         count.add(receipt)
     return count

@@ -19,7 +19,7 @@ import msgspec
 
 from swarm import growing
 from swarm.errors import StateError, disk_errors
-from swarm.sovereignty.artefacts import Artefact, DataUsed, record_of, view
+from swarm.sovereignty.artefacts import Artefact, DataUsed, make_artefact, visible_fields
 from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.ledger import Ledger
@@ -47,7 +47,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 @dataclass(frozen=True)
-class Begun:
+class SessionStart:
     """A session that is on record."""
 
     session: Session
@@ -55,16 +55,16 @@ class Begun:
     """Data sets of the last session that this one lacks or has with other content."""
 
 
-def begin(
+def begin_session(
     folder: Path, ledger: Ledger, *, policy: str, data: Sequence[DataUsed], isolation: str, owner: str, at: float
-) -> Begun:
+) -> SessionStart:
     """Puts a session on record, here and in the ledger, before anything made in it can leave. Raises StateError."""
     before = read_sessions(folder)
     known = {(each.source, each.version): each.salt for session in before for each in session.data}
     artefacts: list[Artefact] = []
     for each in data:
         salt = known.get((each.name, each.digest)) or os.urandom(SALT_BYTES)
-        artefacts.append(record_of(each, restrictions_of(each, isolation), owner=owner, salt=salt))
+        artefacts.append(make_artefact(each, restrictions_of(each, isolation), owner=owner, salt=salt))
     session = Session(at=at, entry=ledger.size, policy=policy, data=tuple(artefacts))
     line = growing.to_json(session)
     path = folder / TRAINED_NAME
@@ -79,15 +79,15 @@ def begin(
     now = {each.source: each.version for each in artefacts}
     earlier = before[-1].data if before else ()
     gone = tuple(each.source for each in earlier if now.get(each.source) != each.version)
-    return Begun(session, gone)
+    return SessionStart(session, gone)
 
 
 def read_sessions(folder: Path) -> tuple[Session, ...]:
     """Every session in a state folder, the oldest first; none where there is no file. Raises StateError."""
-    return tuple(session for session, _ in read_lines(folder))
+    return tuple(session for session, _ in read_sessions_with_digests(folder))
 
 
-def read_lines(folder: Path) -> list[tuple[Session, str]]:
+def read_sessions_with_digests(folder: Path) -> list[tuple[Session, str]]:
     """Every session with the digest that its entry in the ledger has. Raises StateError."""
     path = folder / TRAINED_NAME
     with disk_errors(path, "read"):
@@ -104,7 +104,7 @@ def write_artefacts(state: Path, out: Path, tier: Tier) -> int:
 
     Each JSON line names the session's entry in the ledger, so that a reader can match it with the ledger's own export.
     """
-    lines = read_lines(state)
+    lines = read_sessions_with_digests(state)
     with out.open("xb") as file:
         for session, digest in lines:
             shown: dict[str, object] = {"entry": session.entry, "at": session.at, "tier": tier}
@@ -112,6 +112,6 @@ def write_artefacts(state: Path, out: Path, tier: Tier) -> int:
                 shown["policy"] = session.policy
             if tier is Tier.PRIVATE:
                 shown["digest"] = digest
-            shown["artefacts"] = [view(artefact, tier) for artefact in session.data]
+            shown["artefacts"] = [visible_fields(artefact, tier) for artefact in session.data]
             file.write(msgspec.json.encode(shown) + b"\n")
     return len(lines)

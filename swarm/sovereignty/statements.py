@@ -48,7 +48,7 @@ def read(path: Path, offset: int = 0) -> Iterator[Signed]:
                 yield decode_line(line)
 
 
-def opened(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
+def read_verified(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
     """The statements in a file with what `of` reads in them; damaged ones are skipped. Raises StateError."""
     for signed in read(path, offset):
         with suppress(ProtocolError):
@@ -56,7 +56,7 @@ def opened(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[t
 
 
 def newest_first(path: Path, of: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
-    """As `opened`, from the end of the file. Only as much is read as the caller takes."""
+    """As `read_verified`, from the end of the file. Only as much is read as the caller takes."""
     rest = b""
     for end in range(size_bytes(path), 0, -_BLOCK_BYTES):
         start = max(0, end - _BLOCK_BYTES)

@@ -14,7 +14,7 @@ from swarm.sovereignty.auditing.audit import owner_of
 from swarm.sovereignty.auditing.withdrawal import Round, Trail
 from swarm.sovereignty.ledger import LEDGER_NAME, read_entries
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
-from swarm.sovereignty.sessions import POLICY_ENTRY, TRAINED_NAME, Session, read_lines
+from swarm.sovereignty.sessions import POLICY_ENTRY, TRAINED_NAME, Session, read_sessions_with_digests
 from swarm.storage.disk import read_file
 from swarm.storage.shared_base import exports
 from swarm.storage.store import result_rounds, snapshot_rounds
@@ -23,7 +23,7 @@ from swarm.storage.store import result_rounds, snapshot_rounds
 def read_trail(state: Path) -> Trail:
     """One peer's records of its training data and its updates. Raises StateError when they cannot be read."""
     ledger = state / LEDGER_NAME
-    lines = read_lines(state)
+    lines = read_sessions_with_digests(state)
     on_ledger: dict[str, int] = {}
     updates: list[tuple[int, Decision]] = []
     for entry in read_entries(ledger) if ledger.exists() else ():

@@ -12,7 +12,7 @@ from peers.data.documents.limits import Budget, RefusedError
 from peers.data.formats.compressed import DecompressionError, chunks
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError, TapestryError
-from swarm.sovereignty.files.formats import Format, Kind
+from swarm.sovereignty.files.formats import FileKind, Format
 from swarm.written import LFS_POINTER, pointed_bytes
 
 _NO_TEXT = Remark("documents without text are skipped", "a scan needs OCR first, such as by ocrmypdf")
@@ -45,22 +45,22 @@ def _texts(file: BinaryIO, form: Format, encoding: str, counts: Counter[Remark])
     if pointed_bytes(file.read(200)) is not None:
         raise RefusedError(f"no text, but {LFS_POINTER}")
     file.seek(0)
-    if form.kind is Kind.MAILBOX:
+    if form.kind is FileKind.MAILBOX:
         yield from (mail.mail_text(each, encoding, counts) for each in mail.mails(chunks(file, form.packed)))
         return
-    if form.packed or form.kind in (Kind.HTML, Kind.MAIL):  # the others are read in place
+    if form.packed or form.kind in (FileKind.HTML, FileKind.MAIL):  # the others are read in place
         packed, budget, file = file, Budget(file), io.BytesIO()
         for chunk in chunks(packed, form.packed):
             budget.spend(file.write(chunk))
         file.seek(0)
     match form.kind:
-        case Kind.PDF:
+        case FileKind.PDF:
             yield pdf.pdf_text(file, counts)
-        case Kind.DOCX:
+        case FileKind.DOCX:
             yield markup.docx_text(file, counts)
-        case Kind.EPUB:
+        case FileKind.EPUB:
             yield markup.epub_text(file, counts)
-        case Kind.HTML:
+        case FileKind.HTML:
             yield markup.page_text(file.read(), encoding, counts)
         case _:
             yield mail.mail_text(file.read(), encoding, counts)

@@ -12,7 +12,7 @@ from peers.data.formats.fields import Row
 from peers.data.formats.lines import MAX_CHARACTERS
 from swarm.errors import DataError
 from swarm.installing import install_extra
-from swarm.sovereignty.files.formats import Format, Kind, Packed
+from swarm.sovereignty.files.formats import FileKind, Format, Packed
 from swarm.written import other_than_text
 
 _ROWS_AT_ONCE = 64
@@ -74,7 +74,7 @@ def column_rows(file: BinaryIO, name: str, form: Format, wanted: Collection[str]
         raise DataError(f"{name}: {kind} needs pyarrow: {install_extra('build')}") from None
     number = 0
     try:
-        for batch in _parquet_batches(source, name, wanted) if kind is Kind.PARQUET else _arrow_batches(source):
+        for batch in _parquet_batches(source, name, wanted) if kind is FileKind.PARQUET else _arrow_batches(source):
             batch.validate(full=True)  # Arrow has no checksums, and wrong offsets would crash the process
             names: list[str] = batch.schema.names
             needed = _columns(names, wanted)
@@ -132,7 +132,7 @@ def _as_json(value: Any, kind: Any, where: str) -> Any:
     return value.decode() if isinstance(value, bytes) else str(value).removesuffix(" 00:00:00")
 
 
-def _opened(file: BinaryIO, name: str, packed: Packed, kind: Kind) -> Any:
+def _opened(file: BinaryIO, name: str, packed: Packed, kind: FileKind) -> Any:
     """The unpacked file at its beginning. Raises DataError for a file that is something else."""
     if packed:
         try:

@@ -7,7 +7,7 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from swarm.printable import printable
-from swarm.sovereignty.files.data_folder import counted
+from swarm.sovereignty.files.data_folder import format_file_count
 
 _MAX_NAMED = 20
 """Files that one sentence names."""
@@ -101,12 +101,12 @@ class Remarks:
         """A sentence for each cause, safe for a terminal."""
         said: list[str] = []
         if rows := self.skipped_rows:
-            files = counted([PurePath(name) for name in self._skipped])
+            files = format_file_count([PurePath(name) for name in self._skipped])
             said.append(f"skips {rows:,} {'row' if rows == 1 else 'rows'} whose text is null or empty, in {files}")
         if self._guesses:
             first, *others = self._guesses
             said.append(self._guesses[first])
-            said[-1] += f"; so for {counted([PurePath(name) for name in others])}" if others else ""
+            said[-1] += f"; so for {format_file_count([PurePath(name) for name in others])}" if others else ""
         above = len(_common_folder(name for files in self.counts.values() for name in files))
         causes: dict[tuple[str, str], dict[str, Counter[str]]] = {}
         for remark, files in self.counts.items():

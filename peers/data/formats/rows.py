@@ -17,7 +17,7 @@ from peers.data.formats.lines import MAX_CHARACTERS, lines_of, text_parts
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.tables import csv_rows
 from swarm.errors import DataError
-from swarm.sovereignty.files.formats import DATA_SUFFIXES, Format, Kind, format_of
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, Format, format_of
 from swarm.sovereignty.policy import Quoting
 from swarm.written import LFS_POINTER, pointed_bytes
 
@@ -126,10 +126,10 @@ def documents(
         FieldError: a row lacks the field, or has something other than text in it.
     """
     form = _format(name)
-    if form.kind is Kind.TEXT:
+    if form.kind is FileKind.TEXT:
         yield from text_parts(file, name, form.packed, encoding)
         return
-    if form.kind is Kind.TOKENS:
+    if form.kind is FileKind.TOKENS:
         from peers.data.shards.text import shard_documents
 
         if pointed_bytes(file.read(200)) is not None:
@@ -197,17 +197,17 @@ def _stored_rows(
     file: BinaryIO, name: str, wanted: Collection[str], encoding: str, quoting: Quoting, remarks: Remarks
 ) -> Iterator[tuple[str, Row]]:
     form = _format(name)
-    if form.kind in (Kind.PARQUET, Kind.ARROW):
+    if form.kind in (FileKind.PARQUET, FileKind.ARROW):
         return column_rows(file, name, form, wanted)
     parts = text_parts(file, name, form.packed, encoding)
     match form.kind:
-        case Kind.JSON_LINES:
+        case FileKind.JSON_LINES:
             return json_lines(lines_of(parts, name), name)
-        case Kind.JSON_ARRAY:
+        case FileKind.JSON_ARRAY:
             return json_values(parts, name, wanted, remarks.counter(name))
-        case Kind.CSV | Kind.TSV:
+        case FileKind.CSV | FileKind.TSV:
             return csv_rows(lines_of(parts, name), name, wanted, quoting, remarks)
-        case Kind.WIKI:
+        case FileKind.WIKI:
             return wiki_rows(lines_of(parts, name), name)
         case _:
             raise DataError(f"{name}: {form.kind} has no rows")
@@ -217,10 +217,10 @@ def describe_format(file: BinaryIO, name: str, encoding: str = "") -> str:
     """A file's format in words. Many files called .json hold JSON lines, so their first character decides."""
     form = _format(name)
     kind = form.kind
-    if kind is Kind.JSON_ARRAY:
+    if kind is FileKind.JSON_ARRAY:
         first = next(filter(None, map(str.lstrip, text_parts(file, name, form.packed, encoding))), "[")
         is_line = first.partition("\n")[0].rstrip().endswith("}") or "\n" not in first
-        kind = kind if first.startswith("[") else Kind.JSON_LINES if is_line else "JSON objects"
+        kind = kind if first.startswith("[") else FileKind.JSON_LINES if is_line else "JSON objects"
     return f"{kind}, {form.packed}" if form.packed else str(kind)
 
 

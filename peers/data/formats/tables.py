@@ -18,7 +18,7 @@ from peers.data.formats.lines import MAX_CHARACTERS
 from peers.data.formats.quoting import Splitter, TableLayout
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError
-from swarm.sovereignty.files.formats import Kind, format_of
+from swarm.sovereignty.files.formats import FileKind, format_of
 from swarm.sovereignty.policy import Quoting
 
 NO_HEADER = "no header row"
@@ -109,7 +109,7 @@ def csv_rows(
 def _may_be_unquoted(header: _Header, line: str, name: str) -> bool:
     """Whether the table's writer may know no quoting. With commas or semicolons it cannot do without."""
     form = format_of(name)
-    is_tsv = header.delimiter == _NOWHERE and form is not None and form.kind is Kind.TSV
+    is_tsv = header.delimiter == _NOWHERE and form is not None and form.kind is FileKind.TSV
     return (is_tsv or header.delimiter in "\t|") and '"' not in line and not header.is_spaced
 
 

@@ -33,7 +33,7 @@ from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import empty, hidden_name, locked
 from peers.terminal.figures import counted, in_bytes
 from swarm.errors import DataError, StateError, UsageError
-from swarm.sovereignty.files.formats import Format, Kind, format_of
+from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.policy import Policy
 from swarm.storage.disk import read_file, replace_file, sync_folder
 
@@ -187,7 +187,7 @@ class PackReporter(Protocol):
 
 def files_to_pack(choice: DataSelection) -> list[TextFile]:
     """The files of a data folder that a peer would train on. Raises UsageError if they are shards."""
-    if any(format_of(file.path.name) == Format(Kind.TOKENS) for file in choice.trained):
+    if any(format_of(file.path.name) == Format(FileKind.TOKENS) for file in choice.trained):
         raise UsageError("the folder is packed already: give the one with the text")
     return [local_file(DataFile.of(file)) for file in choice.trained]
 

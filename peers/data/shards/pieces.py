@@ -13,7 +13,7 @@ from typing import NamedTuple
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, Parts, parts_of
 from peers.data.text import read_errors
-from swarm.sovereignty.files.formats import Kind, format_of
+from swarm.sovereignty.files.formats import FileKind, format_of
 
 END = "<|endoftext|>"
 """The usual separator of documents in plain text, and the boundary of a new tokenizer."""
@@ -76,7 +76,7 @@ def pieces_of(
         DataError: the file cannot be read.
     """
     form = format_of(text.file.name)
-    if separator and form is not None and form.kind is Kind.TEXT:
+    if separator and form is not None and form.kind is FileKind.TEXT:
         for piece in _separated(text.parts(progress, remarks), separator.encode()):
             yield piece._replace(idle_ends=piece.text.count(END.encode()))
         return

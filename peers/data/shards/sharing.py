@@ -13,7 +13,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import DataError, PolicyError, StateError, UsageError
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.lattice import unaccepted
+from swarm.sovereignty.lattice import unaccepted_licences
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, find_policy, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
@@ -103,7 +103,7 @@ def sharing_obstacles(
             found[said] = Reason.NEEDS_OPEN_DATA
         if not is_licence(source.licence):
             found[f"{source.name} has no licence that lets it be passed on"] = Reason.LICENCE_NOT_ACCEPTED
-        elif unaccepted([source.licence], accepted):
+        elif unaccepted_licences([source.licence], accepted):
             said = f"{source.name} is under {source.licence}, and the charter accepts {', '.join(accepted)}"
             found[said] = Reason.LICENCE_NOT_ACCEPTED
     in_vain = "which nobody can demand of text that everybody has"

@@ -28,7 +28,7 @@ from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.sandbox.levels import NONE
-from swarm.sovereignty.artefacts import Artefact, is_what_it_says, record_of
+from swarm.sovereignty.artefacts import Artefact, has_valid_id, make_artefact
 from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import read_policy
@@ -189,14 +189,14 @@ def _artefacts(build: Path, record: BuildRecord) -> dict[str, Artefact]:
         kept = () if data is None else msgspec.json.decode(data, type=tuple[Artefact, ...])
     except msgspec.DecodeError:
         raise StateError(f"{path} is damaged: it holds the salts of what was signed before") from None
-    if not all(map(is_what_it_says, kept)):
+    if not all(map(has_valid_id, kept)):
         raise StateError(f"{path} was changed: an id in it is not that of its data set")
     known = {(each.source, each.version): each for each in kept}
     found: dict[str, Artefact] = {}
     for used in (used for stage in record.accepted for used in stage.data):
         before = known.get((used.name, used.digest))
         salt = os.urandom(SALT_BYTES) if before is None else before.salt
-        made = record_of(used, restrictions_of(used, NONE), owner=record.member, salt=salt)
+        made = make_artefact(used, restrictions_of(used, NONE), owner=record.member, salt=salt)
         known[used.name, used.digest] = found[made.artifact_id] = made
     replace_file(path, [growing.to_json(tuple(found.values()))], mode=_OWNER_ONLY)
     return found

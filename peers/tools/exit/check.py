@@ -41,8 +41,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.printable import printable
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.audit import audit, read_heads
-from swarm.sovereignty.ledger import LEDGER_NAME, whole
-from swarm.sovereignty.notary import WITNESS_NAME
+from swarm.sovereignty.ledger import LEDGER_NAME, try_decode_line
+from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.signed import Receipt
 from swarm.storage.past_rounds import read_trail
@@ -264,11 +264,11 @@ def _check_evidence(state: Path, run: Run, peer: PeerId) -> tuple[int, frozenset
     trail = read_trail(state)
     if trail.faults:
         raise LineageError(trail.faults[0])
-    heads, notes = read_heads(sorted((state / WITNESS_NAME).glob("*.jsonl")))
+    heads, notes = read_heads(sorted((state / NOTARY_FOLDER).glob("*.jsonl")))
     if notes or any(each.head.run_id != run.id for each in heads):
-        raise LineageError(notes[0] if notes else f"{state / WITNESS_NAME} holds heads of another run")
+        raise LineageError(notes[0] if notes else f"{state / NOTARY_FOLDER} holds heads of another run")
     with (state / LEDGER_NAME).open("rb") as lines:
-        entries = filter(None, map(whole, lines))
+        entries = filter(None, map(try_decode_line, lines))
         sent = Counter((entry.peer, entry.digest) for entry in entries)
     got = sorted((state / RECEIPTS_NAME / "got").glob("*.jsonl"))
     return sum(_check_receipts(path, run, peer, sent) for path in got), policies_of(trail.sessions)

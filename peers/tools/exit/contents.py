@@ -33,7 +33,7 @@ from swarm.node.training.spending import MARK
 from swarm.printable import shell_word
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import LEDGER_NAME
-from swarm.sovereignty.notary import WITNESS_NAME
+from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.sessions import TRAINED_NAME
 from swarm.storage.disk import disk_errors, read_file
@@ -81,7 +81,7 @@ class Piece:
 
 def state_pieces(state: Path) -> list[Piece]:
     """Everything that a bundle takes from a state folder. Raises StateError."""
-    found = [*_whole(state, HEADS_NAME), *_folder(state, WITNESS_NAME)]
+    found = [*_whole(state, HEADS_NAME), *_folder(state, NOTARY_FOLDER)]
     with disk_errors(state / RECEIPTS_NAME):
         receipts = sorted((state / RECEIPTS_NAME).glob("*/*.jsonl"))
     found += [piece for path in receipts for piece in _log(state, path.relative_to(state).as_posix())]

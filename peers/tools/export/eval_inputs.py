@@ -16,7 +16,14 @@ from swarm.charter.countries import code_of, named
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.printable import printable
 from swarm.sandbox.levels import NONE
-from swarm.sovereignty.files.data_folder import ABOUT_DATA, LeftOut, card_word, causes, list_folder, unknown_format
+from swarm.sovereignty.files.data_folder import (
+    ABOUT_DATA,
+    LeftOut,
+    describe_left_out,
+    list_folder,
+    metadata_keyword,
+    unknown_format,
+)
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, format_of
 from swarm.sovereignty.files.labelling import LabelledFile, survey
 from swarm.sovereignty.files.patterns import Patterns
@@ -99,7 +106,7 @@ def find_text(
     found += [TextFile(path, field or TEXT_FIELD, remarks=remarks) for path in paths]
     if not found:
         lack = "; ".join(
-            (f"{text} holds no text: give files that end in {', '.join(DATA_SUFFIXES)}", *causes(left_out))
+            (f"{text} holds no text: give files that end in {', '.join(DATA_SUFFIXES)}", *describe_left_out(left_out))
         )
         raise refusals[0] if refusals else DataError(lack)
     if refusals:
@@ -113,9 +120,9 @@ def _listed(root: Path) -> tuple[list[Path], list[LeftOut]]:
     if not root.is_dir():
         return ([root], []) if format_of(root.name) else ([], [unknown_format(root, root.stat().st_size)])
     listing = list_folder(root, enter_hidden=False)
-    cards = [LeftOut(file.path, ABOUT_DATA) for file in listing.files if card_word(file.path.name)]
+    cards = [LeftOut(file.path, ABOUT_DATA) for file in listing.files if metadata_keyword(file.path.name)]
     others = [each for each in listing.left_out if each.path.name != POLICY_NAME]
-    return [file.path for file in listing.files if not card_word(file.path.name)], [*cards, *others]
+    return [file.path for file in listing.files if not metadata_keyword(file.path.name)], [*cards, *others]
 
 
 def _refusal(file: LabelledFile, isolation: str, jurisdiction: str | None) -> PolicyError | None:

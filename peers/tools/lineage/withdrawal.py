@@ -20,7 +20,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.printable import shell_word
-from swarm.sovereignty.auditing.withdrawal import Base, Impact, Round, Trail, impact
+from swarm.sovereignty.auditing.withdrawal import Base, Impact, Round, Trail, assess_impact
 from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.past_rounds import as_round, copies, read_trail, record_reader, restorable
 from swarm.sync.folder import last_record
@@ -105,7 +105,7 @@ def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collectio
         # All volunteers share one member's name, so it does not say which of them belong together.
         member_peers = {peer for member in members - {OPEN_MEMBER} for peer in history.peers_by_member.get(member, ())}
         zero = Base(0, "", run.charter.model.state_digest)
-        found = impact(dataset, trails, history.rounds, zero, member_peers.difference(unaffected))
+        found = assess_impact(dataset, trails, history.rounds, zero, member_peers.difference(unaffected))
 
         warnings += _check_name(found, trails)
         warnings += _unconfirmed_updates(dataset, trails, history.end)

@@ -7,7 +7,7 @@ from swarm.charter.passport import Passport
 from swarm.errors import PassportError, ProtocolError
 from swarm.identity.peer_id import AuthorCache, PeerId
 from swarm.net import wire
-from swarm.sovereignty.privacy import fault_of
+from swarm.sovereignty.privacy import find_fault
 
 ANNOUNCEMENT_LIFETIME_S = 30.0
 _RENEWALS_A_ROUND = 5
@@ -71,7 +71,7 @@ def _judge(sealed: wire.Sealed, run: Run) -> tuple[wire.Announcement, Passport] 
         return None
     if not 0 <= entry.tokens <= wire.MAX_ROUND or not 0 <= entry.tokens_per_s <= wire.MAX_ROUND:
         return None
-    if entry.privacy is not None and fault_of(entry.privacy) is not None:
+    if entry.privacy is not None and find_fault(entry.privacy) is not None:
         return None
     verdict = run.rules.admit(signed, entry.peer, signed.payload.not_before)
     if not isinstance(verdict, Admitted) or verdict.passport.role != "peer":

@@ -172,7 +172,7 @@ def strangers_door(transport: Transport, ledger: Ledger, needs: str = "") -> Aud
     `needs` is the release that the charter asks for, once there is a charter.
     """
     gate = Gate(region="", label=Label.PRIVATE, min_contributors=wire.MAX_PEERS)
-    return AuditedTransport(transport, ledger, gate.standing, needs)
+    return AuditedTransport(transport, ledger, gate.protocol_permit, needs)
 
 
 async def from_outside(

@@ -31,8 +31,8 @@ from swarm.node.lifecycle.config import NO_PASSPORT, NodeConfig
 from swarm.node.lifecycle.paths import BROUGHT_NAME
 from swarm.printable import shell_word
 from swarm.round.local_peer import VOLUNTEER_S
-from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
+from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
@@ -113,8 +113,8 @@ class Credentials:
             raise PassportError(f"{NO_PASSPORT}: ask one for a passport and give --passport FILE")
         jurisdiction = signed.payload.jurisdiction
         protections = protections_of(run.charter).union(() if self.config.dp is None else (Privacy.DP,))
-        request = Request(Use.SHARED_BASE, jurisdiction, run.charter, protections)
-        denied = check_dispatch(InForce(self.config.policy, self.config.restrictions), request)
+        request = WorkRequest(Use.SHARED_BASE, jurisdiction, run.charter, protections)
+        denied = check_dispatch(ActivePolicy(self.config.policy, self.config.restrictions), request)
         if denied is not None and self.config.has_trainer:  # an auxiliary peer has no data
             raise PolicyError(denied.reason, denied.code)
         most, dp = run.charter.privacy.epsilon, self.config.dp

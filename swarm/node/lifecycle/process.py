@@ -209,7 +209,7 @@ class Node:
             session.begin(self._config, self._ledger, store, payload.member, self._sink)
         self._services.open(gate, run, self._identity.peer_id, payload.region)
         self._stack.push_async_callback(self._services.close)
-        door = AuditedTransport(transport, self._ledger, gate.standing, least_release(run.charter))
+        door = AuditedTransport(transport, self._ledger, gate.protocol_permit, least_release(run.charter))
         caller = Caller(door, lambda: wire.Hello(run.id, engine.passport.encoded()))
         relayed = Relayed(transport, caller, self._identity, run.id)
         relayed.lost = reaching.doubt
@@ -316,7 +316,7 @@ class Node:
     def _relabel(self, gate: Gate, store: DiskStore, passport: Passport, config: NodeConfig) -> None:
         """Puts other corpora of the run on record as this peer's data, before it trains on them."""
         session.begin(config, self._ledger, store, passport.member, self._sink)
-        gate.rebind(session.policy_of(config))
+        gate.set_policy(session.policy_of(config))
 
     def _hand_restart(self, engine: Engine) -> None:
         """Takes the founders' restart this peer was started with. Raises CharterError if it is not good."""

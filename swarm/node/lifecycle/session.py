@@ -13,7 +13,7 @@ from swarm.clock import unix_s
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty import sessions
 from swarm.sovereignty.dispatch import protections_of
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.privacy import Budget
 from swarm.storage.chunk_stores import ChunkStores
@@ -56,8 +56,8 @@ def history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -
     return None if config.has_trainer else History(run, store, config.checkpoint_bytes, free_bytes, sink)
 
 
-def policy_of(config: NodeConfig) -> InForce:
-    return InForce(config.policy, config.restrictions, frozenset(config.figures_to))
+def policy_of(config: NodeConfig) -> ActivePolicy:
+    return ActivePolicy(config.policy, config.restrictions, frozenset(config.figures_to))
 
 
 def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:
@@ -69,7 +69,7 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
         min_contributors=run.least_members,
         policy=policy_of(config),
         budget=budget,
-        decided=lambda decision: ledger.note(decision.reason.encode(), decision.line),
+        on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),
         held_out=config.held_out,
     )
     for protection in protections_of(run.charter):
@@ -79,7 +79,7 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
 
 def begin(config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: events.Sink) -> None:
     """Records the data that this peer trains on from now on, before anything made from it can leave."""
-    begun = sessions.begin(
+    begun = sessions.begin_session(
         Path(config.state),
         ledger,
         policy=config.policy,

@@ -25,8 +25,8 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.notary import Witnesses, fork_between
-from swarm.sovereignty.receipts import MAX_AT_ONCE, Receipts
+from swarm.sovereignty.notary import Notary, describe_fork
+from swarm.sovereignty.receipts import MAX_RECEIPTS_PER_FRAME, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
 
 MAX_SHOWN = 16
@@ -35,7 +35,7 @@ CALL_LIMIT_S = 10.0
 LAST_CALL_LIMIT_S = 0.4
 """For the last head of a peer that leaves: only quick peers see it."""
 MAX_PROOF_BYTES = 8 * wire.KIB
-MAX_EVIDENCE_BYTES = MAX_AT_ONCE * (MAX_RECEIPT_BYTES + wire.KIB)
+MAX_EVIDENCE_BYTES = MAX_RECEIPTS_PER_FRAME * (MAX_RECEIPT_BYTES + wire.KIB)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -56,7 +56,7 @@ class Evidence:
             StateError: the files cannot be used, or the ledger is not the one this peer has signed.
         """
         self._heads = OwnHeads(self.folder, self.identity, self.run_id, self.ledger)
-        self._witnesses = Witnesses(self.folder)
+        self._witnesses = Notary(self.folder)
         self._receipts = Receipts(self.folder, self.identity, self.run_id)
         self._me = self.identity.peer_id
         self._round = 0
@@ -94,7 +94,7 @@ class Evidence:
                 with closing(await caller.open(peer, wire.ShowHead(head, receipts), limit_s)) as stream:
                     asked = await stream.receive(wire.ProveHead | wire.Refusal, MAX_EVIDENCE_BYTES)
                     if isinstance(asked, wire.ProveHead):
-                        self._receipts.taken(peer)
+                        self._receipts.mark_delivered(peer)
                         self._keep_receipts(stream.remote, asked.receipts)
                         small, large = sorted((asked.size, TreeHead.read(head).size))
                         await stream.send(wire.HeadProof(tuple(self.ledger.proof(small, large))))
@@ -120,8 +120,8 @@ class Evidence:
         except (TimeoutError, StreamLostError):
             self._witnesses.keep_unproven(request.head)
             return
-        self._receipts.taken(stream.remote)
-        if known is None or (fork := fork_between(known, head, proof.hashes)) is None:
+        self._receipts.mark_delivered(stream.remote)
+        if known is None or (fork := describe_fork(known, head, proof.hashes)) is None:
             self._witnesses.keep(request.head, head)
         elif self._witnesses.keep_fork(request.head):
             self.sink(
@@ -135,7 +135,7 @@ class Evidence:
         return self._receipts.countersign(self.ledger.inbox, peer, self.wall_clock())
 
     def _keep_receipts(self, author: PeerId, receipts: Sequence[Signed]) -> None:
-        if len(receipts) > MAX_AT_ONCE or any(receipt.author != author for receipt in receipts):
+        if len(receipts) > MAX_RECEIPTS_PER_FRAME or any(receipt.author != author for receipt in receipts):
             raise ProtocolError("receipts of another peer, or more than go at once")
         for receipt in receipts:
             self._receipts.keep(receipt, self.ledger.size)

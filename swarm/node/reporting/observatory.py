@@ -154,7 +154,7 @@ class Observatory:
         sealed = None
         if self.portrait is not None:
             sealed = self.portrait.sealed(
-                self.wall_clock(), may_tell_loss=self.gate.may_tell_loss, with_links=is_admitted
+                self.wall_clock(), may_tell_loss=self.gate.may_publish_loss, with_links=is_admitted
             )
         await stream.send(wire.Observed(sealed, head, growing.THIS), permit)
         if request.first:

@@ -148,7 +148,7 @@ class Services:
     def see(self, event: events.AnyEvent) -> None:
         if self._gate is None or self.process is None:
             return
-        figures = self._tally.see(unix_s(), event, with_loss=self._gate.may_tell_loss_outside)
+        figures = self._tally.see(unix_s(), event, with_loss=self._gate.may_export_loss)
         if figures is not None:
             self.process.tell(figures)
 

@@ -344,7 +344,7 @@ class Examiner:
             async with asyncio.timeout(TRANSFER_LIMIT_S + rounds * training.round_seconds):
                 with closing(await caller.open_bulk(auditor, opened, TRANSFER_LIMIT_S)) as stream:
                     for peer in texts:
-                        await stream.send(wire.AuditedParts(sample.whole()[peer]), gate.check_audit(auditor))
+                        await stream.send(wire.AuditedParts(sample.whole()[peer]), gate.permit_spot_check(auditor))
                     for corpus, data in (rows[row] for row in order):
                         permit = gate.check_corpus(corpus=corpus, shared=ctx.run.charter.shared, recipient=auditor)
                         if not isinstance(permit, Permit):  # the corpus was just withdrawn

@@ -42,7 +42,7 @@ class Reports:
     def judged_by(self, gate: Gate) -> None:
         """Tells the gate how far the trainer is isolated, now and when its launcher has said more."""
         self._gate = gate
-        gate.isolated(self._isolation[0])
+        gate.set_isolation(self._isolation[0])
 
     def __call__(self, message: messages.FromTrainer) -> None:
         match message:
@@ -51,7 +51,7 @@ class Reports:
                 if self._is_gateway:  # its sandbox does not hold the job, which reads the text
                     self._isolation = of_cluster(*self._isolation)
                 if self._gate is not None:
-                    self._gate.isolated(self._isolation[0])
+                    self._gate.set_isolation(self._isolation[0])
             case messages.Imported():
                 self._startup.trainer_imports_s = message.seconds
             case messages.TrainerHello():

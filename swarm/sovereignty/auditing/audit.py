@@ -17,11 +17,11 @@ from swarm.identity.peer_id import PeerId, parse_peer_id
 from swarm.printable import printable
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
-from swarm.sovereignty.entry import Entry, event_of, follows
+from swarm.sovereignty.entry import Entry, event_of, has_valid_check
 from swarm.sovereignty.heads import HEADS_NAME
-from swarm.sovereignty.ledger import read_lines, whole
+from swarm.sovereignty.ledger import read_lines, try_decode_line
 from swarm.sovereignty.merkle import Frontier
-from swarm.sovereignty.notary import WITNESS_NAME
+from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
 
@@ -78,7 +78,7 @@ class Fault:
 
 
 @dataclass(frozen=True)
-class HeldHead:
+class StoredHead:
     """A tree head with a good signature, and the file that holds it."""
 
     author: PeerId
@@ -151,11 +151,17 @@ class Audit:
                 f"witnessed: the first {self.witnessed_entries} entries, by {len(self.witnesses)} witness files; "
                 f"unwitnessed tail: {self.unwitnessed_entries} entries"
             )
-        lines += [*self.notes, "bytes by kind:", *listed(kinds), "bytes by recipient:", *listed(self.recipients)]
+        lines += [
+            *self.notes,
+            "bytes by kind:",
+            *format_counts(kinds),
+            "bytes by recipient:",
+            *format_counts(self.recipients),
+        ]
         return "\n".join(lines)
 
 
-def listed(counts: Mapping[str, int]) -> list[str]:
+def format_counts(counts: Mapping[str, int]) -> list[str]:
     """A line for each count that is not 0, the largest first."""
     rows = [(name, count) for name, count in Counter(counts).most_common() if count]
     lines = [f"{count:>16,}  {name}" for name, count in rows[:_MAX_LISTED]]
@@ -185,9 +191,9 @@ def audit(
     run_ids = {held.head.run_id for held in own}
     if witnesses and owner is None:
         raise StateError(f"nothing says whose ledger {ledger} is: give --peer")
-    held: list[HeldHead] = []
+    held: list[StoredHead] = []
     for path in witnesses:
-        folder = path / WITNESS_NAME if (path / WITNESS_NAME).is_dir() else path  # a state folder, or one of heads
+        folder = path / NOTARY_FOLDER if (path / NOTARY_FOLDER).is_dir() else path  # a state folder, or one of heads
         found, unsigned = read_heads(sorted(folder.glob("*.jsonl")) if path.is_dir() else [path])
         notes += unsigned
         held += [each for each in found if each.author == owner and (not run_ids or each.head.run_id in run_ids)]
@@ -224,7 +230,7 @@ def audit(
         notes=tuple(notes),
         faults=tuple(named),
         codes=tuple(dict.fromkeys(fault.code.value for fault in faults)),
-        summary=REFUTED if faults else replay.disclosure.of_ledger(replay.entries, witnessed),
+        summary=REFUTED if faults else replay.disclosure.summarise_ledger(replay.entries, witnessed),
         disclosure=replay.disclosure,
         later_heads=len(later),
     )
@@ -246,7 +252,7 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
     """Reads every line, and the roots at `sizes`. Raises StateError when the file cannot be read."""
     replay, edge, wanted, check = Replay(), Frontier(), set(sizes), 0
     for number, line in enumerate(read_lines(path), 1):
-        if (entry := whole(line)) is None:
+        if (entry := try_decode_line(line)) is None:
             replay.torn += 1
             if line.rstrip().endswith(b"}"):  # a line that a crash cut short has no end
                 text = f"line {number}: not as a ledger writes its lines, so it was edited"
@@ -258,7 +264,7 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
         elif entry.n < replay.entries:
             text = f"line {number}: entry {entry.n} stands where entry {replay.entries} should: inserted or reordered"
             replay.faults.append(Fault(Code.REORDERED, text))
-        elif not follows(line, entry, check):
+        elif not has_valid_check(line, entry, check):
             text = f"line {number}: entry {entry.n} was edited, or the one before it"
             replay.faults.append(Fault(Code.EDITED, text))
         check = entry.check
@@ -278,7 +284,7 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
     return replay
 
 
-def _against(held: Iterable[HeldHead], replay: Replay, what: str) -> Iterator[Fault]:
+def _against(held: Iterable[StoredHead], replay: Replay, what: str) -> Iterator[Fault]:
     for each in held:
         size = each.head.size
         if size > replay.entries:
@@ -289,9 +295,9 @@ def _against(held: Iterable[HeldHead], replay: Replay, what: str) -> Iterator[Fa
             yield Fault(Code.REWRITTEN, text)
 
 
-def _forks(held: Sequence[HeldHead]) -> Iterator[Fault]:
+def _forks(held: Sequence[StoredHead]) -> Iterator[Fault]:
     """Faults for two signed histories of one length. The two heads prove the fork without any ledger."""
-    first: dict[tuple[str, int], HeldHead] = {}
+    first: dict[tuple[str, int], StoredHead] = {}
     for each in held:
         other = first.setdefault((each.head.run_id, each.head.size), each)
         if other.head.root != each.head.root:
@@ -299,27 +305,27 @@ def _forks(held: Sequence[HeldHead]) -> Iterator[Fault]:
             yield Fault(Code.FORKED, text)
 
 
-def _owner(own: Sequence[HeldHead], ledger: Path) -> PeerId | None:
+def _owner(own: Sequence[StoredHead], ledger: Path) -> PeerId | None:
     try:
         return own[-1].author if own else parse_peer_id(ledger.absolute().parent.name)
     except ValueError:
         return None
 
 
-def _own_heads(ledger: Path) -> tuple[list[HeldHead], list[str]]:
+def _own_heads(ledger: Path) -> tuple[list[StoredHead], list[str]]:
     path = ledger.with_name(HEADS_NAME)
     return read_heads([path]) if path.exists() else ([], ["no signed heads lie beside it"])
 
 
-def read_heads(files: Iterable[Path]) -> tuple[list[HeldHead], list[str]]:
+def read_heads(files: Iterable[Path]) -> tuple[list[StoredHead], list[str]]:
     """The heads with good signatures in these files, and notes about the others. Raises StateError."""
-    held: list[HeldHead] = []
+    held: list[StoredHead] = []
     notes: list[str] = []
     for file in files:
         unsigned = 0
         for signed in statements.read(file):
             try:
-                held.append(HeldHead(signed.author, TreeHead.read(signed), file))
+                held.append(StoredHead(signed.author, TreeHead.read(signed), file))
             except ProtocolError:
                 unsigned += 1
         if unsigned:

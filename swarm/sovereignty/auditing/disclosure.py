@@ -44,7 +44,7 @@ class Disclosure:
         elif kind is Kind.UPDATE or permit.startswith(("permit/update/", "denied/update/")):
             self.has_trainer, self.sandboxes = True, self.sandboxes or [UNRECORDED]
 
-    def of_ledger(self, entries: int, witnessed: int) -> str:
+    def summarise_ledger(self, entries: int, witnessed: int) -> str:
         """The first line of the audit of a ledger without faults."""
         if not entries:
             return "This ledger is empty, so it cannot tell whether text has left."
@@ -54,7 +54,7 @@ class Disclosure:
             proof = f"It lists what this peer sent, and witnesses prove {bound} its {entries:,} entries unchanged."
         return f"{self._answer('this ledger')} {proof} It cannot prove {_LIMITS}."
 
-    def of_export(self, entries: int, size: int) -> str:
+    def summarise_export(self, entries: int, size: int) -> str:
         """The same for an export with `entries` of the `size` entries under its head."""
         answer = self._answer("this export")
         if entries < size:

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from swarm.errors import ProtocolError, StateError, disk_errors
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.auditing.audit import listed, newest_head
+from swarm.sovereignty.auditing.audit import format_counts, newest_head
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Event, ForConsortium, ForOwner, Tier, commitment, event_of
 from swarm.sovereignty.ledger import read_entries
-from swarm.sovereignty.merkle import Levels, includes, inclusion_proof, roots_at
+from swarm.sovereignty.merkle import InMemoryTree, includes, inclusion_proof, roots_at
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
 
@@ -82,7 +82,7 @@ class ExportCheck:
             f"{self.verdict}: {self.entries} of {self.size} entries of {self.peer}, {self.tier} tier, "
             f"{sum(self.bytes.values())} bytes sent, root {self.root}"
         )
-        return "\n".join([self.summary, "", found, "bytes by kind:", *listed(self.bytes)])
+        return "\n".join([self.summary, "", found, "bytes by kind:", *format_counts(self.bytes)])
 
 
 def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) -> tuple[ExportedHead, int]:
@@ -97,7 +97,7 @@ def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) ->
     leaves = [event_of(entry).leaf() for entry in entries]
     if roots_at(leaves, [head.size]).get(head.size) != head.root:
         raise StateError(f"the ledger {ledger} is not the one its newest head was signed over: see `audit verify`")
-    levels = Levels(leaves)
+    levels = InMemoryTree(leaves)
     chosen = [entry for entry in entries if not kinds or entry.kind in kinds]
     with out.open("xb") as file:
         file.write(msgspec.json.encode(Header(1, tier, signed)) + b"\n")
@@ -163,7 +163,7 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
         root=head.root.hex(),
         bytes=dict(totals),
         faults=tuple(faults[:5]),
-        summary=REFUTED if faults else disclosure.of_export(len({each.n for each in revealed}), head.size),
+        summary=REFUTED if faults else disclosure.summarise_export(len({each.n for each in revealed}), head.size),
     )
 
 

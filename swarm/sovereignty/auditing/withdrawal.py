@@ -107,7 +107,7 @@ class _Origin(Enum):
     UNKNOWN = auto()
 
 
-def impact(
+def assess_impact(
     dataset: str, trails: Sequence[Trail], chain: Sequence[Round], zero: Base, member_peers: Collection[PeerId] = ()
 ) -> Impact:
     """Returns the report on a data set, for a chain of rounds that begins after `zero`.

@@ -78,7 +78,7 @@ class LeftOut:
     """The file's size, if its owner may take it for data that is read; else 0."""
 
 
-def card_word(name: str) -> str:
+def metadata_keyword(name: str) -> str:
     """The word that marks a file as a card or as metadata, such as "readme"; empty for other files."""
     found = _ABOUT_DATA.fullmatch(name)
     return found[found.lastindex or 0].lower() if found else ""
@@ -86,7 +86,7 @@ def card_word(name: str) -> str:
 
 def unknown_format(path: Path, size_bytes: int) -> LeftOut:
     """A file whose name tells no known format, with a way on where there is one."""
-    if card_word(path.name):
+    if metadata_keyword(path.name):
         return LeftOut(path, ABOUT_DATA)
     ending = path.suffix.lower()
     if ending in PACKED_SUFFIXES:
@@ -96,7 +96,7 @@ def unknown_format(path: Path, size_bytes: int) -> LeftOut:
     return LeftOut(path, why, 0 if ending in _NO_TEXT else size_bytes)
 
 
-def by_cause(left_out: Iterable[LeftOut]) -> dict[str, list[LeftOut]]:
+def group_by_cause(left_out: Iterable[LeftOut]) -> dict[str, list[LeftOut]]:
     """The files of each cause. Causes with the most files come first."""
     found: dict[str, list[LeftOut]] = {}
     for each in left_out:
@@ -104,12 +104,15 @@ def by_cause(left_out: Iterable[LeftOut]) -> dict[str, list[LeftOut]]:
     return dict(sorted(found.items(), key=lambda item: -len(item[1])))
 
 
-def causes(left_out: Iterable[LeftOut]) -> list[str]:
+def describe_left_out(left_out: Iterable[LeftOut]) -> list[str]:
     """A short sentence for each cause, however many files there are."""
-    return [f"leaves out {counted([each.path for each in files])}: {why}" for why, files in by_cause(left_out).items()]
+    return [
+        f"leaves out {format_file_count([each.path for each in files])}: {why}"
+        for why, files in group_by_cause(left_out).items()
+    ]
 
 
-def counted(paths: Sequence[PurePath]) -> str:
+def format_file_count(paths: Sequence[PurePath]) -> str:
     """The number of files with the first names, such as "2 files (a.txt, b.txt)"."""
     names = ", ".join(path.name for path in paths[:_NAMED]) + (", ..." if len(paths) > _NAMED else "")
     return f"1 file ({names})" if len(paths) == 1 else f"{len(paths):,} files ({names})"

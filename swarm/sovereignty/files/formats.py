@@ -9,10 +9,10 @@ from enum import StrEnum
 from pathlib import PurePath
 from typing import Literal
 
-from swarm.sovereignty.files.patterns import alike
+from swarm.sovereignty.files.patterns import normalise_name
 
 
-class Kind(StrEnum):
+class FileKind(StrEnum):
     """Formats of data files, in words for messages."""
 
     TEXT = "plain text"
@@ -35,23 +35,23 @@ class Kind(StrEnum):
 Packed = Literal["", "gz", "zst", "xz", "bz2"]
 
 _KINDS = {
-    ".txt": Kind.TEXT,
-    ".md": Kind.TEXT,
-    ".jsonl": Kind.JSON_LINES,
-    ".ndjson": Kind.JSON_LINES,
-    ".json": Kind.JSON_ARRAY,
-    ".csv": Kind.CSV,
-    ".tsv": Kind.TSV,
-    ".parquet": Kind.PARQUET,
-    ".arrow": Kind.ARROW,
+    ".txt": FileKind.TEXT,
+    ".md": FileKind.TEXT,
+    ".jsonl": FileKind.JSON_LINES,
+    ".ndjson": FileKind.JSON_LINES,
+    ".json": FileKind.JSON_ARRAY,
+    ".csv": FileKind.CSV,
+    ".tsv": FileKind.TSV,
+    ".parquet": FileKind.PARQUET,
+    ".arrow": FileKind.ARROW,
 }
 _DOCUMENTS = {
-    ".pdf": Kind.PDF,
-    ".docx": Kind.DOCX,
-    **dict.fromkeys((".html", ".htm", ".xhtml"), Kind.HTML),
-    ".epub": Kind.EPUB,
-    ".eml": Kind.MAIL,
-    ".mbox": Kind.MAILBOX,
+    ".pdf": FileKind.PDF,
+    ".docx": FileKind.DOCX,
+    **dict.fromkeys((".html", ".htm", ".xhtml"), FileKind.HTML),
+    ".epub": FileKind.EPUB,
+    ".eml": FileKind.MAIL,
+    ".mbox": FileKind.MAILBOX,
 }
 _KINDS.update(_DOCUMENTS)
 _WIKI = re.compile(r"wiki_[0-9]{2,}")
@@ -67,13 +67,13 @@ PACKED_SUFFIXES = tuple(_PACKED)
 
 @dataclass(frozen=True)
 class Format:
-    kind: Kind
+    kind: FileKind
     packed: Packed = ""
 
     @property
     def has_rows(self) -> bool:
         """Whether the file holds rows with named fields, and not bare text."""
-        return self.kind is not Kind.TEXT and not self.is_document
+        return self.kind is not FileKind.TEXT and not self.is_document
 
     @property
     def is_document(self) -> bool:
@@ -90,10 +90,10 @@ def format_of(name: str) -> Format | None:
     if path.name.startswith("."):
         return None
     if path.name.endswith(TOKENS_SUFFIX):
-        return Format(Kind.TOKENS)
+        return Format(FileKind.TOKENS)
     packed = _PACKED.get(path.suffix, "")
     inner = PurePath(path.stem) if packed else path
-    kind = Kind.WIKI if _WIKI.fullmatch(inner.name) else _KINDS.get(inner.suffix)
+    kind = FileKind.WIKI if _WIKI.fullmatch(inner.name) else _KINDS.get(inner.suffix)
     return None if kind is None else Format(kind, packed)
 
 
@@ -101,7 +101,7 @@ def pattern_for(name: str) -> str:
     """A policy's pattern for all files that end like this data file, at any depth."""
     form = format_of(name)
     assert form is not None, "only data files get patterns"
-    if form.kind is Kind.WIKI:
+    if form.kind is FileKind.WIKI:
         return f"**/{name[: len('wiki_')]}*"
-    endings = "." + ".".join(name.split(".")[-2 if form.packed or form.kind is Kind.TOKENS else -1 :])
-    return f"**/*{alike(endings)}"
+    endings = "." + ".".join(name.split(".")[-2 if form.packed or form.kind is FileKind.TOKENS else -1 :])
+    return f"**/*{normalise_name(endings)}"

@@ -17,9 +17,16 @@ from pathlib import Path
 
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
 from swarm.sandbox.levels import NONE
-from swarm.sovereignty.files.data_folder import ABOUT_DATA, DataFile, LeftOut, card_word, causes, list_folder
+from swarm.sovereignty.files.data_folder import (
+    ABOUT_DATA,
+    DataFile,
+    LeftOut,
+    describe_left_out,
+    list_folder,
+    metadata_keyword,
+)
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
-from swarm.sovereignty.files.patterns import Patterns, alike
+from swarm.sovereignty.files.patterns import Patterns, normalise_name
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import Dataset, Policy
 from swarm.sovereignty.reasons import Reason
@@ -53,7 +60,7 @@ def label_folder(folder: Path, policy: Policy) -> tuple[LabelledFile, ...]:
     return survey(folder, policy).labelled
 
 
-def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
+def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) -> Survey:
     """Every data file below the folder with the one data set it belongs to, and all files left out; sorted by path.
 
     Args:
@@ -65,8 +72,8 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
         UnlabelledDataError: a data file that no data set covers, or that more than one does (and which).
     """
     patterns = [dataset.files for dataset in policy.datasets]
-    endings = {Path(pattern).suffix.lower() for each in patterns for pattern in each if shows_all} - {""}
-    listing = list_folder(folder, enter_hidden=names_hidden(policy), endings=endings)
+    endings = {Path(pattern).suffix.lower() for each in patterns for pattern in each if script_sees_folder} - {""}
+    listing = list_folder(folder, enter_hidden=names_hidden_paths(policy), endings=endings)
     assigned = Patterns(patterns).assign(file.name for file in listing.files)
     hints = assigned.hints()
     labelled: list[LabelledFile] = []
@@ -75,14 +82,14 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
     for file in listing.files:
         matching = assigned.matching[file.name]
         owners = sorted({owner for owner, _ in matching})
-        ending = alike(file.path.suffix)
-        is_seen = shows_all and ending in ALWAYS_DATA
+        ending = normalise_name(file.path.suffix)
+        is_seen = script_sees_folder and ending in ALWAYS_DATA
         if not is_seen and _is_unnamed_card(file, [pattern for _, pattern in matching]):
             left_out.append(LeftOut(file.path, ABOUT_DATA))
             continue
-        if file.format is not None and file.format.is_document and not (shows_all and ending in endings):
+        if file.format is not None and file.format.is_document and not (script_sees_folder and ending in endings):
             wanted = pattern_for(file.path.name)
-            is_named = any(alike(pattern).endswith(wanted.removeprefix("**/*")) for _, pattern in matching)
+            is_named = any(normalise_name(pattern).endswith(wanted.removeprefix("**/*")) for _, pattern in matching)
             if not is_named:
                 why = f'its text is extracted only if a pattern names its ending, as "{wanted}"'
                 left_out.append(LeftOut(file.path, why, file.size_bytes))
@@ -95,32 +102,34 @@ def survey(folder: Path, policy: Policy, *, shows_all: bool = False) -> Survey:
                 said = "".join(f"; {hint}" for hint in hints[:1])
                 raise UnlabelledDataError(f"{file.path} has no label: no data set in {policy.origin} covers it{said}")
             left_out.append(LeftOut(file.path, "no data set of the policy covers it", file.size_bytes))
-        elif ending in _OFTEN_ABOUT_DATA and not any(alike(pattern).endswith(ending) for _, pattern in matching):
+        elif ending in _OFTEN_ABOUT_DATA and not any(
+            normalise_name(pattern).endswith(ending) for _, pattern in matching
+        ):
             # Notes and settings with these endings lie in many folders.
             why = f'no pattern names its ending, such as "*{file.path.suffix.lower()}"'
-            left_out.append(LeftOut(file.path, why, 0 if card_word(file.path.name) else file.size_bytes))
+            left_out.append(LeftOut(file.path, why, 0 if metadata_keyword(file.path.name) else file.size_bytes))
         else:
             labelled.append(LabelledFile(file.path, policy.datasets[owners[0]], file.size_bytes))
     _require_one_label_each(listing.files, labelled)
     left_out.sort(key=lambda each: each.path.parts)
     if not labelled:
-        said = "".join(f"; {each}" for each in (*causes(left_out), *hints))
+        said = "".join(f"; {each}" for each in (*describe_left_out(left_out), *hints))
         if left_out and all(each.why == ABOUT_DATA for each in left_out):
             said += "; to train on such a file, spell its name in the policy's `files`"
-        elif shows_all:
+        elif script_sees_folder:
             said += '; for another format, name its ending in the policy, as in files = ["**/*.png"]'
         raise DataError(f"{folder} holds no data: no labelled {' or '.join('*' + s for s in DATA_SUFFIXES)} file{said}")
     return Survey(tuple(labelled), tuple(left_out), tuple(hints))
 
 
-def names_hidden(policy: Policy) -> bool:
+def names_hidden_paths(policy: Policy) -> bool:
     """Whether a pattern names something hidden. Only then are hidden folders listed."""
     return any("/." in f"/{pattern}".replace("/./", "/") for dataset in policy.datasets for pattern in dataset.files)
 
 
 def _is_unnamed_card(file: DataFile, patterns: Sequence[str]) -> bool:
     """Whether a file describes data, and only wildcards or folders cover it."""
-    word = card_word(file.path.name)
+    word = metadata_keyword(file.path.name)
     if not word:
         return False
     last_parts = (pattern.rpartition("/")[2] for pattern in patterns)
@@ -147,7 +156,7 @@ def is_held_out(dataset: Dataset) -> bool:
     return _is_for_evaluation_alone(dataset) and restrictions_of(dataset, NONE).votes
 
 
-def is_silent(dataset: Dataset) -> bool:
+def is_held_out_without_votes(dataset: Dataset) -> bool:
     """Whether this data is for evaluation alone and allows no vote."""
     return _is_for_evaluation_alone(dataset) and not restrictions_of(dataset, NONE).votes
 
@@ -156,7 +165,7 @@ def _is_for_evaluation_alone(dataset: Dataset) -> bool:
     return Use.EVALUATION in dataset.uses and Use.SHARED_BASE not in dataset.uses
 
 
-def files_for(labelled: Sequence[LabelledFile], use: Use, *, all_of_them: bool = False) -> tuple[LabelledFile, ...]:
+def files_for(labelled: Sequence[LabelledFile], use: Use, *, require_all: bool = False) -> tuple[LabelledFile, ...]:
     """Files whose data set allows a use; with `all_of_them`, every file must allow it.
 
     Raises:
@@ -164,7 +173,7 @@ def files_for(labelled: Sequence[LabelledFile], use: Use, *, all_of_them: bool =
     """
     allowed = tuple(file for file in labelled if use in file.dataset.uses)
     refused = [file for file in labelled if use not in file.dataset.uses]
-    if not allowed or (all_of_them and refused):
+    if not allowed or (require_all and refused):
         raise PolicyError(
             f"{refused[0].path}: its data set {refused[0].dataset.name} may be used for "
             f"{', '.join(refused[0].dataset.uses)}, not for {use}",

@@ -35,35 +35,35 @@ class Patterns:
             for pattern in patterns:
                 plain = pattern.removeprefix("./").removesuffix("/")
                 if "*" in plain or "?" in plain:
-                    self._wild.append((owner, pattern, _expression(plain), _expression(alike(plain))))
+                    self._wild.append((owner, pattern, _expression(plain), _expression(normalise_name(plain))))
                 else:
                     self._exact[plain].append((owner, pattern))
-                    self._alike[alike(plain)].append((owner, pattern))
+                    self._alike[normalise_name(plain)].append((owner, pattern))
 
-    def assign(self, names: Iterable[str]) -> "Assigned":
+    def assign(self, names: Iterable[str]) -> "PatternMatches":
         """Finds the owners of each name, in time that grows with the names and not with names times patterns."""
         names = list(names)
-        written = Counter(alike(path) for path in _with_folders(names))
+        written = Counter(normalise_name(path) for path in _with_folders(names))
         matching = {name: frozenset(self._matching(name, written)) for name in names}
         used: set[Owned] = set().union(*matching.values())
         every = (*chain.from_iterable(self._exact.values()), *(each[:2] for each in self._wild))
-        return Assigned(matching, tuple(one for one in every if one not in used))
+        return PatternMatches(matching, tuple(one for one in every if one not in used))
 
     def _matching(self, name: str, written: Counter[str]) -> Iterator[Owned]:
         for path in _itself_and_above(name):
             if path != name and "/." in name[len(path) :]:  # hidden below that folder
                 continue
             yield from self._exact.get(path, ())
-            if self._alike and written[other := alike(path)] == 1:
+            if self._alike and written[other := normalise_name(path)] == 1:
                 yield from self._alike.get(other, ())
         if self._wild:
-            other = alike(name)
+            other = normalise_name(name)
             for owner, pattern, exact, loose in self._wild:
                 if exact.fullmatch(name) or loose.fullmatch(other):
                     yield owner, pattern
 
 
-class Assigned:
+class PatternMatches:
     """Which patterns match each name, and which match none."""
 
     def __init__(self, matching: Mapping[str, frozenset[Owned]], unused: Sequence[Owned]) -> None:
@@ -80,7 +80,7 @@ class Assigned:
         return [*said, f"{more} more patterns match no data file"] if more else said
 
 
-def alike(name: str) -> str:
+def normalise_name(name: str) -> str:
     """The same text for all forms of a name that count as one."""
     composed = name if name.isascii() else unicodedata.normalize("NFC", name)
     ending = _ENDING.search(composed, max(0, len(composed) - _LONGEST_ENDING))

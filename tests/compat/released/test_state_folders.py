@@ -30,7 +30,7 @@ from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, read_totals
-from swarm.sovereignty.notary import Witnesses
+from swarm.sovereignty.notary import Notary
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.signed import TreeHead
 from swarm.sovereignty.uses import Use
@@ -195,7 +195,7 @@ def test_the_ledger_goes_on_where_its_last_head_was_signed(stored: Stored, state
 def test_peers_hold_each_others_heads_and_receipts(stored: Stored, tmp_path: Path) -> None:
     for one, other in permutations(PEERS, 2):
         signed = {TreeHead.read(each) for each in statements.read(stored.folder / one / HEADS_NAME)}
-        assert Witnesses(stored.folder / other).known(stored.peers[one].peer_id) in signed
+        assert Notary(stored.folder / other).known(stored.peers[one].peer_id) in signed
     witness = tmp_path / Identity.load(stored.bootstrap_key).peer_id  # it signs no heads: its folder's name is its own
     witness.symlink_to(stored.folder / WITNESS)
     for one, other in combinations((*(stored.folder / name for name in PEERS), witness), 2):

@@ -27,7 +27,7 @@ from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.observer.entrance import PLACE_VARIABLE
 from swarm.sovereignty import statements
 from swarm.sovereignty.heads import HEADS_NAME
-from swarm.sovereignty.receipts import Inbox, Receipts
+from swarm.sovereignty.receipts import FrameInbox, Receipts
 from swarm.sovereignty.signed import TreeHead
 from swarm.storage.store import DiskStore
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
@@ -105,7 +105,11 @@ class Swarm:
         first = TreeHead.read(signed[0])
         older = [TreeHead(run_id, first.size, first.root, number, first.at).sign(me) for number in range(self._rounds)]
         statements.replace(state / HEADS_NAME, [*older, *signed])
-        mine, theirs, inbox = Receipts(state, me, run_id), Receipts(self._folder / "donor0", server, run_id), Inbox()
+        mine, theirs, inbox = (
+            Receipts(state, me, run_id),
+            Receipts(self._folder / "donor0", server, run_id),
+            FrameInbox(),
+        )
         for _ in range(self._rounds):
             for giver, taker in ((mine, server), (theirs, me)):
                 inbox.note(taker.peer_id, b"frame")

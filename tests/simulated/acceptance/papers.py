@@ -12,9 +12,9 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty import sessions
 from swarm.sovereignty.files.labelling import label_folder
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.lattice import join_all, restrictions_of
-from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, whole
+from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, try_decode_line
 from swarm.sovereignty.permit import Decision, Denied, Permit, basis_of, read_decision
 from swarm.sovereignty.policy import find_policy, read_policy
 from swarm.vector.grid import Grid
@@ -55,7 +55,7 @@ class Office:
     """One peer with its gate, its ledger and its state folder."""
 
     state: Path
-    policy: InForce
+    policy: ActivePolicy
     gate: Gate
     ledger: Ledger
 
@@ -76,7 +76,7 @@ class Office:
     def decisions(self) -> list[Decision]:
         """The decisions in the ledger file, in order."""
         lines = (self.state / LEDGER_NAME).read_bytes().splitlines(keepends=True)
-        entries = [entry for entry in map(whole, lines) if entry is not None]
+        entries = [entry for entry in map(try_decode_line, lines) if entry is not None]
         return [decision for entry in entries if (decision := read_decision(entry.permit)) is not None]
 
     @property
@@ -91,7 +91,7 @@ def open_office(data: Path, state: Path, *, min_contributors: int) -> Office:
     state.mkdir(parents=True, exist_ok=True)
     ledger = Ledger(state / LEDGER_NAME, lambda: AT_S)
     bound = join_all(restrictions_of(file.dataset, rules.isolation) for file in labelled)
-    sessions.begin(
+    sessions.begin_session(
         state,
         ledger,
         policy=rules.digest,
@@ -100,13 +100,13 @@ def open_office(data: Path, state: Path, *, min_contributors: int) -> Office:
         owner="ada",
         at=AT_S,
     )
-    policy = InForce(rules.digest, bound)
+    policy = ActivePolicy(rules.digest, bound)
     gate = Gate(
         region="eu",
         label=bound.label,
         min_contributors=min_contributors,
         policy=policy,
-        decided=lambda decision: ledger.note(decision.reason.encode(), decision.line),
+        on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),
     )
     return Office(state, policy, gate, ledger)
 
@@ -127,5 +127,5 @@ class Wire:
 
 async def send_part(office: Office, stream: Wire, permit: Permit) -> None:
     """One chunk of an update through the audited transport."""
-    audited = AuditedStream(stream, office.ledger, office.gate.standing)  # pyright: ignore[reportArgumentType]
+    audited = AuditedStream(stream, office.ledger, office.gate.protocol_permit)  # pyright: ignore[reportArgumentType]
     await audited.send(wire.Part(0, b"codes"), permit)

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.permit import Decision, Denied
@@ -107,9 +107,9 @@ def test_epsilon_exhausted(epsilon: float, update_steps: int, code: str, tmp_pat
         region="eu",
         label=Label.SOVEREIGN,
         min_contributors=3,
-        policy=InForce(rules.digest, restrictions_of(rules.datasets[0], rules.isolation)),
+        policy=ActivePolicy(rules.digest, restrictions_of(rules.datasets[0], rules.isolation)),
         budget=budget_of(rules.dp, 1e-6),
-        decided=decided.append,
+        on_decision=decided.append,
     )
     spent = Spent("sequence", epsilon, 1e-6, 1.0, 1.0, 40, "RDP")
     verdict = gate.check_update(

@@ -14,7 +14,7 @@ from peers.demo.text.store import Corpus
 from swarm.charter.manifest import Training
 from swarm.errors import PolicyError
 from swarm.sovereignty.auditing.export import check_export
-from swarm.sovereignty.dispatch import Request, check_dispatch
+from swarm.sovereignty.dispatch import WorkRequest, check_dispatch
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.heads import OwnHeads
@@ -43,7 +43,7 @@ def code_of(verdict: Permit | Denied | None) -> str:
 def test_allowed_open_data_request(tmp_path: Path, opened: Opener) -> None:
     """Open data for a permitted use: the update is permitted, sent, and on record with the policy that allowed it."""
     office = opened(write_data(tmp_path / "data", table()), tmp_path / "state")
-    assert check_dispatch(office.policy, Request(Use.SHARED_BASE, "FR", CHARTER)) is None
+    assert check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "FR", CHARTER)) is None
     permit = office.ask({NEAR: "eu"})
     assert isinstance(permit, Permit)
     stream = Wire(NEAR)
@@ -66,8 +66,8 @@ def test_denied_purpose_mismatch(tmp_path: Path, opened: Opener) -> None:
     assert "[purpose_mismatch]" in cause and cause.count("\n") == 1
     assert not (tmp_path / "never").exists()
     office = opened(data, tmp_path / "state")
-    assert code_of(check_dispatch(office.policy, Request(Use.SHARED_BASE, "DE", CHARTER))) == "purpose_mismatch"
-    assert check_dispatch(office.policy, Request(Use.EVALUATION, "DE")) is None
+    assert code_of(check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", CHARTER))) == "purpose_mismatch"
+    assert check_dispatch(office.policy, WorkRequest(Use.EVALUATION, "DE")) is None
     assert code_of(office.ask({NEAR: "eu"})) == "purpose_mismatch"
     (decision,) = office.decisions()
     assert (decision.verdict, decision.code, decision.policy) == ("denied", Reason.PURPOSE_MISMATCH, rules.digest)
@@ -78,11 +78,11 @@ def test_local_only_dispatch(tmp_path: Path, opened: Opener) -> None:
     """Sovereign data is used at home and nowhere else. Its single updates go to its own region only."""
     data = write_data(tmp_path / "data", table(label="sovereign"))
     office = opened(data, tmp_path / "state", min_contributors=1)
-    assert check_dispatch(office.policy, Request(Use.SHARED_BASE, "DE", CHARTER)) is None
-    abroad = check_dispatch(office.policy, Request(Use.SHARED_BASE, "FR", CHARTER))
+    assert check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", CHARTER)) is None
+    abroad = check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "FR", CHARTER))
     assert code_of(abroad) == "outside_residency" and isinstance(abroad, Denied) and abroad.policy
     gradients = msgspec.structs.replace(CHARTER, training=Training(mode="gradient"))
-    assert code_of(check_dispatch(office.policy, Request(Use.SHARED_BASE, "DE", gradients))) == "needs_open_data"
+    assert code_of(check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", gradients))) == "needs_open_data"
     at_home = office.ask({NEAR: "eu"})
     assert isinstance(at_home, Permit)
     assert code_of(office.ask({FAR: "asia"}, ("eu", "asia"))) == "label_forbids_crossing"

@@ -18,7 +18,7 @@ from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import sessions
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
@@ -62,13 +62,13 @@ class Member:
         files.write(state / "charter.toml", sign_charter(SignedCharter(charter=sim.charter), MEMBER_KEYS[0]))
         self._ledger: Ledger | None = None
 
-    async def start(self, *names: str) -> sessions.Begun:
+    async def start(self, *names: str) -> sessions.SessionStart:
         """Starts it, or stops it and starts it again, on these data sets."""
         if self._ledger is not None:
             self._sim.kill(0)
             self._ledger.close()
         self._ledger = Ledger(self.state / LEDGER_NAME, lambda: 0.0)
-        begun = sessions.begin(
+        begun = sessions.begin_session(
             self.state,
             self._ledger,
             policy=POLICY,
@@ -77,7 +77,7 @@ class Member:
             owner="m0",
             at=0.0,
         )
-        await self._sim.start(0, policy=InForce(POLICY, Restrictions()), ledger=self._ledger)
+        await self._sim.start(0, policy=ActivePolicy(POLICY, Restrictions()), ledger=self._ledger)
         return begun
 
     def save(self, folder: Path) -> None:

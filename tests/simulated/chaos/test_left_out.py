@@ -24,7 +24,7 @@ from swarm.round.outcome import ComputedState
 from swarm.round.quality import QualityFloor, Verdict
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from tests.simulated.chaos.test_quality import charter, falls, rises
@@ -220,7 +220,7 @@ def test_a_private_members_vote_counts_if_its_policy_lets_it_out_and_says_nothin
             peer = await sim.start(number)
             if number == 2 and peer.engine is not None:
                 gate = peer.engine._gate
-                gate._label, gate._policy = label, InForce("", Restrictions(label=label, votes=votes))
+                gate._label, gate._policy = label, ActivePolicy("", Restrictions(label=label, votes=votes))
         await sim.until_round(2)
         await sim.finish()
         sim.check()

@@ -75,7 +75,7 @@ class Watched:
             portrait=portrait,
             wall_clock=lambda: NOW_S,
         )
-        self.door = AuditedTransport(self.network.transport(HOST.peer_id), self.ledger, gate.standing)
+        self.door = AuditedTransport(self.network.transport(HOST.peer_id), self.ledger, gate.protocol_permit)
         self.server = Server(
             transport=self.door,
             charter=simulation.charter,
@@ -93,7 +93,9 @@ class Watched:
 
     def caller(self, shown: bytes) -> Caller:
         gate = Gate(region="", label=Label.PRIVATE, min_contributors=99)
-        transport = AuditedTransport(self.network.transport(OBSERVER.peer_id), Ledger(None, lambda: 0.0), gate.standing)
+        transport = AuditedTransport(
+            self.network.transport(OBSERVER.peer_id), Ledger(None, lambda: 0.0), gate.protocol_permit
+        )
         return Caller(transport, wire.Hello(self.run.id, shown))
 
     def take(self, seen: Seen) -> None:

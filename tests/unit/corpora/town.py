@@ -76,7 +76,7 @@ class Town:
     def audited(self, identity: Identity, gate: Gate) -> AuditedTransport:
         ledger = self.ledgers[identity.peer_id] = Ledger(None, lambda: 0.0)
         transport = self.network.transport(identity.peer_id)
-        return AuditedTransport(transport, ledger, gate.standing, self.run.charter.needs)
+        return AuditedTransport(transport, ledger, gate.protocol_permit, self.run.charter.needs)
 
     async def add(self, number: int, *folders: CorpusFolder, answer: Answer | None = None) -> PeerId:
         """Adds one donor with these folders."""

@@ -22,7 +22,7 @@ from tests.unit.net.test_server import GUEST, HOST, NOW_S, ROGUE, RUN, Door, at_
 
 
 def stranger(door: Door, identity: Identity = ROGUE) -> Caller:
-    standing = Gate(region="", label=Label.PRIVATE, min_contributors=1).standing
+    standing = Gate(region="", label=Label.PRIVATE, min_contributors=1).protocol_permit
     transport = AuditedTransport(
         door.network.transport(identity.peer_id), Ledger(None, lambda: 0.0), standing, growing.THIS
     )
@@ -119,7 +119,7 @@ def test_a_passport_that_no_member_signed_is_not_kept() -> None:
 def test_a_node_of_an_older_release_is_not_asked() -> None:
     async def script(door: Door) -> None:
         gate = Gate(region="", label=Label.PRIVATE, min_contributors=1)
-        old = AuditedTransport(door.network.transport(ROGUE.peer_id), Ledger(None, lambda: 0.0), gate.standing)
+        old = AuditedTransport(door.network.transport(ROGUE.peer_id), Ledger(None, lambda: 0.0), gate.protocol_permit)
         assert await try_link(Caller(old, wire.Hello("", b"")), HOST.peer_id) is None
         with pytest.raises(StreamLostError, match="older release"):
             await Caller(old, wire.Hello("", b"")).open(HOST.peer_id, wire.AskPassport(), 1.0)

@@ -80,7 +80,7 @@ class Node:
         self.ledger = Ledger(None, lambda: 0.0)
         network.transport(identity.peer_id, dialable=dialable)
         below = self.below = Below(network, identity.peer_id)
-        standing = Gate(region="eu", label=Label.OPEN, min_contributors=1).standing
+        standing = Gate(region="eu", label=Label.OPEN, min_contributors=1).protocol_permit
         signed = issue(MEMBER_KEYS[0], RUN.charter, identity.peer_id, "DE", NOW_S + 1000, CREATED_S)
         self.caller = Caller(
             AuditedTransport(below, self.ledger, standing), wire.Hello(RUN.id, passports.encode(signed))
@@ -376,7 +376,7 @@ def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_
             hello = wire.Hello(RUN.id, passports.encode(signed))
             fleet.network.transport(MALLORY.peer_id, dialable=False)
             below = Below(fleet.network, MALLORY.peer_id)
-            standing = Gate(region="", label=Label.PRIVATE, min_contributors=99).standing
+            standing = Gate(region="", label=Label.PRIVATE, min_contributors=99).protocol_permit
             ledger = Ledger(None, lambda: 0.0)
             watching = Relayed(below, Caller(AuditedTransport(below, ledger, standing), hello), MALLORY, RUN.id)
             watching.announced = lambda: ENTRIES

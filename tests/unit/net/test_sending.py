@@ -70,7 +70,7 @@ def update_permit(recipient: PeerId) -> Permit:
 
 def test_a_frame_is_on_record_before_it_goes() -> None:
     history: list[str] = []
-    stream = AuditedStream(Wiretap(history), WatchedLedger(history), GATE.standing)
+    stream = AuditedStream(Wiretap(history), WatchedLedger(history), GATE.protocol_permit)
     part = wire.Part(0, b"123")
     asyncio.run(stream.send(part, update_permit(THERE)))
     size = len(wire.encode(part))
@@ -90,7 +90,7 @@ def test_a_frame_is_on_record_before_it_goes() -> None:
 )
 def test_what_no_permit_covers_is_neither_sent_nor_recorded(frame: wire.Frame, permit: Permit | None) -> None:
     history: list[str] = []
-    stream = AuditedStream(Wiretap(history), WatchedLedger(history), GATE.standing)
+    stream = AuditedStream(Wiretap(history), WatchedLedger(history), GATE.protocol_permit)
     with pytest.raises(PermitViolationError):
         asyncio.run(stream.send(frame, permit))
     assert history == []
@@ -99,7 +99,7 @@ def test_what_no_permit_covers_is_neither_sent_nor_recorded(frame: wire.Frame, p
 def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
     history: list[str] = []
     ledger = WatchedLedger(history, is_full=True)
-    stream = AuditedStream(Wiretap(history), ledger, GATE.standing)
+    stream = AuditedStream(Wiretap(history), ledger, GATE.protocol_permit)
     with pytest.raises(StateError):
         asyncio.run(stream.send(wire.Missing()))
 
@@ -111,7 +111,7 @@ def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
             return []
 
     with pytest.raises(StateError):
-        asyncio.run(AuditedDHT(Board(), ledger, GATE.standing).announce(b"sealed", 1.0))
+        asyncio.run(AuditedDHT(Board(), ledger, GATE.protocol_permit).announce(b"sealed", 1.0))
     assert history == [] and not ledger.totals
 
 
@@ -125,7 +125,7 @@ def test_every_frame_that_travels_has_a_kind() -> None:
 
 
 def calling(network: MemoryNetwork, ledger: Ledger | None = None) -> Caller:
-    transport = AuditedTransport(network.transport(HERE), ledger or Ledger(None, lambda: 0.0), GATE.standing)
+    transport = AuditedTransport(network.transport(HERE), ledger or Ledger(None, lambda: 0.0), GATE.protocol_permit)
     return Caller(transport, wire.Hello("run", b""))
 
 

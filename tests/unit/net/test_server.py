@@ -41,7 +41,7 @@ class Door:
         self.served: list[wire.Request] = []
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         transport = self.network.transport(HOST.peer_id)
-        self.transport = AuditedTransport(transport, Ledger(None, lambda: 0.0), gate.standing, growing.THIS)
+        self.transport = AuditedTransport(transport, Ledger(None, lambda: 0.0), gate.protocol_permit, growing.THIS)
         self.server = Server(
             transport=self.transport,
             charter=RUN.charter,

@@ -45,7 +45,7 @@ class Door:
         run = Run(self.charter)
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         transport = AuditedTransport(
-            self.network.transport(self.identity.peer_id), Ledger(None, lambda: 0.0), gate.standing
+            self.network.transport(self.identity.peer_id), Ledger(None, lambda: 0.0), gate.protocol_permit
         )
         observatory = Observatory(
             run=run,

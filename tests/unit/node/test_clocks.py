@@ -82,7 +82,7 @@ class World:
 
     def _audited(self, peer: str) -> AuditedTransport:
         gate = Gate(region="", label=Label.PRIVATE, min_contributors=1)
-        return AuditedTransport(self._network.transport(peer), Ledger(None, lambda: 0.0), gate.standing)  # type: ignore[arg-type]
+        return AuditedTransport(self._network.transport(peer), Ledger(None, lambda: 0.0), gate.protocol_permit)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.notary import KEPT_HEADS, MAX_FORK_LINES, Witnesses
+from swarm.sovereignty.notary import KEPT_HEADS, MAX_FORK_LINES, Notary
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Receipt, TreeHead
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
@@ -44,7 +44,7 @@ class Peer:
         self.seen: list[events.AnyEvent] = []
         self.ledger = Ledger(folder / "ledger.jsonl", lambda: float(CREATED_S))
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
-        self.transport = AuditedTransport(network.transport(identity.peer_id), self.ledger, gate.standing)
+        self.transport = AuditedTransport(network.transport(identity.peer_id), self.ledger, gate.protocol_permit)
         passport = issue(MEMBER_KEYS[0], RUN.charter, identity.peer_id, "DE", CREATED_S + 10**7, float(CREATED_S))
         self.caller = Caller(self.transport, wire.Hello(RUN.id, passports.encode(passport)))
         self.evidence = Evidence(
@@ -259,25 +259,25 @@ def test_a_peer_that_cannot_be_reached_gets_its_receipts_later(tmp_path: Path) -
 
 
 def test_witness_files_are_bounded_and_outlive_the_process(tmp_path: Path) -> None:
-    witnesses = Witnesses(tmp_path)
+    witnesses = Notary(tmp_path)
     for size in range(1, 3 * KEPT_HEADS):
         head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
         witnesses.keep(head.sign(ADA), head)
     lines = list(statements.read(tmp_path / "witness" / f"{ADA.peer_id}.jsonl"))
     assert KEPT_HEADS <= len(lines) <= 2 * KEPT_HEADS
-    known = Witnesses(tmp_path).known(ADA.peer_id)
+    known = Notary(tmp_path).known(ADA.peer_id)
     assert known is not None and known.size == 3 * KEPT_HEADS - 1
 
 
 def test_a_damaged_head_is_passed_over(tmp_path: Path) -> None:
-    witnesses = Witnesses(tmp_path)
+    witnesses = Notary(tmp_path)
     for size in (3, 5):
         head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
         witnesses.keep(head.sign(ADA), head)
     path = tmp_path / "witness" / f"{ADA.peer_id}.jsonl"
     first, last = statements.read(path)
     statements.replace(path, [first, msgspec.structs.replace(last, signature=bytes(len(last.signature)))])
-    known = Witnesses(tmp_path).known(ADA.peer_id)
+    known = Notary(tmp_path).known(ADA.peer_id)
     assert known is not None and known.size == 3
 
 

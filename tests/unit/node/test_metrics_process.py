@@ -22,7 +22,7 @@ from swarm.node.lifecycle.config import NodeConfig, Service
 from swarm.node.sinks import services
 from swarm.node.sinks.services import Services
 from swarm.sandbox import landlock
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
@@ -51,7 +51,7 @@ class Node:
         self.said: list[str] = []
         services = (Service(kind="wandb", project="loom", address=address),)
         self.services = Services(NodeConfig(join=(), state=str(folder), services=services), ledger, self.said.append)
-        policy = InForce("ff" * 32, Restrictions(label=Label.OPEN), frozenset({named or address}))
+        policy = ActivePolicy("ff" * 32, Restrictions(label=Label.OPEN), frozenset({named or address}))
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=policy)
         self.services.open(gate, Run(small_charter()), PEER, "eu")
 

@@ -10,8 +10,8 @@ from swarm.charter.manifest import Charter, Corpus, Data
 from swarm.errors import UnlabelledDataError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.provided import labelled
-from swarm.sovereignty.dispatch import Request, check_dispatch
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.dispatch import WorkRequest, check_dispatch
+from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Use
 from swarm.storage.policies import kept_policies
@@ -36,10 +36,10 @@ def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path)
         ("more", "d" * 64, "GPL-2.0"),
     ]
     assert [*kept_policies(tmp_path)] == [config.policy]
-    in_force = InForce(config.policy, bound)
-    assert check_dispatch(in_force, Request(Use.SHARED_BASE, "DE", charter)) is None
+    in_force = ActivePolicy(config.policy, bound)
+    assert check_dispatch(in_force, WorkRequest(Use.SHARED_BASE, "DE", charter)) is None
     stricter = replace(charter, data=replace(charter.data, licences=("CC0-1.0", "MIT")))
-    denied = check_dispatch(in_force, Request(Use.SHARED_BASE, "DE", stricter))
+    denied = check_dispatch(in_force, WorkRequest(Use.SHARED_BASE, "DE", stricter))
     assert denied is not None and "GPL-2.0" in denied.reason
 
 

@@ -28,7 +28,7 @@ from swarm.node.sinks.process import client_of
 from swarm.node.sinks.reporter import MAX_WAITING, Author, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
@@ -60,7 +60,7 @@ class MemoryWeb:
 
 def gate_for(*addresses: str, label: Label = Label.OPEN, privacy: tuple[Privacy, ...] = ()) -> Gate:
     bound = Restrictions(label=label, privacy=frozenset(privacy))
-    policy = InForce("ff" * 32, bound, frozenset(addresses))
+    policy = ActivePolicy("ff" * 32, bound, frozenset(addresses))
     return Gate(region="eu", label=label, min_contributors=1, policy=policy)
 
 
@@ -107,15 +107,15 @@ def kept(tmp_path: Path) -> Iterator[Kept]:
 
 def test_figures_go_to_no_address_that_the_policy_does_not_name() -> None:
     decided: list[Decision] = []
-    policy = InForce("ff" * 32, Restrictions(label=Label.OPEN), frozenset({"https://other.example"}))
-    gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=policy, decided=decided.append)
+    policy = ActivePolicy("ff" * 32, Restrictions(label=Label.OPEN), frozenset({"https://other.example"}))
+    gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=policy, on_decision=decided.append)
     denied = gate.check_figures(address=HERE.origin)
     assert isinstance(denied, Denied) and denied.code == "service_not_named" and HERE.origin in denied.reason
     allowed = gate.check_figures(address="https://other.example")
     assert isinstance(allowed, Permit)
     assert allowed.covers(Kind.FIGURES, "https://other.example") and not allowed.covers(Kind.FIGURES, HERE.origin)
     assert not any(allowed.covers(kind, "https://other.example") for kind in Kind if kind is not Kind.FIGURES)
-    assert not gate.standing.covers(Kind.FIGURES, "https://other.example")
+    assert not gate.protocol_permit.covers(Kind.FIGURES, "https://other.example")
     assert [(each.verdict, each.subject) for each in decided] == [("denied", "figures"), ("permit", "figures")]
     assert all(read_decision(each.line) is not None for each in decided)
 
@@ -125,13 +125,13 @@ def test_figures_go_to_no_address_that_the_policy_does_not_name() -> None:
 def test_a_loss_leaves_the_run_only_for_open_data_under_no_protection(
     label: Label, privacy: tuple[Privacy, ...]
 ) -> None:
-    tells = gate_for(HERE.origin, label=label, privacy=privacy).may_tell_loss_outside
+    tells = gate_for(HERE.origin, label=label, privacy=privacy).may_export_loss
     assert tells == (label is Label.OPEN and not privacy)
 
 
 def test_a_loss_under_a_budget_stays() -> None:
     budget = Budget(unit="sequence", epsilon=1.0, delta=1e-6, noise_multiplier=1.0, max_grad_norm=1.0)
-    assert not Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=budget).may_tell_loss_outside
+    assert not Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=budget).may_export_loss
 
 
 # --- what is told -----------------------------------------------------------------------------------------------------

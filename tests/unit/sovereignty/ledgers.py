@@ -7,9 +7,9 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.notary import Witnesses
+from swarm.sovereignty.notary import Notary
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.receipts import Inbox, Receipts
+from swarm.sovereignty.receipts import FrameInbox, Receipts
 from swarm.sovereignty.signed import Signed, TreeHead
 
 RUN_ID = "c" * 64
@@ -25,7 +25,7 @@ class Machine:
         folder.mkdir(parents=True, exist_ok=True)
         self.identity = identity
         self.path = folder / "ledger.jsonl"
-        self.witnesses = Witnesses(folder)
+        self.witnesses = Notary(folder)
         self.receipts = Receipts(folder, identity, RUN_ID)
         self._sent = 0
 
@@ -52,11 +52,11 @@ class Machine:
 
     def countersign(self, sender: PeerId, payloads: list[bytes]) -> tuple[Signed, ...]:
         """A receipt for frames that arrived, kept here and to be handed over."""
-        inbox = Inbox()
+        inbox = FrameInbox()
         for payload in payloads:
             inbox.note(sender, payload)
         made = self.receipts.countersign(inbox, sender, 1_750_000_000.0)
-        self.receipts.taken(sender)
+        self.receipts.mark_delivered(sender)
         return made
 
     @property

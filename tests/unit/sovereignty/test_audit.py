@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from swarm.errors import StateError
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.audit import audit
-from swarm.sovereignty.entry import Event, ForConsortium, commitment, decode_line, event_of, to_the_millisecond
+from swarm.sovereignty.entry import Event, ForConsortium, commitment, decode_line, event_of, truncate_to_ms
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
@@ -49,7 +49,7 @@ def test_the_event_in_a_leaf_is_canonical_json(ada: Machine) -> None:
 
 @given(at=st.integers(0, 2**41), size=st.integers(0, 2**53 - 1), peer=st.text(max_size=20), permit=st.text(max_size=20))
 def test_canonical_whatever_is_in_it(at: int, size: int, peer: str, permit: str) -> None:
-    event = Event(to_the_millisecond(at / 1000), size, "a" * 64, Kind.UPDATE, "b" * 64)
+    event = Event(truncate_to_ms(at / 1000), size, "a" * 64, Kind.UPDATE, "b" * 64)
     assert msgspec.json.encode(event) == rfc8785.dumps(msgspec.to_builtins(event))
     fields = {"peer": peer, "permit": permit}
     salt = bytes(range(32))

@@ -8,8 +8,8 @@ import pytest
 
 from swarm.charter.manifest import Data, Quorum, SecureSum, Training
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.permit import Decision, Denied, Permit, basis_of, read_decision
@@ -26,8 +26,8 @@ LICENSED = msgspec.structs.replace(CHARTER, data=Data(licences=("CC0-1.0", "GPL-
 DIGEST = "ab" * 32
 
 
-def ask(bound: Restrictions, request: Request) -> str:
-    denied = check_dispatch(InForce(DIGEST, bound), request)
+def ask(bound: Restrictions, request: WorkRequest) -> str:
+    denied = check_dispatch(ActivePolicy(DIGEST, bound), request)
     if denied is None:
         return "allowed"
     assert denied.policy == DIGEST and denied.reason and "\n" not in denied.reason
@@ -45,32 +45,36 @@ SECRET = Restrictions(label=Label.PRIVATE, residency=frozenset({"DE"}), privacy=
 @pytest.mark.parametrize(
     ("bound", "request_", "code"),
     [
-        (Restrictions(), Request(Use.SHARED_BASE, "US", CHARTER), "allowed"),
-        (Restrictions(uses=frozenset({Use.EVALUATION})), Request(Use.EVALUATION, "US"), "allowed"),
-        (Restrictions(uses=frozenset({Use.EVALUATION})), Request(Use.SHARED_BASE, "US", CHARTER), "purpose_mismatch"),
-        (Restrictions(uses=frozenset()), Request(Use.SOVEREIGN_BUILD, "US"), "purpose_mismatch"),
-        (HOME, Request(Use.SHARED_BASE, "DE", CHARTER), "allowed"),
-        (HOME, Request(Use.SHARED_BASE, "FR", CHARTER), "outside_residency"),
-        (HOME, Request(Use.SOVEREIGN_BUILD, "FR"), "outside_residency"),
-        (HOME.join(Restrictions(residency=frozenset({"FR"}))), Request(Use.EVALUATION, "DE"), "outside_residency"),
-        (under("CC0-1.0"), Request(Use.SHARED_BASE, "US", CHARTER), "allowed"),
-        (under("CC0-1.0"), Request(Use.SHARED_BASE, "US", LICENSED), "allowed"),
-        (under("CC0-1.0 AND GPL-2.0"), Request(Use.SHARED_BASE, "US", LICENSED), "allowed"),
-        (under("CC0-1.0", "CC-BY-NC-4.0"), Request(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
-        (under("CC0-1.0 AND CC-BY-NC-4.0"), Request(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
-        (under("CC0-1.0 OR CC-BY-NC-4.0"), Request(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
-        (Restrictions(), Request(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
-        (under("CC-BY-NC-4.0"), Request(Use.SOVEREIGN_BUILD, "US"), "allowed"),
-        (Restrictions(), Request(Use.SHARED_BASE, "US", GRADIENTS), "allowed"),
-        (Restrictions(label=Label.CONTROLLED), Request(Use.SHARED_BASE, "US", GRADIENTS), "needs_open_data"),
-        (Restrictions(label=Label.CONTROLLED), Request(Use.SHARED_BASE, "US", AVAILABLE), "needs_open_data"),
-        (SECRET, Request(Use.SHARED_BASE, "DE", CHARTER, protections_of(CHARTER)), "privacy_missing"),
-        (SECRET, Request(Use.SHARED_BASE, "DE", SECURE, protections_of(SECURE)), "allowed"),
-        (SECRET, Request(Use.SOVEREIGN_BUILD, "DE"), "allowed"),
+        (Restrictions(), WorkRequest(Use.SHARED_BASE, "US", CHARTER), "allowed"),
+        (Restrictions(uses=frozenset({Use.EVALUATION})), WorkRequest(Use.EVALUATION, "US"), "allowed"),
+        (
+            Restrictions(uses=frozenset({Use.EVALUATION})),
+            WorkRequest(Use.SHARED_BASE, "US", CHARTER),
+            "purpose_mismatch",
+        ),
+        (Restrictions(uses=frozenset()), WorkRequest(Use.SOVEREIGN_BUILD, "US"), "purpose_mismatch"),
+        (HOME, WorkRequest(Use.SHARED_BASE, "DE", CHARTER), "allowed"),
+        (HOME, WorkRequest(Use.SHARED_BASE, "FR", CHARTER), "outside_residency"),
+        (HOME, WorkRequest(Use.SOVEREIGN_BUILD, "FR"), "outside_residency"),
+        (HOME.join(Restrictions(residency=frozenset({"FR"}))), WorkRequest(Use.EVALUATION, "DE"), "outside_residency"),
+        (under("CC0-1.0"), WorkRequest(Use.SHARED_BASE, "US", CHARTER), "allowed"),
+        (under("CC0-1.0"), WorkRequest(Use.SHARED_BASE, "US", LICENSED), "allowed"),
+        (under("CC0-1.0 AND GPL-2.0"), WorkRequest(Use.SHARED_BASE, "US", LICENSED), "allowed"),
+        (under("CC0-1.0", "CC-BY-NC-4.0"), WorkRequest(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
+        (under("CC0-1.0 AND CC-BY-NC-4.0"), WorkRequest(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
+        (under("CC0-1.0 OR CC-BY-NC-4.0"), WorkRequest(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
+        (Restrictions(), WorkRequest(Use.SHARED_BASE, "US", LICENSED), "licence_not_accepted"),
+        (under("CC-BY-NC-4.0"), WorkRequest(Use.SOVEREIGN_BUILD, "US"), "allowed"),
+        (Restrictions(), WorkRequest(Use.SHARED_BASE, "US", GRADIENTS), "allowed"),
+        (Restrictions(label=Label.CONTROLLED), WorkRequest(Use.SHARED_BASE, "US", GRADIENTS), "needs_open_data"),
+        (Restrictions(label=Label.CONTROLLED), WorkRequest(Use.SHARED_BASE, "US", AVAILABLE), "needs_open_data"),
+        (SECRET, WorkRequest(Use.SHARED_BASE, "DE", CHARTER, protections_of(CHARTER)), "privacy_missing"),
+        (SECRET, WorkRequest(Use.SHARED_BASE, "DE", SECURE, protections_of(SECURE)), "allowed"),
+        (SECRET, WorkRequest(Use.SOVEREIGN_BUILD, "DE"), "allowed"),
     ],
 )
 def test_a_request_is_allowed_or_refused_for_the_first_rule_it_breaks(
-    bound: Restrictions, request_: Request, code: str
+    bound: Restrictions, request_: WorkRequest, code: str
 ) -> None:
     assert ask(bound, request_) == code
 
@@ -78,7 +82,7 @@ def test_a_request_is_allowed_or_refused_for_the_first_rule_it_breaks(
 def test_an_enclave_is_never_pretended() -> None:
     bound = Restrictions(privacy=frozenset({Privacy.ENCLAVE}))
     for charter in (CHARTER, SECURE):
-        request = Request(Use.SHARED_BASE, "DE", charter, protections_of(charter) | {Privacy.DP})
+        request = WorkRequest(Use.SHARED_BASE, "DE", charter, protections_of(charter) | {Privacy.DP})
         assert ask(bound, request) == "privacy_missing"
 
 
@@ -91,8 +95,8 @@ class Asked:
             region="eu",
             label=bound.label,
             min_contributors=3,
-            policy=InForce(DIGEST, bound),
-            decided=self.decided.append,
+            policy=ActivePolicy(DIGEST, bound),
+            on_decision=self.decided.append,
         )
         for protection in protections:
             self.gate.protect(protection)
@@ -138,7 +142,7 @@ def as_read_back(decision: Decision) -> Decision:
 def test_nothing_leaves_before_the_trainer_has_reported_the_isolation_that_is_demanded() -> None:
     asked = Asked(Restrictions(isolation="namespaces"))
     for level, code in (("none", "isolation_too_low"), ("network namespace", "isolation_too_low"), ("confined", "")):
-        asked.gate.isolated(level)
+        asked.gate.set_isolation(level)
         verdict = asked.update()
         assert (verdict.code if isinstance(verdict, Denied) else "") == code
 

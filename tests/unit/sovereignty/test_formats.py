@@ -2,26 +2,26 @@
 
 import pytest
 
-from swarm.sovereignty.files.formats import DATA_SUFFIXES, PACKED_SUFFIXES, Format, Kind, format_of
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, PACKED_SUFFIXES, FileKind, Format, format_of
 
 
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("speech.txt", Format(Kind.TEXT)),
-        ("README.MD", Format(Kind.TEXT)),
-        ("below/a folder.d/rows.jsonl", Format(Kind.JSON_LINES)),
-        ("rows.NDJSON.GZ", Format(Kind.JSON_LINES, "gz")),
-        ("rows.json.zst", Format(Kind.JSON_ARRAY, "zst")),
-        ("table.Csv", Format(Kind.CSV)),
-        ("table.tsv.gz", Format(Kind.TSV, "gz")),
-        ("speeches[1].parquet", Format(Kind.PARQUET)),
-        ("de.txt.xz", Format(Kind.TEXT, "xz")),
-        ("shard.jsonl.zstd", Format(Kind.JSON_LINES, "zst")),
-        ("train/data-00000-of-00001.arrow", Format(Kind.ARROW)),
-        ("AA/wiki_00", Format(Kind.WIKI)),
-        ("AB/wiki_07.bz2", Format(Kind.WIKI, "bz2")),
-        ("v1.2.txt", Format(Kind.TEXT)),
+        ("speech.txt", Format(FileKind.TEXT)),
+        ("README.MD", Format(FileKind.TEXT)),
+        ("below/a folder.d/rows.jsonl", Format(FileKind.JSON_LINES)),
+        ("rows.NDJSON.GZ", Format(FileKind.JSON_LINES, "gz")),
+        ("rows.json.zst", Format(FileKind.JSON_ARRAY, "zst")),
+        ("table.Csv", Format(FileKind.CSV)),
+        ("table.tsv.gz", Format(FileKind.TSV, "gz")),
+        ("speeches[1].parquet", Format(FileKind.PARQUET)),
+        ("de.txt.xz", Format(FileKind.TEXT, "xz")),
+        ("shard.jsonl.zstd", Format(FileKind.JSON_LINES, "zst")),
+        ("train/data-00000-of-00001.arrow", Format(FileKind.ARROW)),
+        ("AA/wiki_00", Format(FileKind.WIKI)),
+        ("AB/wiki_07.bz2", Format(FileKind.WIKI, "bz2")),
+        ("v1.2.txt", Format(FileKind.TEXT)),
     ],
 )
 def test_the_ending_names_the_format(name: str, expected: Format) -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
 from swarm.sandbox.levels import CONFINED
-from swarm.sovereignty.gate import Border, Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, BorderRules, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Permit, read_decision
@@ -143,7 +143,7 @@ def test_aggregates(members: int, region: str, min_contributors: int, expected: 
 
 def test_the_standing_permit_is_for_protocol_frames_to_anyone() -> None:
     for label in Label:
-        standing = gate(label).standing
+        standing = gate(label).protocol_permit
         for kind in Kind:
             assert standing.covers(kind, FAR) == (kind in PROTOCOL_KINDS)
     assert not PROTOCOL_KINDS & {Kind.UPDATE, Kind.RESULT}
@@ -156,7 +156,7 @@ def test_a_permit_is_made_by_the_gate_alone() -> None:
 
 
 def test_a_permit_cannot_be_widened() -> None:
-    permit = gate().standing
+    permit = gate().protocol_permit
     for field, value in (("kinds", frozenset(Kind)), ("peers", None), ("id", "mine")):
         with pytest.raises(FrozenInstanceError):
             setattr(permit, field, value)
@@ -173,13 +173,13 @@ def test_a_denial_is_for_people_too() -> None:
 
 def test_an_update_under_a_licence_that_the_charter_in_force_does_not_accept_stays() -> None:
     bound = Restrictions(licences=frozenset({"CC-BY-NC-4.0"}))
-    made = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=InForce("ab", bound))
+    made = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=ActivePolicy("ab", bound))
     assert code_of(judged(made)) == "permit"
-    made.follow(lambda: Border(1, licences=("CC0-1.0",)))  # an amendment has named licences
+    made.follow_charter(lambda: BorderRules(1, licences=("CC0-1.0",)))  # an amendment has named licences
     denied = judged(made)
     assert isinstance(denied, Denied) and denied.code == "licence_not_accepted"
     assert "CC-BY-NC-4.0" in denied.reason and "CC0-1.0" in denied.reason
-    made.follow(lambda: Border(1, licences=("CC0-1.0", "CC-BY-NC-4.0")))
+    made.follow_charter(lambda: BorderRules(1, licences=("CC0-1.0", "CC-BY-NC-4.0")))
     assert code_of(judged(made)) == "permit"
 
 
@@ -187,13 +187,13 @@ def test_an_update_under_a_licence_that_the_charter_in_force_does_not_accept_sta
 def test_a_verdict_leaves_as_one_bit_and_with_a_figure_for_open_data_only(label: Label) -> None:
     decided: list[Decision] = []
     bound = Restrictions(label=label)
-    made = Gate(region="eu", label=Label.PRIVATE, min_contributors=3, held_out=bound, decided=decided.append)
+    made = Gate(region="eu", label=Label.PRIVATE, min_contributors=3, held_out=bound, on_decision=decided.append)
     verdict = made.check_verdict(round_number=4)
     assert isinstance(verdict, Permit) and verdict.covers(Kind.VERDICT, FAR)
     assert not any(verdict.covers(kind, FAR) for kind in Kind if kind is not Kind.VERDICT)
-    assert not made.standing.covers(Kind.VERDICT, FAR), "no verdict without the gate's own word on it"
+    assert not made.protocol_permit.covers(Kind.VERDICT, FAR), "no verdict without the gate's own word on it"
     tells = label is Label.OPEN
-    assert made.may_tell_change == tells
+    assert made.may_report_loss_change == tells
     assert [(each.verdict, each.subject, each.round, each.code) for each in decided] == [
         ("permit", "verdict", 4, "allowed" if tells else "verdict_only")
     ]
@@ -213,7 +213,7 @@ def test_no_verdict_leaves_on_data_that_is_private_protected_or_for_something_el
     bound: Restrictions, code: str
 ) -> None:
     decided: list[Decision] = []
-    made = Gate(region="eu", label=Label.OPEN, min_contributors=1, held_out=bound, decided=decided.append)
+    made = Gate(region="eu", label=Label.OPEN, min_contributors=1, held_out=bound, on_decision=decided.append)
     assert code_of(made.check_verdict(round_number=2)) == code
     assert [(each.verdict, each.subject, each.code) for each in decided] == [("denied", "verdict", code)]
 
@@ -222,14 +222,14 @@ def test_a_trainer_less_isolated_than_held_out_data_demands_gives_no_verdict() -
     made = gate()
     made._held_out = Restrictions(isolation=CONFINED)
     assert code_of(made.check_verdict(round_number=1)) == "isolation_too_low"
-    made.isolated(CONFINED)
+    made.set_isolation(CONFINED)
     assert code_of(made.check_verdict(round_number=1)) == "permit"
 
 
 def test_what_is_trained_on_binds_the_verdict_where_nothing_else_is_held_out() -> None:
     for label in Label:
-        assert gate(label).may_tell_change == (label is Label.OPEN)
+        assert gate(label).may_report_loss_change == (label is Label.OPEN)
         expected = "private_data" if label is Label.PRIVATE else "permit"
         assert code_of(gate(label).check_verdict(round_number=1)) == expected
     charged = Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=BUDGET)
-    assert not charged.may_tell_change and code_of(charged.check_verdict(round_number=1)) == "privacy_missing"
+    assert not charged.may_report_loss_change and code_of(charged.check_verdict(round_number=1)) == "privacy_missing"

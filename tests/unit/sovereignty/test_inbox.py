@@ -4,7 +4,7 @@ import pytest
 from blake3 import blake3
 
 from swarm.sovereignty import receipts
-from swarm.sovereignty.receipts import Inbox
+from swarm.sovereignty.receipts import FrameInbox
 from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES
 from tests.simulation import peer_identity
 
@@ -12,7 +12,7 @@ ADA, BO, CY = (peer_identity(number).peer_id for number in range(3))
 
 
 def test_frames_come_back_in_order_with_their_sizes_and_wait_no_longer() -> None:
-    inbox = Inbox()
+    inbox = FrameInbox()
     frames = [b"x" * (number % 7) + b"%d" % number for number in range(MAX_RECEIPT_FRAMES + 3)]
     for frame in frames:
         inbox.note(ADA, memoryview(frame))
@@ -25,8 +25,8 @@ def test_frames_come_back_in_order_with_their_sizes_and_wait_no_longer() -> None
 
 
 def test_who_was_heard_least_lately_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receipts, "MAX_WAITING_IN_ALL", 10)
-    inbox = Inbox()
+    monkeypatch.setattr(receipts, "MAX_TOTAL_WAITING_FRAMES", 10)
+    inbox = FrameInbox()
     for sender in (ADA, BO, CY, ADA):
         for _ in range(3):
             inbox.note(sender, b"frame")

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from swarm.errors import StateError
 from swarm.sovereignty.entry import Entry, decode_line, event_of
 from swarm.sovereignty.ledger import Ledger, read_totals
-from swarm.sovereignty.merkle import Levels, is_extension, roots_at
+from swarm.sovereignty.merkle import InMemoryTree, is_extension, roots_at
 from swarm.sovereignty.permit import Kind
 from tests.long import example_count
 
@@ -289,7 +289,7 @@ def test_the_tree_on_disk_is_the_one_in_memory(tmp_path: Path) -> None:
         for _ in range(21):
             ledger.record(*FRAMES[1])
         asyncio.run(ledger.grow())
-        levels = Levels(leaves(tmp_path / "ledger.jsonl"))
+        levels = InMemoryTree(leaves(tmp_path / "ledger.jsonl"))
         tree = ledger._log.tree  # type: ignore[union-attr]
         for level in range(5):
             for index in range(21 >> level):

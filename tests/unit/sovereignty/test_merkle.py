@@ -7,11 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.sovereignty import merkle
-from swarm.sovereignty.merkle import Frontier, Levels, consistency_proof, includes, inclusion_proof, is_extension
+from swarm.sovereignty.merkle import Frontier, InMemoryTree, consistency_proof, includes, inclusion_proof, is_extension
 from tests.long import example_count
 
 LEAVES = [merkle.leaf_hash(bytes([number])) for number in range(70)]
-LEVELS = Levels(LEAVES)
+LEVELS = InMemoryTree(LEAVES)
 
 # The tree of RFC 6962 implementations' shared test vectors: these eight inputs, and the roots after each.
 INPUTS = ["", "00", "10", "2021", "3031", "40414243", "5051525354555657", "606162636465666768696a6b6c6d6e6f"]
@@ -79,7 +79,7 @@ def test_no_proof_holds_for_anything_else(data: st.DataObject) -> None:
     assert not is_extension(size, root, old, old_root, proof)
     rewritten = [*LEAVES]
     rewritten[data.draw(st.integers(0, old - 1))] = merkle.leaf_hash(b"another history")
-    other = Levels(rewritten)
+    other = InMemoryTree(rewritten)
     assert not is_extension(old, old_root, size, defined(rewritten[:size]), consistency_proof(other.node, old, size))
 
     index = data.draw(st.integers(0, size - 1))

@@ -9,9 +9,9 @@ from swarm.errors import ProtocolError
 from swarm.sovereignty import signed, statements
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.notary import Witnesses
+from swarm.sovereignty.notary import Notary
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.receipts import Inbox, Receipts
+from swarm.sovereignty.receipts import FrameInbox, Receipts
 from swarm.sovereignty.signed import Receipt, Signed, TreeHead
 from tests.simulation import peer_identity
 
@@ -31,7 +31,7 @@ def receipt(number: int) -> Signed:
 
 def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[object]) -> None:
     async def sign(ledger: Ledger) -> None:
-        heads, witnesses = OwnHeads(tmp_path, ME, "run", ledger), Witnesses(tmp_path)
+        heads, witnesses = OwnHeads(tmp_path, ME, "run", ledger), Notary(tmp_path)
         for number in range(20):
             ledger.record("peer", Kind.CONTROL, b"frame", "permit")
             head = await heads.sign(number, 0.0)
@@ -43,7 +43,7 @@ def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[obj
         with (tmp_path / HEADS_NAME).open("ab") as file:
             file.write(b'{"torn')
         verified.clear()
-        known = Witnesses(tmp_path).known(ME.peer_id)
+        known = Notary(tmp_path).known(ME.peer_id)
         assert known is not None and known.size == OwnHeads(tmp_path, ME, "run", ledger).size == 20
         assert len(verified) == 2
 
@@ -56,12 +56,12 @@ def test_lines_longer_than_a_block_come_whole_from_the_end(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("count", [None, "", "12 9", "99999999 500 0\n"])
 def test_receipts_are_counted_from_their_saved_count(tmp_path: Path, verified: list[object], count: str | None) -> None:
-    receipts, inbox = Receipts(tmp_path, ME, "run"), Inbox()
+    receipts, inbox = Receipts(tmp_path, ME, "run"), FrameInbox()
     for number in range(1, 71):
         receipts.keep(receipt(number), 3 * number)
         inbox.note(OTHER.peer_id, b"frame")
         receipts.countersign(inbox, OTHER.peer_id, 0.0)
-        receipts.taken(OTHER.peer_id)
+        receipts.mark_delivered(OTHER.peer_id)
     if count is not None:  # torn, or ahead of the receipts
         (tmp_path / "receipts" / "got" / f"{OTHER.peer_id}.count").write_text(count)
     verified.clear()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
 from swarm.sandbox.levels import LEVELS
-from swarm.sovereignty.files.labelling import is_held_out, is_silent, label_folder
+from swarm.sovereignty.files.labelling import is_held_out, is_held_out_without_votes, label_folder
 from swarm.sovereignty.labels import Label, strictest
 from swarm.sovereignty.policy import POLICY_VERSION, Dataset, _decode, find_policy, read_policy
 from swarm.sovereignty.reasons import Reason
@@ -309,8 +309,8 @@ def test_data_for_evaluation_alone_is_scored_on_if_its_word_may_leave(label: Lab
     is_plain = privacy is Privacy.LICENCE
     assert is_held_out(dataset) == (is_plain and label is not Label.PRIVATE)
     assert is_held_out(msgspec.structs.replace(dataset, votes=True)) == is_plain
-    assert is_silent(dataset) != is_held_out(dataset)
-    assert not is_silent(msgspec.structs.replace(dataset, uses=(Use.EVALUATION, Use.SHARED_BASE)))
+    assert is_held_out_without_votes(dataset) != is_held_out(dataset)
+    assert not is_held_out_without_votes(msgspec.structs.replace(dataset, uses=(Use.EVALUATION, Use.SHARED_BASE)))
     assert not is_held_out(msgspec.structs.replace(dataset, uses=(Use.EVALUATION, Use.SHARED_BASE)))
     assert not is_held_out(msgspec.structs.replace(dataset, uses=(Use.SOVEREIGN_BUILD,)))
 

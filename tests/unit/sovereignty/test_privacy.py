@@ -6,12 +6,12 @@ from msgspec.structs import replace
 
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.attestation import NONCE_BYTES, Attested, Quote, Refused, attest
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.sovereignty.policy import DpRules
-from swarm.sovereignty.privacy import MAX_ACCOUNTANT_CHARACTERS, Receipt, Spent, budget_of, fault_of
+from swarm.sovereignty.privacy import MAX_ACCOUNTANT_CHARACTERS, Receipt, Spent, budget_of, find_fault
 from swarm.sovereignty.uses import Privacy
 from swarm.vector.grid import Grid
 
@@ -21,7 +21,7 @@ UPDATE_N = np.linspace(-1, 1, 100, dtype=np.float32)
 
 
 def judged(receipt: Receipt | None, *, has_budget: bool = True, label: Label = Label.PRIVATE) -> str:
-    bound = InForce("ab", Restrictions(label=label, privacy=frozenset({Privacy.DP})))
+    bound = ActivePolicy("ab", Restrictions(label=label, privacy=frozenset({Privacy.DP})))
     gate = Gate(
         region="eu",
         label=label,
@@ -76,7 +76,7 @@ def test_a_receipt_for_something_else_is_none(changes: dict[str, object]) -> Non
 
 
 def test_published_statements_are_checked_for_what_no_honest_peer_says() -> None:
-    assert fault_of(SPENT) is None
+    assert find_fault(SPENT) is None
     wrong: list[dict[str, object]] = [
         {"delta": 0.0},
         {"delta": 1.0},
@@ -86,7 +86,7 @@ def test_published_statements_are_checked_for_what_no_honest_peer_says() -> None
         {"accountant": "x" * (MAX_ACCOUNTANT_CHARACTERS + 1)},
     ]
     for changes in wrong:
-        assert fault_of(replace(SPENT, **changes)) is not None, changes
+        assert find_fault(replace(SPENT, **changes)) is not None, changes
 
 
 class Believer:

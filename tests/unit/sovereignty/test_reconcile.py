@@ -7,7 +7,13 @@ import pytest
 from swarm.errors import ProtocolError, StateError
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.reconcile import reconcile
-from swarm.sovereignty.receipts import MAX_AT_ONCE, MAX_UNSENT_PEERS, MAX_WAITING_FRAMES, Inbox, Receipts
+from swarm.sovereignty.receipts import (
+    MAX_RECEIPTS_PER_FRAME,
+    MAX_UNSENT_PEERS,
+    MAX_WAITING_FRAMES,
+    FrameInbox,
+    Receipts,
+)
 from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, Receipt
 from tests.simulation import peer_identity
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, Machine
@@ -128,13 +134,13 @@ def test_a_receipt_is_kept_once_and_never_for_more_than_was_sent(pair: tuple[Mac
 
 def test_receipts_wait_until_they_are_taken_and_are_bounded(pair: tuple[Machine, Machine]) -> None:
     _, bo = pair
-    inbox = Inbox()
+    inbox = FrameInbox()
     for number in range(MAX_RECEIPT_FRAMES + 1):
         inbox.note(ADA.peer_id, b"%d" % number)
     made = bo.receipts.countersign(inbox, ADA.peer_id, 0.0)
     assert [len(Receipt.read(each).frames) for each in made] == [MAX_RECEIPT_FRAMES, 1]
     assert bo.receipts.countersign(inbox, ADA.peer_id, 1.0) == made and not inbox.senders
-    bo.receipts.taken(ADA.peer_id)
+    bo.receipts.mark_delivered(ADA.peer_id)
     assert bo.receipts.countersign(inbox, ADA.peer_id, 1.0) == ()
     for number in range(MAX_UNSENT_PEERS + 2):
         inbox.note(peer_identity(number).peer_id, b"word")
@@ -143,5 +149,5 @@ def test_receipts_wait_until_they_are_taken_and_are_bounded(pair: tuple[Machine,
     assert [len(each) for each in kept] == [0, 0, 1, 1], "who never takes them is forgotten, the files have them"
     for _ in range(MAX_WAITING_FRAMES + 5):
         inbox.note(ADA.peer_id, b"")
-    taken = [inbox.take(ADA.peer_id) for _ in range(MAX_AT_ONCE + 1)]
-    assert [len(each) for each in taken] == [MAX_RECEIPT_FRAMES] * MAX_AT_ONCE + [0]
+    taken = [inbox.take(ADA.peer_id) for _ in range(MAX_RECEIPTS_PER_FRAME + 1)]
+    assert [len(each) for each in taken] == [MAX_RECEIPT_FRAMES] * MAX_RECEIPTS_PER_FRAME + [0]

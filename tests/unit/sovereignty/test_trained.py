@@ -10,8 +10,8 @@ import pytest
 from peers.data.fingerprint import CACHE_NAME, data_used
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import sessions as trained
-from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says, view
-from swarm.sovereignty.auditing.withdrawal import Base, Round, Trail, impact
+from swarm.sovereignty.artefacts import Artefact, DataUsed, has_valid_id, visible_fields
+from swarm.sovereignty.auditing.withdrawal import Base, Round, Trail, assess_impact
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.labels import Label
@@ -26,7 +26,7 @@ from swarm.storage.store import DiskStore
 from tests.simulated.acceptance.papers import table, write_data
 
 ME, OTHER = PeerId("me"), PeerId("other")
-Begin = Callable[..., trained.Begun]
+Begin = Callable[..., trained.SessionStart]
 
 
 def data(name: str, digest: str = "d1") -> DataUsed:
@@ -46,9 +46,11 @@ def begin(tmp_path: Path) -> Iterator[Begin]:
     """Begins a session in `tmp_path`, as a node does when it starts."""
     with ExitStack() as stack:
 
-        def begin_one(*used: DataUsed) -> trained.Begun:
+        def begin_one(*used: DataUsed) -> trained.SessionStart:
             ledger = stack.enter_context(Ledger(tmp_path / LEDGER_NAME, lambda: 0.0))
-            return trained.begin(tmp_path, ledger, policy="ab" * 32, data=used, isolation="none", owner="ada", at=1.0)
+            return trained.begin_session(
+                tmp_path, ledger, policy="ab" * 32, data=used, isolation="none", owner="ada", at=1.0
+            )
 
         yield begin_one
 
@@ -62,7 +64,7 @@ def test_a_data_set_keeps_its_id_while_its_content_does(begin: Begin, tmp_path: 
     assert begin(data("a")).withdrawn == ("b",)
     assert begin(data("a"), data("c")).withdrawn == ()
     assert [session.entry for session in read_sessions(tmp_path)] == [0, 1, 2, 3]
-    assert all(is_what_it_says(each) for session in read_sessions(tmp_path) for each in session.data)
+    assert all(has_valid_id(each) for session in read_sessions(tmp_path) for each in session.data)
     assert (tmp_path / TRAINED_NAME).stat().st_mode & 0o077 == 0
     assert not read_trail(tmp_path).faults
 
@@ -82,7 +84,7 @@ def test_a_torn_line_is_closed_and_an_edited_one_is_found(begin: Begin, tmp_path
 
 def test_each_tier_sees_its_own_fields(begin: Begin) -> None:
     (artefact,) = begin(data("secret", "digest of it")).session.data
-    seen = {tier: view(artefact, tier) for tier in Tier}
+    seen = {tier: visible_fields(artefact, tier) for tier in Tier}
     assert set(seen[Tier.PUBLIC]) < set(seen[Tier.CONSORTIUM]) < set(seen[Tier.PRIVATE])
     assert set(seen[Tier.PRIVATE]) == set(Artefact.__struct_fields__)
     assert "secret" not in str(seen[Tier.CONSORTIUM]) and "digest of it" not in str(seen[Tier.CONSORTIUM])
@@ -149,12 +151,12 @@ TRAIL = Trail(
 
 
 def test_the_report_names_rounds_bases_after_them_and_the_last_clean_one() -> None:
-    found = impact("b", [TRAIL], chain(6), ZERO)
+    found = assess_impact("b", [TRAIL], chain(6), ZERO)
     assert [each.round for each in found.contributions] == [3, 4]
     assert found.last_clean == Base(2, "record2", "state2")
     assert [base.round for base in found.affected] == [3, 4, 5, 6]
     assert found.artefacts == ("id of b",) and found.holders == (ME, OTHER)
-    assert impact("a", [TRAIL], chain(6), ZERO).last_clean == ZERO
+    assert assess_impact("a", [TRAIL], chain(6), ZERO).last_clean == ZERO
 
 
 def test_what_was_not_counted_or_not_committed_is_in_no_base() -> None:
@@ -162,23 +164,26 @@ def test_what_was_not_counted_or_not_committed_is_in_no_base() -> None:
     rounds[2] = replace(rounds[2], counted=frozenset({OTHER}))
     rounds[3] = replace(rounds[3], basis="base4 of another attempt")
     retried = replace(TRAIL, updates=(*TRAIL.updates, (23, permitted(4, "base4 of another attempt"))))
-    found = impact("b", [retried], rounds, ZERO)
+    found = assess_impact("b", [retried], rounds, ZERO)
     assert not found.contributions and not found.affected and found.last_clean.round == 6
 
 
 def test_in_doubt_the_report_says_too_much() -> None:
     nobody = [replace(each, counted=frozenset[PeerId]()) for each in chain(6)]
-    assert [each.round for each in impact("b", [replace(TRAIL, peer=None)], nobody, ZERO).contributions] == [3, 4]
+    assert [each.round for each in assess_impact("b", [replace(TRAIL, peer=None)], nobody, ZERO).contributions] == [
+        3,
+        4,
+    ]
     forgotten = replace(TRAIL, sessions=TRAIL.sessions[1:])
-    assert [each.round for each in impact("b", [forgotten], chain(6), ZERO).contributions] == [1, 2, 3, 4]
+    assert [each.round for each in assess_impact("b", [forgotten], chain(6), ZERO).contributions] == [1, 2, 3, 4]
     shortened = replace(TRAIL, updates=TRAIL.updates[:-1])
-    assert [each.round for each in impact("b", [shortened], chain(6), ZERO).contributions] == [3, 4, 6]
+    assert [each.round for each in assess_impact("b", [shortened], chain(6), ZERO).contributions] == [3, 4, 6]
 
 
 def test_several_peers_of_a_member_are_one_report() -> None:
     other = Trail("there", OTHER, (session(0, "b"),), ((1, permitted(2)),))
     rounds = [each if each.number == 2 else replace(each, counted=frozenset({ME})) for each in chain(6)]
-    found = impact("b", [TRAIL, other], rounds, ZERO)
+    found = assess_impact("b", [TRAIL, other], rounds, ZERO)
     assert [(each.round, each.peer) for each in found.contributions] == [(2, OTHER), (3, ME), (4, ME)]
     assert found.last_clean.round == 1
 
@@ -198,12 +203,12 @@ def test_where_a_run_can_go_back_to(tmp_path: Path) -> None:
 
 
 def assumed_rounds(trails: list[Trail], rounds: list[Round]) -> list[int]:
-    return [each.round for each in impact("b", trails, rounds, ZERO).contributions if each.is_assumed]
+    return [each.round for each in assess_impact("b", trails, rounds, ZERO).contributions if each.is_assumed]
 
 
 def test_a_members_peer_without_a_trail_counts_as_affected() -> None:
     rounds = [replace(each, counted=frozenset({OTHER if each.number == 2 else ME})) for each in chain(6)]
-    found = impact("b", [TRAIL], rounds, ZERO, member_peers={ME, OTHER})
+    found = assess_impact("b", [TRAIL], rounds, ZERO, member_peers={ME, OTHER})
     assert [(each.round, each.peer, each.is_assumed) for each in found.contributions] == [
         (2, OTHER, True),
         (3, ME, False),
@@ -226,5 +231,5 @@ def test_an_update_is_not_attributed_to_the_wrong_session() -> None:
     assert assumed_rounds([lost_line], chain(6)) == [3, 4]
     # A new ledger counts its entries from 0 again, so the old sessions' numbers must not claim its updates.
     new_ledger = Trail("here", ME, (third, session(0, "b")), ((21, permitted(6)),), stray_sessions=(third,))
-    found = impact("b", [new_ledger], chain(6), ZERO)
+    found = assess_impact("b", [new_ledger], chain(6), ZERO)
     assert [each.is_assumed for each in found.contributions] == [True] * 5 + [False]

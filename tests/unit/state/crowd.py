@@ -52,7 +52,7 @@ class Crowd:
 
     def audited(self, identity: Identity) -> AuditedTransport:
         transport = self.network.transport(identity.peer_id)
-        return AuditedTransport(transport, Ledger(None, lambda: 0.0), self._gate.standing)
+        return AuditedTransport(transport, Ledger(None, lambda: 0.0), self._gate.protocol_permit)
 
     async def add(
         self,

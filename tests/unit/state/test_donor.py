@@ -47,10 +47,10 @@ class Booth:
     async def open(self) -> "Booth":
         donor, host = Donor(RUN, self.store, self.upload), peer_identity(0).peer_id
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
-        transport = AuditedTransport(self.network.transport(host), Ledger(None, lambda: 0.0), gate.standing)
+        transport = AuditedTransport(self.network.transport(host), Ledger(None, lambda: 0.0), gate.protocol_permit)
 
         async def handle(raw: Stream) -> None:
-            stream = AuditedStream(raw, Ledger(None, lambda: 0.0), gate.standing)
+            stream = AuditedStream(raw, Ledger(None, lambda: 0.0), gate.protocol_permit)
             try:
                 request = await stream.receive(wire.GetState, PLENTY)
                 await donor.give_state(stream, request, self.head)

@@ -160,7 +160,7 @@ def test_an_amended_border_rule_loosens_no_members_policy(label: Label) -> None:
 
     run = RUN.under(epochs.plus(RUN.rules, amendment(RUN.rules, MEMBERS, reduce={"min_contributors": 1})))
     gate = Gate(region="eu", label=label, min_contributors=3)
-    gate.follow(lambda: run.border)
+    gate.follow_charter(lambda: run.border)
     verdict = gate.check_update(
         round_number=1,
         update_N=np.zeros(RUN.grid.elements, np.float32),

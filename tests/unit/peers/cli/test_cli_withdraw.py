@@ -17,7 +17,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.sovereignty import sessions
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
@@ -41,7 +41,7 @@ def report(state: Path, *more: str, name: str = "manuals") -> dict[str, Any]:
 
 def begin_session(state: Path, ledger: Ledger, name: str) -> None:
     data = [dataset(name, Label.OPEN)]
-    sessions.begin(state, ledger, policy=POLICY, data=data, isolation="none", owner="m0", at=0.0)
+    sessions.begin_session(state, ledger, policy=POLICY, data=data, isolation="none", owner="m0", at=0.0)
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def rejoined(tmp_path: Path) -> Path:
         sim.kill(3)
         with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
             begin_session(state, ledger, "manuals")
-            await sim.start(0, policy=InForce(POLICY, Restrictions()), ledger=ledger)
+            await sim.start(0, policy=ActivePolicy(POLICY, Restrictions()), ledger=ledger)
             await sim.until_round(6, 0)
             save_disk(sim, state, sim.committed(0))
             await sim.finish()

@@ -14,7 +14,7 @@ from peers.data.policy_help import suggested_policy
 from peers.running.configs import OwnText
 from peers.running.options import Options
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
-from swarm.sovereignty.files.data_folder import LeftOut, card_word
+from swarm.sovereignty.files.data_folder import LeftOut, metadata_keyword
 from swarm.sovereignty.policy import read_policy
 from tests.long import LONG
 from tests.unit.peers.data.test_as_people_have_it import ARTICLES, POINTER
@@ -55,7 +55,7 @@ def test_the_suggested_policy_takes_all_data_and_no_card(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("name", ["state.txt", "notice.txt", "license_plates.txt", "readme_corpus.txt", "metadata.csv"])
 def test_text_with_a_similar_name_is_no_card(name: str) -> None:
-    assert not card_word(name)
+    assert not metadata_keyword(name)
 
 
 @pytest.mark.parametrize("pattern", ["docs/README.md", "**/README.md", "docs/README*.md"])

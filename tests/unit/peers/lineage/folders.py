@@ -19,7 +19,7 @@ from swarm.identity.key import Identity
 from swarm.sovereignty import sessions, statements
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.entry import decode_line
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
@@ -100,8 +100,8 @@ def make_state(
         sim.scores.update(scores or {})
         with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
             data = [dataset("manuals", Label.OPEN), dataset(SECRET_NAME, label)]
-            sessions.begin(state, ledger, policy=digest, data=data, isolation="none", owner="m0", at=0.0)
-            await sim.start(0, policy=InForce(digest, Restrictions()), ledger=ledger)
+            sessions.begin_session(state, ledger, policy=digest, data=data, isolation="none", owner="m0", at=0.0)
+            await sim.start(0, policy=ActivePolicy(digest, Restrictions()), ledger=ledger)
             await asyncio.gather(sim.start(1), sim.start(2))
             if play is None:
                 await sim.until_round(rounds, 0)

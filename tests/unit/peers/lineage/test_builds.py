@@ -33,7 +33,7 @@ from peers.tools.build.sources import note
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.verify import verify
 from swarm.errors import LineageError
-from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says
+from swarm.sovereignty.artefacts import Artefact, DataUsed, has_valid_id
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.policy import read_policy
@@ -161,7 +161,7 @@ def test_private_names_stay_in_the_builds_own_file(build: Path, key: Path) -> No
     payload = dsse.read_envelope(build / "model" / "statement.dsse.json")[1].decode()
     assert NAME not in payload and "proprietary" in payload
     (own,) = msgspec.json.decode((build / "artefacts.json").read_bytes(), type=tuple[Artefact, ...])
-    assert is_what_it_says(own) and own.source == NAME and own.artifact_id in payload
+    assert has_valid_id(own) and own.source == NAME and own.artifact_id in payload
     assert (build / "artefacts.json").stat().st_mode & 0o077 == 0
     tapestry("lineage", "sign", build, "--identity", key)
     assert own.artifact_id in dsse.read_envelope(build / "model" / "statement.dsse.json")[1].decode()

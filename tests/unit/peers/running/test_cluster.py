@@ -27,7 +27,7 @@ from swarm.node.lifecycle.preflight_process import Found
 from swarm.node.training import messages
 from swarm.node.training.reports import Reports
 from swarm.sovereignty.auditing.disclosure import Disclosure
-from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.permit import Kind
@@ -166,17 +166,21 @@ def test_a_member_learns_before_it_signs_whether_its_job_can_train(host: Any) ->
     ],
 )
 def test_a_gateways_sandbox_counts_for_site_at_most(reached: str, demanded: str, recorded: str, code: Any) -> None:
-    gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=InForce("", Restrictions(isolation=demanded)))
+    gate = Gate(
+        region="eu", label=Label.OPEN, min_contributors=1, policy=ActivePolicy("", Restrictions(isolation=demanded))
+    )
     seen, ledger, audit = [], Mock(), Disclosure()
     reports = Reports(seen.append, ledger, Mock(), None, is_gateway=True)
     reports.judged_by(gate)
     reports(messages.Confined(reached, ""))
     reports(messages.TrainerHello(""))
-    denied = gate.keep(round_number=1, update_N=np.zeros(4, np.float32), grid=Grid(4, 4), max_rms=1.0, receipt=None)
+    denied = gate.precheck_update(
+        round_number=1, update_N=np.zeros(4, np.float32), grid=Grid(4, 4), max_rms=1.0, receipt=None
+    )
     assert (denied and denied.code) == code
     audit.add(Kind.DECISION, 0, ledger.note.call_args.args[1])
-    assert audit.sandboxes == [seen[0].isolation] == [recorded] and "cannot rule it out" in audit.of_ledger(1, 1)
-    assert ("its owner's statement" in audit.of_ledger(1, 1)) == (recorded == "site")
+    assert audit.sandboxes == [seen[0].isolation] == [recorded] and "cannot rule it out" in audit.summarise_ledger(1, 1)
+    assert ("its owner's statement" in audit.summarise_ledger(1, 1)) == (recorded == "site")
 
 
 def test_any_sandbox_meets_a_policy_that_says_site() -> None:
