@@ -7,7 +7,7 @@ document commands answer at once; a test checks that.
 """
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial, update_wrapper
 from typing import Annotated, Any, cast
 
@@ -18,6 +18,7 @@ from peers.cli.bootstrap import commands as bootstrap
 from peers.cli.charter import commands as charter
 from peers.cli.corpus import commands as corpus
 from peers.cli.name_clashes import REINSTALL, name_clash, pin_benchmarks, pin_benchmarks_for_workers
+from peers.cli.old_spellings import add_old_spellings
 from peers.cli.output import TapestryGroup
 from peers.demo.cli import demo
 from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, watch
@@ -40,17 +41,27 @@ Other options: --version, --install-completion, --show-completion"""
 
 
 class _Root(TapestryGroup):
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        for command in _all_commands(self):
+            add_old_spellings(command)
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
         groups = (f"{group + ':':18}{', '.join(commands)}" for group, commands in _GROUPS.items())
         formatter.write(_HELP.format(groups="\n".join(groups)))
 
     def invoke(self, ctx: Any) -> Any:
-        commands: list[Any] = [self]
-        for command in commands:  # Typer would show `<bool>` beside a flag, as if it took a value
-            commands += getattr(command, "commands", {}).values()
+        for command in _all_commands(self):  # Typer would show `<bool>` beside a flag, as if it took a value
             for option in command.get_params(ctx):
                 option.metavar = "" if getattr(option, "is_flag", False) else option.metavar
         return super().invoke(ctx)
+
+
+def _all_commands(command: Any) -> Iterator[Any]:
+    """Yield a command and all commands below it."""
+    yield command
+    for subcommand in getattr(command, "commands", {}).values():
+        yield from _all_commands(subcommand)
 
 
 def _exporting(command: Callable[..., None]) -> Callable[..., None]:

@@ -305,7 +305,8 @@ def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_r
     known = {f"{table}.{key}" for table, keys in more.items() for key in ("kind", *keys.split())} | {*charter}
     known |= {f"{table}.{key}" for table, values in charter.items() if isinstance(values, dict) for key in values}
     assert {*OPTIONS} <= known
-    typed = {each.opts[0] for each in get_command(app).commands["charter"].commands["new"].params}  # pyright: ignore
+    options = get_command(app).commands["charter"].commands["new"].params  # pyright: ignore
+    typed = {option.opts[0] for option in options if not option.hidden}  # pyright: ignore
     no_single_key = {"out", "--adopt", "--corpus", "--open", "--mixed", "--seed", "--json"}
     no_single_key |= {"--link-mbit", "--phase-seconds", "--chat-template"}
     only_of_found = {"--description", "--contact", "--install-from"}
