@@ -23,7 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging as transformers_logging
 
 from peers.data.digests import refuse_pickles
-from peers.tools.build.sources import policies_named
+from peers.tools.build.sources import policy_digests
 from swarm.sandbox.levels import NETWORK_NAMESPACE
 from swarm.storage.policies import kept_policies
 from tests.processes.processes import Running, command_line, descendants, is_alive, tapestry, wait_for
@@ -72,7 +72,7 @@ def lora(state: Path, member: Member, folder: Path) -> None:
     moved = _json("build", "show", folder / "moved")
     assert (moved["base"]["round"], moved["rebased"]["base"]["round"]) == (ROUNDS, ROUNDS - 1)
     assert [stage["result"] for stage in moved["stages"]] == [stage["result"] for stage in found["stages"]]
-    assert policies_named(folder / "moved") == kept_policies(folder / "moved").keys() != set()
+    assert policy_digests(folder / "moved") == kept_policies(folder / "moved").keys() != set()
     _is_a_model(folder / "moved" / "model")
     _run("lineage", "sign", folder / "moved", "--identity", folder / "me.key")
     for each in (build, folder / "moved"):

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from peers.models.vision_tower import loads_without_tower
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError, new_folder
-from peers.tools.build.limits import missing
-from peers.tools.build.record import Base, BuildRecord, write_record
-from peers.tools.build.sources import Ground, decide, held_out_files, own_languages, read_ground
-from peers.tools.lineage.base import Verified, verify_base, write_base
+from peers.tools.build.limits import missing_held_out
+from peers.tools.build.record import Base, BuildRecord, write_manifest
+from peers.tools.build.sources import LabelledFolder, decide, held_out_files, own_languages, read_labelled_folder
+from peers.tools.lineage.base import VerifiedBase, verify_base, write_base
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.storage.policies import keep_policy
@@ -21,7 +21,7 @@ _NOT_YET = Base(run_id="", round=0, record="", state="", checkpoint="", weights=
 """Stands in until the base is verified, which takes longer than reading a policy."""
 
 
-def begin(
+def begin_build(
     build: Path,
     source: Path,
     round_number: int | None,
@@ -37,7 +37,7 @@ def begin(
         UsageError: `build` already exists, or another path does not.
         TapestryError: the base, the policy or the place is refused.
     """
-    ground = read_ground(data, policy)
+    ground = read_labelled_folder(data, policy)
     record = BuildRecord(
         code=running_version(),
         created=unix_s(),
@@ -52,8 +52,8 @@ def begin(
     verified = verify_base(source, round_number)
     with new_folder(build, data):
         keep_policy(build, ground.policy)
-        record = replace(record, base=put_base(verified, build))
-        write_record(build, record)
+        record = replace(record, base=write_build_base(verified, build))
+        write_manifest(build, record)
     if loads_without_tower(verified.run.charter.model.config_json):
         warn(
             "a build trains and writes only the language model, so its result will lack the original's vision tower, "
@@ -62,7 +62,7 @@ def begin(
     return record
 
 
-def require_held_out(ground: Ground, record: BuildRecord) -> None:
+def require_held_out(ground: LabelledFolder, record: BuildRecord) -> None:
     """Refuses a policy without enough held-out text to judge any stage, before the first stage is run.
 
     Raises:
@@ -70,13 +70,14 @@ def require_held_out(ground: Ground, record: BuildRecord) -> None:
     """
     allowed = [name for name in ground.names if decide(ground, [name], record).verdict == "permit"]
     lacking = [
-        missing(own_languages(ground, [name], record), held_out_files(ground, [name], record), ()) for name in allowed
+        missing_held_out(own_languages(ground, [name], record), held_out_files(ground, [name], record), ())
+        for name in allowed
     ]
     if lacking and all(lacking):
         raise BuildError("; ".join(min(lacking, key=len)))
 
 
-def put_base(verified: Verified, build: Path) -> Base:
+def write_build_base(verified: VerifiedBase, build: Path) -> Base:
     """Writes a verified base into a build folder. Raises ModelError or StateError."""
     try:
         weights = write_base(verified, build / BASE_FOLDER)

@@ -6,8 +6,8 @@ The card leaves out the names of data sets that are not open, so that publishing
 from collections.abc import Sequence
 
 from peers.models.card import origin_line, origin_matter
-from peers.tools.build.limits import retention
-from peers.tools.build.record import BuildRecord, Stage, TaskScore, trained
+from peers.tools.build.limits import worst_retention
+from peers.tools.build.record import BuildRecord, Stage, TaskScore, format_trained
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
@@ -21,7 +21,7 @@ def model_card(record: BuildRecord, name: str) -> str:
     last = stages[-1].evaluation
     languages = sorted({score.language for score in last.languages if score.is_own})
     used = {(each.name, each.digest): each for stage in stages for each in stage.data}
-    kept = retention(last)
+    kept = worst_retention(last)
     assert kept is not None, "the gate accepts no build without another language"
     licences = sorted({each.licence for each in used.values()})
     bound = join_all(restrictions_of(each, "none") for each in used.values())
@@ -113,7 +113,7 @@ def _task_lines(scores: Sequence[TaskScore]) -> list[str]:
 
 def _moved(record: BuildRecord) -> list[str]:
     return [
-        f"- {trained(stages).capitalize()} on the base of round {place.base.round} and re-applied to this one."
+        f"- {format_trained(stages).capitalize()} on the base of round {place.base.round} and re-applied to this one."
         for place, stages in record.moves
     ]
 

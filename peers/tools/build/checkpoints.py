@@ -24,7 +24,7 @@ _STATE = "trainer_state.json"
 
 
 @dataclass(frozen=True)
-class Found:
+class ResumePoint:
     """The checkpoint from which a stage goes on."""
 
     checkpoint: Path | None
@@ -33,19 +33,19 @@ class Found:
     """Whether a later checkpoint is damaged."""
 
 
-def newest_whole(folder: Path) -> Found:
+def find_resume_point(folder: Path) -> ResumePoint:
     """The newest complete checkpoint. Newer incomplete ones are removed. Raises StateError."""
     known = _read(folder)
     last = max(map(_step_of, map(Path, known or ())), default=0)
     for path in sorted(folder.glob("checkpoint-*"), key=_step_of, reverse=True):
         if _is_ended(path) if known is None else known.get(path.name) == _digest_of(path):
-            return Found(path, _step_of(path), _step_of(path) < last)
+            return ResumePoint(path, _step_of(path), _step_of(path) < last)
         with disk_errors(path):
             shutil.rmtree(path)
-    return Found(None, 0, last > 0)
+    return ResumePoint(None, 0, last > 0)
 
 
-def begin(folder: Path, found: Found) -> None:
+def start_index(folder: Path, found: ResumePoint) -> None:
     """Writes whole.json: from now on only checkpoints that it names count. Raises StateError."""
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
@@ -55,7 +55,7 @@ def begin(folder: Path, found: Found) -> None:
     _write(folder, known)
 
 
-def vouch(checkpoint: Path) -> None:
+def register(checkpoint: Path) -> None:
     """Marks the weights of a new checkpoint, and adds it to whole.json once it is on disk.
 
     Raises:
@@ -66,7 +66,7 @@ def vouch(checkpoint: Path) -> None:
     _note(checkpoint)
 
 
-def leave_out(checkpoint: Path, name: str) -> None:
+def remove_file(checkpoint: Path, name: str) -> None:
     """Removes a file from a complete checkpoint, if it has one of that name. Raises StateError."""
     if (checkpoint / name).exists():
         with disk_errors(checkpoint):

@@ -22,10 +22,18 @@ from peers.running.options import sandbox_level
 from peers.terminal.wrapping import print_line
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import Answered, Confined, Doing, FromWorker, Step
-from peers.tools.build.limits import retention
-from peers.tools.build.rebase import Judged
-from peers.tools.build.recipe import Asked
-from peers.tools.build.record import BuildRecord, Evaluation, LanguageScore, Stage, TaskScore, read_record, trained
+from peers.tools.build.limits import worst_retention
+from peers.tools.build.rebase import CheckResult
+from peers.tools.build.recipe import StageRequest
+from peers.tools.build.record import (
+    BuildRecord,
+    Evaluation,
+    LanguageScore,
+    Stage,
+    TaskScore,
+    format_trained,
+    read_manifest,
+)
 from peers.tools.build.sources import accounting_for
 from peers.tools.build.stages import run_stage
 from swarm.errors import UsageError
@@ -87,7 +95,7 @@ def stage_line(stage: Stage) -> str:
 
 def gauges(evaluation: Evaluation) -> str:
     """The gate's other figures in words: other languages, canaries and tasks."""
-    kept = retention(evaluation)
+    kept = worst_retention(evaluation)
     worst = max((score.exposure_bits for score in evaluation.canaries), default=None)
     return (
         f"other languages {'not scored' if kept is None else f'at most {kept:.3f} times the Shared Base'}; "
@@ -95,9 +103,9 @@ def gauges(evaluation: Evaluation) -> str:
     ) + "".join(printable(f"; {score.name} {score.metric} {score.after:.3f}") for score in evaluation.tasks)
 
 
-def record_lines(record: BuildRecord) -> list[str]:
+def manifest_lines(record: BuildRecord) -> list[str]:
     lines = [f"Shared Base of round {record.base.round}, state {record.base.state}, run {record.base.run_id}"]
-    lines += [f"rebased: {trained(stages)} on round {place.base.round}" for place, stages in record.moves]
+    lines += [f"rebased: {format_trained(stages)} on round {place.base.round}" for place, stages in record.moves]
     for stage in record.stages:
         lines.append(stage_line(stage))
         lines += [f"  refused: {reason}" for reason in stage.reasons]
@@ -146,7 +154,7 @@ class Progress:
         print_line(self._console, f"{self._title}: {text}")
 
 
-def choose(
+def choose_machine(
     build: Path, device: Literal["auto", "cpu"], devices: int | None, sandbox: str | None
 ) -> tuple[SandboxChoice, Device]:
     """The sandbox of the processes that compute, and their number. A build stays without network, even on open text.
@@ -155,7 +163,7 @@ def choose(
     """
     if device == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""  # or the worker's checkpoints would start the driver of CUDA or ROCm
-    required = read_policy(Path(read_record(build).policy)).isolation
+    required = read_policy(Path(read_manifest(build).policy)).isolation
     allowed = Allowed(is_open=False, required=required, typed=sandbox_level(sandbox))
     found = find(device, [build])
     chosen = choose_level(found, devices_to_use(found, devices), allowed, [build], needs_all=bool(devices))
@@ -171,22 +179,24 @@ def require_libraries() -> None:
 
 
 def run_stages(
-    build: Path, asked: Sequence[Asked], *, as_json: bool, in_order: bool, chosen: tuple[SandboxChoice, Device]
+    build: Path, asked: Sequence[StageRequest], *, as_json: bool, in_order: bool, chosen: tuple[SandboxChoice, Device]
 ) -> tuple[dict[str, Any], str]:
     """Runs the stages. Returns the build's record, as a document and as text."""
     if any(each.name != "cpt" for each in asked):
         require_libraries()
     console = Console(stderr=True)
-    record = read_record(build)
-    account_once = cache(partial(accounted, record))
+    record = read_manifest(build)
+    account_once = cache(partial(report_unused_files, record))
 
     def tell(progress: Callable[[FromWorker], None], message: FromWorker) -> None:
         account_once()  # once the policy has allowed the stage, and before hours of training
         progress(message)
 
     for position, each in enumerate(asked):
-        with ending(build, "the same command goes on from the last checkpoint"):
-            end = run_stage(build, each, partial(tell, progress_of(each.name)), position if in_order else None, *chosen)
+        with explain_interrupt(build, "the same command goes on from the last checkpoint"):
+            end = run_stage(
+                build, each, partial(tell, progress_printer(each.name)), position if in_order else None, *chosen
+            )
         record = end.record
         if end.was_done:
             print_line(console, f"{each.name}: done before")
@@ -198,16 +208,16 @@ def run_stages(
             if as_json:
                 show(msgspec.to_builtins(record) | account_once(), "", as_json=True)
             raise BuildError(f"stage {end.stage.n}-{end.stage.name} is refused: {'; '.join(end.stage.reasons)}")
-    return msgspec.to_builtins(record) | account_once(), "\n".join(record_lines(record))
+    return msgspec.to_builtins(record) | account_once(), "\n".join(manifest_lines(record))
 
 
-def show_judged(judged: Judged, title: str, columns: dict[str, str], *, as_json: bool) -> None:
+def show_check_result(judged: CheckResult, title: str, columns: dict[str, str], *, as_json: bool) -> None:
     console = Console(stderr=as_json)
     print_line(console, f"{title}: held-out bits per byte, lower is better")
     print_scores(console, judged.evaluation, columns)
     document = {
         **msgspec.to_builtins(judged.record),
-        **accounted(judged.record),
+        **report_unused_files(judged.record),
         "evaluation": msgspec.to_builtins(judged.evaluation),
         "refused": list(judged.reasons),
         "isolation": judged.isolation,
@@ -217,19 +227,19 @@ def show_judged(judged: Judged, title: str, columns: dict[str, str], *, as_json:
         raise BuildError(f"the gate refuses it: {'; '.join(judged.reasons)}")
 
 
-def accounted(record: BuildRecord) -> dict[str, Any]:
+def report_unused_files(record: BuildRecord) -> dict[str, Any]:
     """Names the files that the build leaves out, and returns them for `--json`."""
     accounting = accounting_for(record)
     accounting.say()
     return accounting.about_files
 
 
-def progress_of(title: str) -> Callable[[FromWorker], None]:
+def progress_printer(title: str) -> Callable[[FromWorker], None]:
     return Progress(Console(stderr=True), title).show
 
 
 @contextmanager
-def ending(build: Path, what_next: str) -> Generator[None]:
+def explain_interrupt(build: Path, what_next: str) -> Generator[None]:
     """Treats SIGTERM like Ctrl+C, and ends either with one line that says what to do next."""
     try:
         with ended_by_signals():

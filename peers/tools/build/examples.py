@@ -34,7 +34,7 @@ _ANY_LENGTH = 2**20
 
 
 @dataclass(frozen=True, kw_only=True)
-class Order:
+class ExampleRequest:
     """The examples that a stage needs."""
 
     files: Sequence[DataFile]
@@ -49,7 +49,7 @@ class Order:
     """Gets the conversations that are skipped or cut."""
 
 
-def instructions(order: Order, template: ChatTemplate, longest: int) -> tuple[list[Example], int]:
+def make_sft_examples(order: ExampleRequest, template: ChatTemplate, longest: int) -> tuple[list[Example], int]:
     """The examples of an `sft` stage in a fixed random order, and the most tokens that a canary takes.
 
     Raises:
@@ -72,7 +72,7 @@ def instructions(order: Order, template: ChatTemplate, longest: int) -> tuple[li
     return made, max((len(each.ids) for each in canaries.values() if each), default=0)
 
 
-def preferences(order: Order, tokenizer: Any) -> tuple[list[Example], int]:
+def make_dpo_examples(order: ExampleRequest, tokenizer: Any) -> tuple[list[Example], int]:
     """The same for a `dpo` stage, whose examples `trl` turns into tokens. Raises DataError."""
     seen = Duplicates(order.remarks)
     found = [example for file in order.files for example in seen.rows(file, read_preferences(file, order.remarks))]
@@ -112,7 +112,7 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
 
 
 def _mixed(
-    found: Iterator[Example], plant: Callable[[Canary], Example], order: Order, generator: random.Random
+    found: Iterator[Example], plant: Callable[[Canary], Example], order: ExampleRequest, generator: random.Random
 ) -> list[Example]:
     """The first examples, with the canaries among them."""
     made = list(islice(found, max(0, order.limit - len(order.planted) * order.insertions)))

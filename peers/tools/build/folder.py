@@ -1,7 +1,7 @@
 """Keeps a build's folder: makes it in a safe place, lets one command at a time work in it, and places accepted stages.
 
 BUILD/model is exchanged by renaming. The old model is removed only after the new record is on disk, which is written
-last. After a crash or a power cut `mended_record` keeps the model that the record names.
+last. After a crash or a power cut `recover_manifest` keeps the model that the record names.
 """
 
 import fcntl
@@ -17,7 +17,7 @@ from peers.data.digests import matches_digest, weights_digest
 from peers.provenance.mark import MODEL_FOLDER
 from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
-from peers.tools.build.record import BuildRecord, Method, Result, Stage, read_record, write_record
+from peers.tools.build.record import BuildRecord, Method, Result, Stage, read_manifest, write_manifest
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -60,7 +60,7 @@ def new_folder(build: Path, data: Path) -> Generator[None]:
 
 
 @contextmanager
-def alone(build: Path) -> Generator[None]:
+def lock_build(build: Path) -> Generator[None]:
     """Locks the build, so that no other command changes it. Raises UsageError or StateError."""
     if not build.is_dir():
         raise UsageError(f"build folder {build} does not exist")
@@ -85,7 +85,7 @@ def work_folder(folder: Path) -> Path:
         return Scratch(folder).path
 
 
-def remove(folder: Path) -> None:
+def remove_folder(folder: Path) -> None:
     """Removes a folder with its content, if it exists. Raises StateError."""
     with disk_errors(folder, "remove"):
         if folder.exists():
@@ -95,7 +95,7 @@ def remove(folder: Path) -> None:
 def place_stage(made: Path, method: Method, folder: Path) -> str:
     """Makes the stage's own folder from its worker's output, with hard links. Returns its `weights_digest`."""
     source = made / (ADAPTER_FOLDER if method == "lora" else WEIGHTS_FOLDER)
-    remove(folder)
+    remove_folder(folder)
     _link(source, folder)
     return weights_digest(folder)
 
@@ -107,7 +107,7 @@ def place_model(build: Path, weights: Path, record: BuildRecord) -> BuildRecord:
         StateError: the disk refuses; the old model and record stay.
     """
     new, before, model = build / _NEW, build / _BEFORE, build / MODEL_FOLDER
-    remove(new)
+    remove_folder(new)
     _link(weights, new)
     result = Result(folder=MODEL_FOLDER, digest=weights_digest(new), stage=record.accepted[-1].n)
     record = msgspec.structs.replace(record, result=result)
@@ -116,29 +116,29 @@ def place_model(build: Path, weights: Path, record: BuildRecord) -> BuildRecord:
         if model.exists():
             model.rename(before)
         new.rename(model)
-    write_record(build, record)
-    remove(before)
+    write_manifest(build, record)
+    remove_folder(before)
     return record
 
 
-def mended_record(build: Path) -> BuildRecord:
+def recover_manifest(build: Path) -> BuildRecord:
     """The build's record, after repairing what a crash in `place_model` left.
 
     Raises:
         UsageError: the folder does not exist.
         StateError: the folder is no build, its record cannot be used, or the disk refuses.
     """
-    record = read_record(build)
+    record = read_manifest(build)
     before, model = build / _BEFORE, build / MODEL_FOLDER
     named = "" if record.result is None else record.result.digest
-    remove(build / _NEW)
+    remove_folder(build / _NEW)
     if matches_digest(before, named) and not matches_digest(model, named):
-        remove(model)
+        remove_folder(model)
         with disk_errors(model):
             before.rename(model)
-    remove(before)
+    remove_folder(before)
     if not named:
-        remove(model)
+        remove_folder(model)
     return record
 
 

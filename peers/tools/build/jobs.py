@@ -23,7 +23,7 @@ KNOWN_TO_TRAINER = ("cpu", "cuda", "xpu", "mps")
 """Only on these kinds of devices does the Trainer of `transformers` have mixed precision and several ranks."""
 
 
-class GateTask(msgspec.Struct, frozen=True, kw_only=True):
+class CheckTask(msgspec.Struct, frozen=True, kw_only=True):
     """A task that the policy allows."""
 
     limits: TaskLimits
@@ -49,7 +49,7 @@ class Scoring(msgspec.Struct, frozen=True, kw_only=True):
     """Of every stage so far."""
     alternatives: int
     """Secrets that each canary is ranked among."""
-    tasks: tuple[GateTask, ...] = ()
+    tasks: tuple[CheckTask, ...] = ()
 
     @property
     def files(self) -> list[DataFile]:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from peers.tools.build.record import Evaluation, Limits, TaskLimits, TaskScore
 
 
-def missing(own: Collection[str], held_out: Collection[str], before: Collection[str]) -> tuple[str, ...]:
+def missing_held_out(own: Collection[str], held_out: Collection[str], before: Collection[str]) -> tuple[str, ...]:
     """Held-out text that is missing for scoring a build, as sentences.
 
     Args:
@@ -34,7 +34,9 @@ def missing(own: Collection[str], held_out: Collection[str], before: Collection[
     return tuple(found)
 
 
-def judge(evaluation: Evaluation, languages: Collection[str], canaries: int, limits: Limits) -> tuple[str, ...]:
+def refusal_reasons(
+    evaluation: Evaluation, languages: Collection[str], canaries: int, limits: Limits
+) -> tuple[str, ...]:
     """The reasons for refusing a stage; empty if it is accepted.
 
     Args:
@@ -62,7 +64,7 @@ def judge(evaluation: Evaluation, languages: Collection[str], canaries: int, lim
     return tuple(reasons)
 
 
-def retention(evaluation: Evaluation) -> float | None:
+def worst_retention(evaluation: Evaluation) -> float | None:
     """How many times the Shared Base's bits per byte the model needs, in the other language that lost most."""
     return max((score.after / score.base for score in evaluation.languages if not score.is_own), default=None)
 

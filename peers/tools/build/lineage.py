@@ -13,14 +13,14 @@ import msgspec
 from peers.data.digests import require_digest
 from peers.provenance import statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
-from peers.tools.build.folder import alone
+from peers.tools.build.folder import lock_build
 from peers.tools.build.record import Base as BaseRecord
-from peers.tools.build.record import BuildRecord, read_record, trained
+from peers.tools.build.record import BuildRecord, format_trained, read_manifest
 from peers.tools.build.record import Stage as StageRecord
-from peers.tools.build.sources import Ground, require_allowed
-from peers.tools.lineage.history import base_at, check_parents, read_run, round_with, spans_of
+from peers.tools.build.sources import LabelledFolder, require_allowed
+from peers.tools.lineage.history import base_at, check_parents, find_round, read_run, spans_of
 from peers.tools.lineage.replay import replay
-from peers.tools.lineage.sign import Signed, write_statement
+from peers.tools.lineage.sign import SignedStatement, write_statement
 from peers.tools.lineage.weights import frozen_relation, holds_base
 from swarm import growing
 from swarm.chain.run import Run
@@ -39,7 +39,7 @@ ARTEFACTS_NAME = "artefacts.json"
 _OWNER_ONLY = 0o600
 
 
-def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state: Path | None = None) -> Signed:
+def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state: Path | None = None) -> SignedStatement:
     """Signs BUILD/model, beside its files; `at` is in Unix seconds.
 
     `state` is the state folder with the records below the base; by default the folder that the base was taken from.
@@ -50,7 +50,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
         LineageError: the build has no result, its files differ from its record, or its base is not in the chain.
         StateError: a file cannot be read or written.
     """
-    record = read_record(build)
+    record = read_manifest(build)
     _check_files(build, record)
     _require_allowed(build, record)
     source = Path(record.base.checkpoint)
@@ -105,8 +105,8 @@ def _require_allowed(build: Path, record: BuildRecord) -> None:
         raise UsageError(
             f"policy file {path} does not exist: put it back, for it says whether the data of {build} may be used"
         )
-    ground = Ground(Path(record.data_folder), read_policy(path), ())
-    with alone(build):
+    ground = LabelledFolder(Path(record.data_folder), read_policy(path), ())
+    with lock_build(build):
         require_allowed(build, ground, (), record, "sign")
 
 
@@ -123,7 +123,7 @@ def _parents(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step])
     for place, stages in record.moves:
         relation = _relation(build, record, run, rounds, place.base)
         is_gone = ", whose round was taken back since and is in the chain no more" if relation == "withdrawn" else ""
-        found.append(shared(relation, place.base, f", on which {trained(stages)}{is_gone}"))
+        found.append(shared(relation, place.base, f", on which {format_trained(stages)}{is_gone}"))
         name = f"the build on round {place.base.round} that was rebased"
         found.append(
             statement.Parent(
@@ -142,7 +142,7 @@ def _relation(
             f"stages of {build} were trained on a base of run {place.run_id}, which is no parent in run {run.id}: "
             "run its recipe on a new build"
         )
-    found = round_with(run, rounds, place.state)
+    found = find_round(run, rounds, place.state)
     if found is None and place.round > len(rounds):
         raise LineageError(
             f"the records end at round {len(rounds)}, before round {place.round} that {build} was trained on: "

@@ -15,10 +15,18 @@ from peers.data.digests import require_digest
 from peers.machine.accelerator import Device, cpu
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
-from peers.tools.build.begin import put_base
-from peers.tools.build.folder import BuildError, alone, mended_record, new_folder, place_model, remove, work_folder
+from peers.tools.build.begin import write_build_base
+from peers.tools.build.folder import (
+    BuildError,
+    lock_build,
+    new_folder,
+    place_model,
+    recover_manifest,
+    remove_folder,
+    work_folder,
+)
 from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
-from peers.tools.build.limits import judge
+from peers.tools.build.limits import refusal_reasons
 from peers.tools.build.record import (
     DECISIONS_NAME,
     WORK_FOLDER,
@@ -28,12 +36,12 @@ from peers.tools.build.record import (
     LanguageScore,
     Rebased,
     Result,
-    write_record,
+    write_manifest,
 )
 from peers.tools.build.sandboxed import run_sandboxed
-from peers.tools.build.sources import Ground, read_ground, readable, require_allowed, scoring_of
-from peers.tools.lineage.base import Verified, verify_base
-from peers.tools.lineage.history import round_with
+from peers.tools.build.sources import LabelledFolder, plan_scoring, read_labelled_folder, require_allowed, scoring_files
+from peers.tools.lineage.base import VerifiedBase, verify_base
+from peers.tools.lineage.history import find_round
 from swarm.clock import unix_s
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.policies import POLICIES_NAME
@@ -44,7 +52,7 @@ _OWNER_ONLY = 0o600
 
 
 @dataclass(frozen=True)
-class Judged:
+class CheckResult:
     """A model's scores, and the gate's reasons for refusing it; empty if it is accepted."""
 
     record: BuildRecord
@@ -55,7 +63,7 @@ class Judged:
 
 def evaluate_build(
     build: Path, show: Callable[[FromWorker], None], sandbox: SandboxChoice = HIGHEST, device: Device | None = None
-) -> Judged:
+) -> CheckResult:
     """Scores the build's model on the policy's current evaluation data. Does not change the record.
 
     Raises:
@@ -63,17 +71,17 @@ def evaluate_build(
         KeyboardInterrupt: the scoring was ended early.
         TapestryError: the model is not the one on record, the data cannot be used, or the disk refuses.
     """
-    with alone(build):
+    with lock_build(build):
         record, _ = _finished(build)
-        ground = read_ground(Path(record.data_folder), Path(record.policy))
-        scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
+        ground = read_labelled_folder(Path(record.data_folder), Path(record.policy))
+        scoring = plan_scoring(build, record, ground, record.accepted[-1].limits.tasks)
         base, model, work = build / BASE_FOLDER, build / MODEL_FOLDER, build / WORK_FOLDER / "evaluate"
         out, kind = str(work_folder(work).absolute()), (device or cpu()).kind
         job = Score(base=str(base.absolute()), model=str(model.absolute()), scoring=scoring, out=out, device=kind)
         try:
             return _judged(record, job, work, [base, model], ground, show, sandbox)
         finally:
-            remove(work)
+            remove_folder(work)
 
 
 def rebase(
@@ -84,7 +92,7 @@ def rebase(
     show: Callable[[FromWorker], None],
     sandbox: SandboxChoice = HIGHEST,
     device: Device | None = None,
-) -> Judged:
+) -> CheckResult:
     """Makes `out`: the same adapters on the Shared Base of `source`, judged like a stage. `build` does not change.
 
     Raises:
@@ -95,7 +103,7 @@ def rebase(
         KeyboardInterrupt: the command was ended early; there is no `out`.
         TapestryError: the base is not verified, or has another shape.
     """
-    with alone(build):
+    with lock_build(build):
         record, result = _finished(build)
         for stage in record.accepted:
             if stage.method == "full":
@@ -104,13 +112,13 @@ def rebase(
                     "base. Run its recipe on a new build"
                 )
             require_digest(build / stage.folder, stage.result)
-        ground = read_ground(Path(record.data_folder), Path(record.policy))
+        ground = read_labelled_folder(Path(record.data_folder), Path(record.policy))
         require_allowed(build, ground, (), record, "rebase")
-        scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
+        scoring = plan_scoring(build, record, ground, record.accepted[-1].limits.tasks)
         verified = verify_base(source, round_number)
         _require_newer(build, record, source, verified)
         with new_folder(out, ground.folder):
-            base = put_base(verified, out)
+            base = write_build_base(verified, out)
             for stage in record.accepted:
                 shutil.copytree(build / stage.folder, out / stage.folder)
             replace_file(out / DECISIONS_NAME, [read_file(build / DECISIONS_NAME) or b""], mode=_OWNER_ONLY)
@@ -129,10 +137,10 @@ def rebase(
             judged = _judged(record, job, work, read, ground, show, sandbox)
             moved = _moved(judged, result, base)
             if judged.reasons:
-                write_record(out, moved)
+                write_manifest(out, moved)
             else:
                 moved = place_model(out, Path(job.out) / WEIGHTS_FOLDER, moved)
-            remove(out / WORK_FOLDER)
+            remove_folder(out / WORK_FOLDER)
         return replace(judged, record=moved)
 
 
@@ -141,19 +149,21 @@ def _judged(
     job: Score | Rebase,
     work: Path,
     models: list[Path],
-    ground: Ground,
+    ground: LabelledFolder,
     show: Callable[[FromWorker], None],
     sandbox: SandboxChoice,
-) -> Judged:
-    scoring, read = job.scoring, [*models, *readable(job.scoring)]
+) -> CheckResult:
+    scoring, read = job.scoring, [*models, *scoring_files(job.scoring)]
     ended = run_sandboxed(job, work, read=read, required=ground.policy.isolation, show=show, sandbox=sandbox)
-    reasons = judge(ended.done.evaluation, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits)
-    return Judged(record, ended.done.evaluation, reasons, ended.isolation)
+    reasons = refusal_reasons(
+        ended.done.evaluation, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits
+    )
+    return CheckResult(record, ended.done.evaluation, reasons, ended.isolation)
 
 
 def _finished(build: Path) -> tuple[BuildRecord, Result]:
     """The record of a build with a model, after checking its weights. Raises BuildError or ModelError."""
-    record = mended_record(build)
+    record = recover_manifest(build)
     if record.result is None:
         raise BuildError(f"{build} has no model yet: run a stage first")
     require_digest(build / BASE_FOLDER, record.base.weights)
@@ -161,7 +171,7 @@ def _finished(build: Path) -> tuple[BuildRecord, Result]:
     return record, record.result
 
 
-def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Verified) -> None:
+def _require_newer(build: Path, record: BuildRecord, source: Path, verified: VerifiedBase) -> None:
     """Refuses a base on which the build could never be signed.
 
     The build's own base may be missing from the chain, after founders restarted the run or a partition healed. That is
@@ -183,7 +193,7 @@ def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Ver
     until = min(last_record(verified.state), max(place.round for place in places))
     steps = walk(run, verified.state, until)
     for place in places:
-        found = round_with(run, steps, place.state)
+        found = find_round(run, steps, place.state)
         if found is None and place.round > until:
             raise BuildError(
                 f"the records in {source} end at round {until}, before round {place.round} that {build} was made on: "
@@ -196,7 +206,7 @@ def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Ver
             )
 
 
-def _moved(judged: Judged, result: Result, base: Base) -> BuildRecord:
+def _moved(judged: CheckResult, result: Result, base: Base) -> BuildRecord:
     """The record on the newer base, without a result. The first stage begins with it; the last has new scores."""
     record, found, reasons = judged.record, judged.evaluation, judged.reasons
     first, *rest = record.accepted

@@ -40,7 +40,7 @@ _MIN_SEQUENCE = 64
 
 
 @dataclass(frozen=True)
-class Asked:
+class StageRequest:
     """One stage, as it was asked for."""
 
     name: StageName
@@ -65,7 +65,7 @@ class _RecipeFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     canaries: Canaries = Canaries()
 
 
-def read_recipe(path: Path) -> tuple[Asked, ...]:
+def read_recipe(path: Path) -> tuple[StageRequest, ...]:
     """The stages of a recipe file.
 
     Raises:
@@ -92,15 +92,15 @@ def read_recipe(path: Path) -> tuple[Asked, ...]:
     if not file.stage:
         raise DataError(f"recipe {path} has no [[stage]]")
     gate = msgspec.structs.replace(file.gate, tasks=tuple(_beside(path, task) for task in file.gate.tasks))
-    stages: list[Asked] = []
+    stages: list[StageRequest] = []
     for table in file.stage:
         settings = Settings(**{name: getattr(table, name) for name in Settings.__struct_fields__})
-        stages.append(Asked(table.stage, table.data, table.method, settings, file.canaries, gate))
-        check_asked(stages[-1], f"recipe {path}")
+        stages.append(StageRequest(table.stage, table.data, table.method, settings, file.canaries, gate))
+        check_request(stages[-1], f"recipe {path}")
     return tuple(stages)
 
 
-def check_asked(asked: Asked, origin: str) -> None:
+def check_request(asked: StageRequest, origin: str) -> None:
     """Raises DataError for a number that makes no sense."""
     for part in (asked.settings, asked.canaries, asked.limits, *asked.limits.tasks):
         values: dict[str, Any] = msgspec.to_builtins(part)

@@ -269,7 +269,7 @@ class BuildRecord(_Part, frozen=True, kw_only=True):
         return tuple(found)
 
 
-def trained(stages: Sequence[Stage]) -> str:
+def format_trained(stages: Sequence[Stage]) -> str:
     """Stages as the beginning of a sentence about where they were trained."""
     first, last = stages[0].n, stages[-1].n
     return f"stage {first} was trained" if first == last else f"stages {first} to {last} were trained"
@@ -279,7 +279,7 @@ class _Versioned(msgspec.Struct, frozen=True):
     version: int
 
 
-def read_record(build: Path) -> BuildRecord:
+def read_manifest(build: Path) -> BuildRecord:
     """The record of a build folder.
 
     Raises:
@@ -300,7 +300,7 @@ def read_record(build: Path) -> BuildRecord:
         raise StateError(f"{build / RECORD_NAME} is damaged: {error}") from None
 
 
-def write_record(build: Path, record: BuildRecord) -> None:
+def write_manifest(build: Path, record: BuildRecord) -> None:
     """Replaces the record in one step, once every folder that it names is on disk. Raises StateError."""
     with disk_errors(build):
         folders = [path for path in build.iterdir() if path.is_dir() and path.name != WORK_FOLDER]

@@ -32,7 +32,7 @@ _OWNER_ONLY = 0o600
 
 
 @dataclass(frozen=True)
-class Ended:
+class WorkerOutcome:
     """A worker's outcome."""
 
     done: Done
@@ -49,7 +49,7 @@ def run_sandboxed(
     show: Callable[[FromWorker], None],
     ranks: int = 1,
     sandbox: SandboxChoice = HIGHEST,
-) -> Ended:
+) -> WorkerOutcome:
     """Runs a job to its end. Ctrl+C lets a training worker write a checkpoint; a second one ends it at once.
 
     Args:
@@ -95,7 +95,7 @@ def run_sandboxed(
         theirs.close()
         os.close(shared_fd)
         try:
-            told = follow(ours, show)
+            told = relay_messages(ours, show)
         except BaseException:
             process.kill()
             raise
@@ -103,7 +103,7 @@ def run_sandboxed(
             code = process.wait()
     match told[-1] if told else None:
         case Done() as done:
-            return Ended(done, next((each.isolation for each in told if isinstance(each, Confined)), NONE))
+            return WorkerOutcome(done, next((each.isolation for each in told if isinstance(each, Confined)), NONE))
         case Stopped():
             raise KeyboardInterrupt
         case _:
@@ -111,7 +111,7 @@ def run_sandboxed(
             raise BuildError(cause or f"the process that trains {describe_exit(code)}")
 
 
-def follow(ours: socket.socket, show: Callable[[FromWorker], None]) -> list[Confined | Done | Stopped]:
+def relay_messages(ours: socket.socket, show: Callable[[FromWorker], None]) -> list[Confined | Done | Stopped]:
     """Passes a worker's messages on until it closes its end. Returns its messages about isolation and outcome.
 
     Raises:

@@ -4,7 +4,7 @@ A stage names data sets of the policy. Four rules are checked in this order. The
 `sovereign-build`. It needs no attested enclave. It may be used in the machine's jurisdiction. The data of all earlier
 stages must meet the same rules, by the policy as it is now. The first broken rule gives the refusal's reason code.
 
-`scoring_of` chooses all that a build is scored on: held-out text, tasks, and the canaries of all stages.
+`plan_scoring` chooses all that a build is scored on: held-out text, tasks, and the canaries of all stages.
 """
 
 from collections.abc import Collection, Sequence
@@ -18,11 +18,11 @@ from peers.data.gather import DataFile
 from peers.privacy.extraction import Canary, read_canaries
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError
-from peers.tools.build.jobs import GateTask, Scoring
-from peers.tools.build.limits import missing
-from peers.tools.build.record import DECISIONS_NAME, BuildRecord, Stage, StageName, TaskLimits, read_record
+from peers.tools.build.jobs import CheckTask, Scoring
+from peers.tools.build.limits import missing_held_out
+from peers.tools.build.record import DECISIONS_NAME, BuildRecord, Stage, StageName, TaskLimits, read_manifest
 from peers.tools.eval_tasks.task_files import require_harness, tasks_at
-from peers.tools.lineage.base import longest_of
+from peers.tools.lineage.base import read_context_length
 from swarm.clock import unix_s
 from swarm.errors import DataError, PolicyError, StateError, UnlabelledDataError
 from swarm.sovereignty.files.formats import format_of
@@ -56,7 +56,7 @@ class _Noted(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
-def note(build: Path, policy: Policy, what: str, names: Sequence[str], decision: Decision) -> None:
+def log_decision(build: Path, policy: Policy, what: str, names: Sequence[str], decision: Decision) -> None:
     """Keeps the policy, and adds its decision to the build's file.
 
     Each line of BUILD/decisions.jsonl names its policy by digest. BUILD/policies/DIGEST.toml has that policy as it was,
@@ -75,13 +75,13 @@ def note(build: Path, policy: Policy, what: str, names: Sequence[str], decision:
     replace_file(path, [read_file(path) or b"", msgspec.json.encode(line) + b"\n"], mode=_OWNER_ONLY)
 
 
-def policies_named(build: Path) -> frozenset[str]:
+def policy_digests(build: Path) -> frozenset[str]:
     """Digests of the policy under which a build began, and of all policies that decided later.
 
     Raises:
         StateError: the build's record or its decisions cannot be read.
     """
-    path, named = build / DECISIONS_NAME, {read_record(build).policy_digest}
+    path, named = build / DECISIONS_NAME, {read_manifest(build).policy_digest}
     for number, line in enumerate((read_file(path) or b"").splitlines(), 1):
         try:
             decision = read_decision(msgspec.json.decode(line, type=_Noted).decision)
@@ -94,7 +94,7 @@ def policies_named(build: Path) -> frozenset[str]:
 
 
 @dataclass(frozen=True)
-class Ground:
+class LabelledFolder:
     """A data folder with its policy."""
 
     folder: Path
@@ -106,21 +106,21 @@ class Ground:
         return tuple(sorted({file.dataset.name for file in self.labelled}))
 
 
-def read_ground(folder: Path, policy: Path) -> Ground:
+def read_labelled_folder(folder: Path, policy: Path) -> LabelledFolder:
     """Reads the policy and labels every file. Raises UsageError, PolicyError, UnlabelledDataError or DataError."""
     rules = read_policy(policy)
-    return Ground(folder, rules, label_folder(folder, rules))
+    return LabelledFolder(folder, rules, label_folder(folder, rules))
 
 
 def accounting_for(record: BuildRecord) -> Accounting:
-    """The files of a build's data folder that no stage may train on or score with. Raises as `read_ground`."""
+    """The files of a build's data folder that no stage may train on or score with. Raises as `read_labelled_folder`."""
     folder = Path(record.data_folder)
     found = survey(folder, read_policy(Path(record.policy)))
     uses = {Use.SOVEREIGN_BUILD, Use.EVALUATION}
     return accounting_of(folder, found, [file for file in found.labelled if not uses.isdisjoint(file.dataset.uses)])
 
 
-def decide(ground: Ground, names: Sequence[str], record: BuildRecord) -> Decision:
+def decide(ground: LabelledFolder, names: Sequence[str], record: BuildRecord) -> Decision:
     """Whether the policy allows a stage to train on these data sets, and the build to go on.
 
     The data of earlier stages is checked as well, by the policy as it is now.
@@ -148,7 +148,9 @@ def decide(ground: Ground, names: Sequence[str], record: BuildRecord) -> Decisio
     return Decision("permit", SUBJECT, record.base.round, Reason.ALLOWED, ground.policy.digest)
 
 
-def require_allowed(build: Path, ground: Ground, names: Sequence[str], record: BuildRecord, what: str) -> Decision:
+def require_allowed(
+    build: Path, ground: LabelledFolder, names: Sequence[str], record: BuildRecord, what: str
+) -> Decision:
     """Decides, and adds the decision to the build's file.
 
     Args:
@@ -159,7 +161,7 @@ def require_allowed(build: Path, ground: Ground, names: Sequence[str], record: B
         StateError: the disk refuses.
     """
     decision = decide(ground, names, record)
-    note(build, ground.policy, what, names or [name for _, name in _trained_on(record)], decision)
+    log_decision(build, ground.policy, what, names or [name for _, name in _trained_on(record)], decision)
     if decision.verdict == "denied":
         raise refusal(decision)
     return decision
@@ -171,7 +173,7 @@ def _trained_on(record: BuildRecord) -> list[tuple[Stage, str]]:
     return [(stage, name) for name, stage in sorted(found.items())]
 
 
-def _broken_rule(dataset: Dataset, said: str, ground: Ground, record: BuildRecord) -> tuple[Reason, str] | None:
+def _broken_rule(dataset: Dataset, said: str, ground: LabelledFolder, record: BuildRecord) -> tuple[Reason, str] | None:
     """The first rule that a data set breaks, with a sentence that calls the data set `said`."""
     if Use.SOVEREIGN_BUILD not in dataset.uses:
         uses = ", ".join(dataset.uses)
@@ -179,7 +181,7 @@ def _broken_rule(dataset: Dataset, said: str, ground: Ground, record: BuildRecor
     return _not_here(dataset, said, ground, record)
 
 
-def _not_here(dataset: Dataset, said: str, ground: Ground, record: BuildRecord) -> tuple[Reason, str] | None:
+def _not_here(dataset: Dataset, said: str, ground: LabelledFolder, record: BuildRecord) -> tuple[Reason, str] | None:
     if dataset.privacy is Privacy.ENCLAVE:
         return Reason.PRIVACY_MISSING, f"{said} may be used in an attested enclave only; there is none here"
     bound = restrictions_of(dataset, ground.policy.isolation)
@@ -199,7 +201,7 @@ def refusal(decision: Decision) -> PolicyError:
     return PolicyError(decision.reason, decision.code)
 
 
-def training_files(ground: Ground, stage: StageName, names: Sequence[str]) -> tuple[LabelledFile, ...]:
+def training_files(ground: LabelledFolder, stage: StageName, names: Sequence[str]) -> tuple[LabelledFile, ...]:
     """The files of these data sets, sorted by path. Raises DataError for a file that the stage cannot read."""
     found = tuple(file for file in ground.labelled if file.dataset.name in names)
     for file in found:
@@ -210,7 +212,7 @@ def training_files(ground: Ground, stage: StageName, names: Sequence[str]) -> tu
 
 
 def held_out_files(
-    ground: Ground, names: Sequence[str], record: BuildRecord, of_tasks: Collection[Path] = ()
+    ground: LabelledFolder, names: Sequence[str], record: BuildRecord, of_tasks: Collection[Path] = ()
 ) -> dict[str, tuple[DataFile, ...]]:
     """Text to score the build on, by language: evaluation data sets that no stage trains on, this one included.
 
@@ -225,7 +227,7 @@ def held_out_files(
 
 
 def not_held_out(
-    dataset: Dataset, ground: Ground, names: Sequence[str], record: BuildRecord
+    dataset: Dataset, ground: LabelledFolder, names: Sequence[str], record: BuildRecord
 ) -> tuple[Reason, str] | None:
     """The first rule that keeps the gate from scoring on a data set, before a stage trains on those in `names`."""
     if Use.EVALUATION not in dataset.uses:
@@ -235,14 +237,14 @@ def not_held_out(
     return _not_here(dataset, dataset.name, ground, record)
 
 
-def own_languages(ground: Ground, names: Sequence[str], record: BuildRecord) -> frozenset[str]:
+def own_languages(ground: LabelledFolder, names: Sequence[str], record: BuildRecord) -> frozenset[str]:
     """The languages that some stage trains on, including those of the data sets in `names`."""
     before = {score.language for stage in record.accepted for score in stage.evaluation.languages if score.is_own}
     return frozenset(before | {file.dataset.language for file in ground.labelled if file.dataset.name in names})
 
 
-def scoring_of(
-    build: Path, record: BuildRecord, ground: Ground, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
+def plan_scoring(
+    build: Path, record: BuildRecord, ground: LabelledFolder, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
 ) -> Scoring:
     """The text, canaries and tasks for scoring a build, before a stage is trained on the data sets in `names`.
 
@@ -256,9 +258,9 @@ def scoring_of(
     held_out = held_out_files(ground, names, record, {path for task in allowed for path in _data_of(task)})
     own = own_languages(ground, names, record)
     before = {score.language for stage in record.accepted for score in stage.evaluation.languages}
-    if lacking := missing(own, held_out, before):
+    if lacking := missing_held_out(own, held_out, before):
         raise BuildError("; ".join(lacking))
-    longest = longest_of(build / BASE_FOLDER)
+    longest = read_context_length(build / BASE_FOLDER)
     return Scoring(
         held_out=held_out,
         own=own,
@@ -269,13 +271,13 @@ def scoring_of(
     )
 
 
-def readable(scoring: Scoring) -> list[Path]:
+def scoring_files(scoring: Scoring) -> list[Path]:
     """The files a worker needs for scoring."""
     of_tasks = (path for task in scoring.tasks for path in (*map(Path, task.described_in), *_data_of(task)))
     return [*(Path(file.name) for files in scoring.held_out.values() for file in files), *of_tasks]
 
 
-def _allowed(limits: TaskLimits, record: BuildRecord, ground: Ground, names: Sequence[str]) -> GateTask:
+def _allowed(limits: TaskLimits, record: BuildRecord, ground: LabelledFolder, names: Sequence[str]) -> CheckTask:
     require_harness()
     task = tasks_at(Path(limits.task))[0]
     if task.has_code:
@@ -289,7 +291,7 @@ def _allowed(limits: TaskLimits, record: BuildRecord, ground: Ground, names: Seq
             raise UnlabelledDataError(f"{path}, the data of the task {task.name}, has no label: {remedy}")
         if broken := not_held_out(labelled[path], ground, names, record):
             raise PolicyError(f"the gate cannot use the task {task.name}: {broken[1]}", broken[0])
-    return GateTask(
+    return CheckTask(
         limits=limits,
         name=task.name,
         described_in=tuple(map(str, task.described_in)),
@@ -300,7 +302,7 @@ def _allowed(limits: TaskLimits, record: BuildRecord, ground: Ground, names: Seq
     )
 
 
-def _data_of(task: GateTask) -> list[Path]:
+def _data_of(task: CheckTask) -> list[Path]:
     return [Path(path) for paths in task.splits.values() for path in paths]
 
 

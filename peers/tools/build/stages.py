@@ -22,17 +22,17 @@ from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build import sources
 from peers.tools.build.folder import (
     BuildError,
-    alone,
-    mended_record,
+    lock_build,
     place_model,
     place_stage,
-    remove,
+    recover_manifest,
+    remove_folder,
     with_stage,
     work_folder,
 )
 from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, TrainStage
-from peers.tools.build.limits import judge
-from peers.tools.build.recipe import Asked
+from peers.tools.build.limits import refusal_reasons
+from peers.tools.build.recipe import StageRequest
 from peers.tools.build.record import (
     WORK_FOLDER,
     BuildRecord,
@@ -41,10 +41,10 @@ from peers.tools.build.record import (
     Settings,
     Stage,
     StageName,
-    write_record,
+    write_manifest,
 )
 from peers.tools.build.sandboxed import run_sandboxed
-from peers.tools.lineage.base import longest_of
+from peers.tools.lineage.base import read_context_length
 from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
@@ -73,7 +73,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         return msgspec.structs.replace(self, planted=other.planted, started=other.started) == other
 
 
-def plan_of(asked: Asked | Stage, used: Sequence[DataUsed], parent: str) -> Plan:
+def plan_of(asked: StageRequest | Stage, used: Sequence[DataUsed], parent: str) -> Plan:
     """The plan of a stage on this content, whether it is asked for or on record, without its canaries."""
     return Plan(
         name=asked.name,
@@ -94,7 +94,7 @@ def begin_or_resume(work: Path, wanted: Plan) -> Plan:
     with suppress(msgspec.DecodeError):  # the plan is missing or damaged
         if wanted.is_like(kept := msgspec.json.decode(read_file(work / _PLAN_NAME) or b"", type=Plan)):
             return kept
-    remove(work)
+    remove_folder(work)
     plan = msgspec.structs.replace(wanted, planted=new_canaries(wanted.canaries.count), started=unix_s())
     work_folder(work)
     replace_file(work / _PLAN_NAME, [msgspec.json.encode(plan)], mode=_OWNER_ONLY)
@@ -102,7 +102,7 @@ def begin_or_resume(work: Path, wanted: Plan) -> Plan:
 
 
 @dataclass(frozen=True)
-class StageEnd:
+class StageOutcome:
     """A stage's outcome."""
 
     stage: Stage
@@ -113,12 +113,12 @@ class StageEnd:
 
 def run_stage(
     build: Path,
-    asked: Asked,
+    asked: StageRequest,
     show: Callable[[FromWorker], None],
     position: int | None = None,
     sandbox: SandboxChoice = HIGHEST,
     device: Device | None = None,
-) -> StageEnd:
+) -> StageOutcome:
     """Runs the stage at a recipe's position. Without a position it runs the next stage, unless the last one is the
     same.
 
@@ -130,9 +130,9 @@ def run_stage(
         KeyboardInterrupt: the stage was ended early; its checkpoints are kept.
         TapestryError: the data or the build's files cannot be used, or the disk refuses.
     """
-    with alone(build):
-        record = mended_record(build)
-        ground = sources.read_ground(Path(record.data_folder), Path(record.policy))
+    with lock_build(build):
+        record = recover_manifest(build)
+        ground = sources.read_labelled_folder(Path(record.data_folder), Path(record.policy))
         decision = sources.require_allowed(build, ground, asked.data, record, asked.name)
         files = sources.training_files(ground, asked.name, asked.data)
         used = data_used(ground.folder, files, build / WORK_FOLDER)
@@ -145,15 +145,15 @@ def run_stage(
                     f"stage {at + 1} of {build} is another one ({stage.n}-{stage.name}): its data, method or settings "
                     "differ. Begin another build for another recipe"
                 )
-            return StageEnd(stage, record, was_done=True)
+            return StageOutcome(stage, record, was_done=True)
         device = device or cpu()
-        longest = longest_of(build / BASE_FOLDER)
+        longest = read_context_length(build / BASE_FOLDER)
         if longest is not None and asked.settings.sequence_length > longest:
             raise DataError(
                 f"sequence_length is {asked.settings.sequence_length}, and the model takes {longest} tokens"
             )
         parent = _parent(build, record)
-        scoring = sources.scoring_of(build, record, ground, asked.limits.tasks, asked.data)
+        scoring = sources.plan_scoring(build, record, ground, asked.limits.tasks, asked.data)
         n = len(record.accepted) + 1
         folder = f"{n}-{asked.name}"
         work = build / WORK_FOLDER / folder
@@ -177,12 +177,12 @@ def run_stage(
             device=device.kind,
             precision=device.precision if is_known else "fp32",
         )
-        read = [build / BASE_FOLDER, parent, *(file.path for file in files), *sources.readable(scoring)]
+        read = [build / BASE_FOLDER, parent, *(file.path for file in files), *sources.scoring_files(scoring)]
         ranks = devices_for(asked.settings.batch_size, sandbox.ranks if is_known else 1)
         ended = run_sandboxed(
             job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
         )
-        reasons = judge(ended.done.evaluation, scoring.held_out, len(scoring.canaries), asked.limits)
+        reasons = refusal_reasons(ended.done.evaluation, scoring.held_out, len(scoring.canaries), asked.limits)
         stage = Stage(
             n=n,
             name=asked.name,
@@ -206,16 +206,16 @@ def run_stage(
         return _settle(build, record, stage, out, plan)
 
 
-def _is_stage(stage: Stage, asked: Asked, used: Sequence[DataUsed]) -> bool:
+def _is_stage(stage: Stage, asked: StageRequest, used: Sequence[DataUsed]) -> bool:
     return plan_of(stage, stage.data, stage.parent) == plan_of(asked, used, stage.parent)
 
 
-def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Plan) -> StageEnd:
+def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Plan) -> StageOutcome:
     """Writes a judged stage to the record, and puts an accepted one in its place."""
     if stage.verdict == "refused":
         record = with_stage(record, stage)
-        write_record(build, record)
-        return StageEnd(stage, record, was_done=False)
+        write_manifest(build, record)
+        return StageOutcome(stage, record, was_done=False)
     digest = place_stage(out, stage.method, build / stage.folder)
     stage = msgspec.structs.replace(stage, result=digest)
     path = build / stage.folder / sources.CANARIES_NAME
@@ -223,8 +223,8 @@ def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Pla
         write_canaries(path, plan.planted)
         path.chmod(_OWNER_ONLY)
     record = place_model(build, out / WEIGHTS_FOLDER, with_stage(record, stage))
-    remove(build / WORK_FOLDER / stage.folder)
-    return StageEnd(stage, record, was_done=False)
+    remove_folder(build / WORK_FOLDER / stage.folder)
+    return StageOutcome(stage, record, was_done=False)
 
 
 def _parent(build: Path, record: BuildRecord) -> Path:

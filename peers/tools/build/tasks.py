@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Any
 
 from peers.models.pretrained import load_tokenizer
-from peers.tools.build.jobs import Answered, FromWorker, GateTask
+from peers.tools.build.jobs import Answered, CheckTask, FromWorker
 from peers.tools.build.record import TaskScore
 from peers.tools.eval_tasks.confined import CodeError
-from peers.tools.eval_tasks.loading import Loaded, load_own
-from peers.tools.eval_tasks.scoring import Asking, Result, prepare, score_tasks
+from peers.tools.eval_tasks.loading import LoadedTasks, load_own
+from peers.tools.eval_tasks.scoring import PromptSettings, TaskResult, prepare, score_tasks
 from peers.tools.eval_tasks.task_files import OwnTask
-from peers.tools.lineage.base import longest_of
+from peers.tools.lineage.base import read_context_length
 from swarm.clock import process_s
 from swarm.errors import DataError
 
@@ -22,14 +22,14 @@ _TOLD_EVERY_S = 10.0
 class GateTasks:
     """The loaded tasks, and their results by model folder. All models are asked with the Shared Base's tokenizer."""
 
-    def __init__(self, tasks: Sequence[GateTask], base: Path, out: Path, tell: Callable[[FromWorker], None]) -> None:
+    def __init__(self, tasks: Sequence[CheckTask], base: Path, out: Path, tell: Callable[[FromWorker], None]) -> None:
         """Raises DataError if a task cannot be asked as its limits say."""
         self._tokenizer = load_tokenizer(base)
-        self._tasks = [(task, _loaded(task, out), _asking(task, longest_of(base))) for task in tasks]
+        self._tasks = [(task, _loaded(task, out), _asking(task, read_context_length(base))) for task in tasks]
         self._tell = tell
         self._told_s = process_s()
         self._remarks: set[str] = set()
-        self._found: dict[str, list[Result | None]] = {}
+        self._found: dict[str, list[TaskResult | None]] = {}
         for task, loaded, asking in self._tasks:
             prepare(loaded, asking)
             metrics = list(loaded.tasks[task.name].higher_is_better())
@@ -77,7 +77,7 @@ class GateTasks:
             self._tell(Answered(text=text))
 
 
-def _loaded(task: GateTask, out: Path) -> Loaded:
+def _loaded(task: CheckTask, out: Path) -> LoadedTasks:
     splits = {split: tuple(map(Path, paths)) for split, paths in task.splits.items()}
     own = OwnTask(Path(task.limits.task), task.name, splits, tuple(map(Path, task.described_in)))
     try:
@@ -86,5 +86,7 @@ def _loaded(task: GateTask, out: Path) -> Loaded:
         raise DataError(f"{error}, and the gate runs no such code: take a metric that the harness has itself") from None
 
 
-def _asking(task: GateTask, longest: int | None) -> Asking:
-    return Asking(limit=task.limits.limit, fewshot=task.limits.num_fewshot, chat=task.limits.chat, context=longest)
+def _asking(task: CheckTask, longest: int | None) -> PromptSettings:
+    return PromptSettings(
+        limit=task.limits.limit, fewshot=task.limits.num_fewshot, chat=task.limits.chat, context=longest
+    )

@@ -31,7 +31,7 @@ from peers.founding.turn_end import is_learnt
 from peers.models.reading import Encode, Reading, encoder
 from peers.privacy.extraction import Canary
 from peers.tools.build import checkpoints
-from peers.tools.build.examples import Order, instructions, preferences
+from peers.tools.build.examples import ExampleRequest, make_dpo_examples, make_sft_examples
 from peers.tools.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, Doing, FromWorker, Step, TrainStage
 from peers.tools.build.record import Settings
 from swarm.diloco.ranks import ALONE, Ranks
@@ -93,7 +93,7 @@ class Windows:
         raise DataError("the stage's data has hardly any text in it")
 
 
-def places(planted: Sequence[Canary], insertions: int, count: int, seed: int) -> dict[int, bytes]:
+def place_canaries(planted: Sequence[Canary], insertions: int, count: int, seed: int) -> dict[int, bytes]:
     """Text of canaries by window; each canary gets `insertions` of `count` windows."""
     lines = [canary.text.encode() for canary in planted for _ in range(insertions)]
     return dict(zip(random.Random(seed).sample(range(count), len(lines)), lines, strict=True))
@@ -129,7 +129,7 @@ class _Told(TrainerCallback):
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._ranks.wait()  # each rank writes a file of its own
         if self._ranks.is_first:
-            checkpoints.vouch(Path(args.output_dir, f"checkpoint-{state.global_step}"))
+            checkpoints.register(Path(args.output_dir, f"checkpoint-{state.global_step}"))
         self._ranks.wait()
 
 
@@ -152,11 +152,11 @@ def train(
     folder = Path(job.out, CHECKPOINTS_FOLDER)
     if not ranks.is_first:
         ranks.wait()  # until the first rank has removed damaged checkpoints
-    found = checkpoints.newest_whole(folder)
+    found = checkpoints.find_resume_point(folder)
     if ranks.is_first:
-        checkpoints.begin(folder, found)
+        checkpoints.start_index(folder, found)
         if found.checkpoint is not None and job.precision != "fp16":
-            checkpoints.leave_out(found.checkpoint, SCALER_NAME)  # a Trainer without fp16 fails on it
+            checkpoints.remove_file(found.checkpoint, SCALER_NAME)  # a Trainer without fp16 fails on it
         ranks.wait()
     if job.device not in KNOWN_TO_TRAINER:
         os.environ["ACCELERATE_TORCH_DEVICE"] = job.device  # else the Trainer would take the CPU
@@ -213,7 +213,7 @@ def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, r
         count=count,
         length=settings.sequence_length,
         seed=settings.seed,
-        planted=places(job.planted, job.insertions, count, settings.seed),
+        planted=place_canaries(job.planted, job.insertions, count, settings.seed),
     )
     if job.method == "lora":
         from peft import get_peft_model
@@ -236,7 +236,7 @@ def _on_examples(
     from datasets import Dataset
 
     settings, planted = job.settings, len(job.planted) * job.insertions
-    order = Order(
+    order = ExampleRequest(
         files=job.files,
         held_out=job.scoring.files,
         planted=job.planted,
@@ -248,9 +248,9 @@ def _on_examples(
     )
     is_sft = job.stage == "sft"
     if is_sft:
-        found, needed = instructions(order, ChatTemplate(reading.folder), settings.sequence_length)
+        found, needed = make_sft_examples(order, ChatTemplate(reading.folder), settings.sequence_length)
     else:
-        found, needed = preferences(order, tokenizer)
+        found, needed = make_dpo_examples(order, tokenizer)
     _require_room(settings, needed)
     too_long = tally.counts.pop(Cause.TOO_LONG, 0)
     no_room = f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)"

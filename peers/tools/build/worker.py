@@ -156,7 +156,7 @@ def main() -> None:
         return bool(select.select([control], [], [], 0)[0])
 
     try:
-        tell(run(job, tell, is_asked_to_stop))
+        tell(run_job(job, tell, is_asked_to_stop))
     except TapestryError as error:
         write_cause(error)
         sys.exit(1)
@@ -177,7 +177,7 @@ def _import_for(job: Job) -> None:
         import_module("peers.tools.build.training" if isinstance(job, TrainStage) else "transformers.modeling_utils")
 
 
-def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
+def run_job(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
     """Does a job. Raises TapestryError."""
     tell(Doing(what="loading"))
     _import_for(job)

@@ -56,7 +56,7 @@ def new(
 ) -> None:
     """Verify a Shared Base from the charter on, and begin a build on it."""
     from peers.tools.build import console
-    from peers.tools.build.begin import begin
+    from peers.tools.build.begin import begin_build
 
     arguments.existing_file(base, "--base")
     arguments.existing_file(data, "--data")
@@ -64,10 +64,10 @@ def new(
     if jurisdiction:
         homes = [dataset.residency for dataset in read_policy(found).datasets]
         jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", homes)
-    record = begin(build, base, round_number, data, found, member, jurisdiction, say)
+    record = begin_build(build, base, round_number, data, found, member, jurisdiction, say)
     text = f"verified: the Shared Base of round {record.base.round}\n"
     text += f"next: `tapestry build run {shell_word(build)} --recipe FILE`"
-    show(msgspec.to_builtins(record) | console.accounted(record), text, as_json=as_json)
+    show(msgspec.to_builtins(record) | console.report_unused_files(record), text, as_json=as_json)
 
 
 @app.command("run")
@@ -91,7 +91,7 @@ def run(
     shown_to = arguments.shown_to(tier)
     key = None if identity is None else Identity.load(identity)  # fails now rather than after hours of training
     asked = read_recipe(recipe)
-    chosen = console.choose(build, device, devices, sandbox)
+    chosen = console.choose_machine(build, device, devices, sandbox)
     document, text = console.run_stages(build, asked, as_json=as_json, in_order=True, chosen=chosen)
     if key is not None:
         document["statement"] = str(sign_build(build, key, tier=shown_to, at=unix_s()).file)
@@ -125,19 +125,19 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         as_json: JsonFlag = False,
     ) -> None:
         from peers.tools.build import console
-        from peers.tools.build.recipe import Asked, check_asked
-        from peers.tools.build.record import Canaries, Limits, Settings, read_record
+        from peers.tools.build.recipe import StageRequest, check_request
+        from peers.tools.build.record import Canaries, Limits, Settings, read_manifest
 
         settings = Settings(
             steps=steps, batch_size=batch_size, learning_rate=learning_rate, sequence_length=sequence_length, seed=seed
         )
         limits = Limits(retention_factor=retention_factor, max_exposure_bits=max_exposure_bits)
-        asked = Asked(name, tuple(data), method, settings, Canaries(), limits)
+        asked = StageRequest(name, tuple(data), method, settings, Canaries(), limits)
         with said_with_options(_OPTIONS):
-            check_asked(asked, "the command line")
-        if earlier := read_record(build).accepted:  # no option names tasks, and the gate must not lose them
+            check_request(asked, "the command line")
+        if earlier := read_manifest(build).accepted:  # no option names tasks, and the gate must not lose them
             asked = replace(asked, limits=msgspec.structs.replace(limits, tasks=earlier[-1].limits.tasks))
-        chosen = console.choose(build, device, devices, sandbox)
+        chosen = console.choose_machine(build, device, devices, sandbox)
         show(*console.run_stages(build, [asked], as_json=as_json, in_order=False, chosen=chosen), as_json=as_json)
 
     command.__doc__ = summary
@@ -155,9 +155,13 @@ def evaluate(build: Build, device: Device = "auto", sandbox: Sandbox = None, as_
     from peers.tools.build import console
     from peers.tools.build.rebase import evaluate_build
 
-    with console.ending(build, "the same command scores it"):
-        judged = evaluate_build(build, console.progress_of("evaluate"), *console.choose(build, device, 1, sandbox))
-    console.show_judged(judged, "the model as it lies", {"base": "Shared Base", "after": "model"}, as_json=as_json)
+    with console.explain_interrupt(build, "the same command scores it"):
+        judged = evaluate_build(
+            build, console.progress_printer("evaluate"), *console.choose_machine(build, device, 1, sandbox)
+        )
+    console.show_check_result(
+        judged, "the model as it lies", {"base": "Shared Base", "after": "model"}, as_json=as_json
+    )
 
 
 @app.command("rebase")
@@ -175,18 +179,20 @@ def rebase(
     from peers.tools.build.rebase import rebase as put_on
 
     arguments.existing_file(base, "--base")
-    with console.ending(build, "the same command begins anew"):
-        chosen = console.choose(build, device, 1, sandbox)
-        judged = put_on(build, base, round_number, out, console.progress_of("rebase"), *chosen)
+    with console.explain_interrupt(build, "the same command begins anew"):
+        chosen = console.choose_machine(build, device, 1, sandbox)
+        judged = put_on(build, base, round_number, out, console.progress_printer("rebase"), *chosen)
     columns = {"base": "new Shared Base", "before": "before", "after": "rebased"}
-    console.show_judged(judged, f"on the Shared Base of round {judged.record.base.round}", columns, as_json=as_json)
+    console.show_check_result(
+        judged, f"on the Shared Base of round {judged.record.base.round}", columns, as_json=as_json
+    )
 
 
 @app.command("show")
 def show_build(build: Build, as_json: JsonFlag = False) -> None:
     """Print what a build was made from, and how far it is."""
     from peers.tools.build import console
-    from peers.tools.build.record import read_record
+    from peers.tools.build.record import read_manifest
 
-    record = read_record(build)
-    show(msgspec.to_builtins(record), "\n".join(console.record_lines(record)), as_json=as_json)
+    record = read_manifest(build)
+    show(msgspec.to_builtins(record), "\n".join(console.manifest_lines(record)), as_json=as_json)

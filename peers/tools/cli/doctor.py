@@ -81,18 +81,18 @@ def doctor(
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
     link_bps, optimizer = None if link is None else 1e6 * link, inner_optimizer or "adamw"
     folder = state or default_state()
-    planned = needs.planned_here(folder, device, granted_bytes) if gpu_gb is None else described(gpu_gb, memory_gb or 0)
-    planned = needs.as_typed(planned, link_bps, checkpoints)
+    planned = needs.plan_here(folder, device, granted_bytes) if gpu_gb is None else described(gpu_gb, memory_gb or 0)
+    planned = needs.with_options(planned, link_bps, checkpoints)
     run = None if charter is None else files.read(charter).charter
     if config is not None:
         run = run_of_config(compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer)
-    of_run = needs.memory_modes(llamas(optimizer), planned) if run is None else needs.needs(run, planned)
+    of_run = needs.memory_modes(llamas(optimizer), planned) if run is None else needs.run_findings(run, planned)
     of_gateway = None
     if run is not None and config is not None:
-        of_gateway = gateway.predicted(run, link_bps, checkpoints, is_here=gpu_gb is None)
-        of_run.insert(0, good("model", needs.planned_in_words(run)))
+        of_gateway = gateway.predict_needs(run, link_bps, checkpoints, is_here=gpu_gb is None)
+        of_run.insert(0, good("model", needs.describe_run(run)))
     if run is not None and not joins:
-        of_run += needs.days(run, needs.USUAL_OTHERS, planned.choices, link_bps)
+        of_run += needs.daily_findings(run, needs.USUAL_OTHERS, planned.choices, link_bps)
     of_run += of_gateway.findings() if of_gateway else []
     console = Console(stderr=json, highlight=False, soft_wrap=True)
     found: list[Finding] = []
@@ -109,11 +109,13 @@ def doctor(
     for finding in (*(machine.all_findings(folder, device) if gpu_gb is None else ()), *of_run):
         say(finding)
     if gpu_gb is None:
-        for finding in (sandbox.trainer(), *sandbox.lowered(device), sandbox.node()):
+        for finding in (sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device), sandbox.check_node()):
             say(finding)
-        say(machine.ports(listens))
+        say(machine.check_ports(listens))
         if found[-1].verdict is not Verdict.WRONG:
-            network.run(listens, joins, say, partial(needs.days, choices=planned.choices, link_bps=link_bps))
+            network.check_network(
+                listens, joins, say, partial(needs.daily_findings, choices=planned.choices, link_bps=link_bps)
+            )
     is_ready = all(finding.verdict is not Verdict.WRONG for finding in found)
     if json:
         document = {"ready": is_ready, "findings": found} | ({} if run is None else needs.document_of(run, planned))

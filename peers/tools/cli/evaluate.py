@@ -59,7 +59,7 @@ def evaluate(
     as_json: JsonFlag = False,
 ) -> None:
     """Score a model on held-out text or on tasks, beside round 0. Your text stays on this machine."""
-    from peers.tools.export.eval_inputs import beside, find_tasks, find_text, load_tasks, task_table
+    from peers.tools.export.eval_inputs import find_tasks, find_text, load_tasks, results_with_round0, task_table
 
     warn = Warnings()
     if text is None and not tasks:
@@ -83,19 +83,19 @@ def evaluate(
         loaded = [] if wanted is None else load_tasks(wanted, Path(scratch), doing.say, allows_code=allow_code)
         fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
         opened = open_model(model, round_number, fetcher)
-        context, held, asking = scoring.window_of(opened, sequence_length, _CONTEXT), None, None
+        context, held, asking = scoring.choose_window(opened, sequence_length, _CONTEXT), None, None
         if accounting is not None:
-            held = scoring.held_out(files, reading_of(opened.tokenizer, opened.model.config), context, max_tokens)
+            held = scoring.read_held_out(files, reading_of(opened.tokenizer, opened.model.config), context, max_tokens)
             for remark in held.remarks:
                 warn(remark)
             accounting.say()
         if loaded:
-            from peers.tools.eval_tasks.scoring import Asking
+            from peers.tools.eval_tasks.scoring import PromptSettings
 
-            longest = scoring.window_of(opened, sequence_length, opened.longest or _CONTEXT)
-            asking = Asking(limit=limit, fewshot=num_fewshot, chat=chat, context=longest)
-        now, first = scoring.beside_round_zero(
-            opened, scoring.scorer(opened, held, loaded, asking, fetcher), round0, fetcher
+            longest = scoring.choose_window(opened, sequence_length, opened.longest or _CONTEXT)
+            asking = PromptSettings(limit=limit, fewshot=num_fewshot, chat=chat, context=longest)
+        now, first = scoring.score_with_round_zero(
+            opened, scoring.make_scorer(opened, held, loaded, asking, fetcher), round0, fetcher
         )
     document: dict[str, Any] = {"run_id": None if opened.run is None else opened.run.id, "round": opened.round}
     lines: list[str] = []
@@ -119,12 +119,12 @@ def evaluate(
             *rows,
         ]
     if loaded:
-        results = beside(now.tasks, None if first is None else first.tasks)
+        results = results_with_round0(now.tasks, None if first is None else first.tasks)
         document |= {"tasks": results, "limit": limit, "chat": chat}
         lines += [
             *([""] if lines else []),
             f"tasks {'with' if chat else 'without'} a chat template; ± is one standard error, ↑ means higher is better",
-            *task_table(results, scoring.name_of(opened), has_round0=first is not None and first is not now),
+            *task_table(results, scoring.model_label(opened), has_round0=first is not None and first is not now),
         ]
     document["warnings"] = [*warn.given, *document.get("warnings", ())]
     show(document, "\n".join(lines), as_json=as_json)

@@ -47,7 +47,7 @@ def sign(
     """
     from peers.models.card import read_place
     from peers.tools.build.lineage import sign_build
-    from peers.tools.lineage.measured import held_out, held_out_text
+    from peers.tools.lineage.measured import find_held_out_files, score_held_out
     from peers.tools.lineage.sign import sign_export, sign_state
 
     shown_to = arguments.shown_to(tier)
@@ -63,10 +63,10 @@ def sign(
         if build is not None and exported is None:
             raise UsageError("--data is for the Shared Base: a build has been scored after every stage")
     key = Identity.load(arguments.key_of(state, identity))
-    files, accounting = ((), None) if data is None else held_out_text(data, policy)
+    files, accounting = ((), None) if data is None else find_held_out_files(data, policy)
     measure = None
     if accounting is not None and state is not None:
-        measure = partial(held_out, state=state, files=files, remarks=accounting.remarks)
+        measure = partial(score_held_out, state=state, files=files, remarks=accounting.remarks)
     if build is not None and exported is not None and state is not None:
         signed = sign_export(build, exported, state, key, tier=shown_to, at=unix_s(), measure=measure)
     elif build is not None:

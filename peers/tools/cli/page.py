@@ -45,7 +45,7 @@ def page(
     from peers.running.visiting import run_until_signal
     from peers.tools.export.source import read_source
     from peers.tools.page.figures import Figures
-    from peers.tools.page.publishing import Folder, Mirror, Publishing, folder_of, invite_of, prepare
+    from peers.tools.page.publishing import Folder, Mirror, Publisher, folder_of, invite_of, prepare_output
     from peers.tools.page.server import open_port
 
     named, warn, is_ready = read_source(source), Warnings(), False
@@ -68,7 +68,7 @@ def page(
         listening = None if serve is None else stack.enter_context(open_port(serve))
         url = None if listening is None else url_of(listening)
         if out is not None:
-            prepare(out)
+            prepare_output(out)
         place.mkdir(parents=True, exist_ok=True)
         stack.enter_context(ended_by_signals())
         doing = stack.enter_context(Doing())
@@ -110,7 +110,7 @@ def page(
                     raise
                 raise StateError(f"another `tapestry page` is using {place}: give this one its own --state") from None
             origin = Mirror(found, place, None if identity is None else Identity.load(identity), say)
-        publishing = Publishing(
+        publishing = Publisher(
             source=origin,
             place=place,
             invite=invite and line,  # the source's own changes with the run's servers

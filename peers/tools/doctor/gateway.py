@@ -27,7 +27,7 @@ _BUFFERED_CHUNKS = 24
 _IN_FILES_FACTOR = 2.2
 """For a round's CPU time, if the page cache cannot hold the files. `make lab NAME=nodes` checks it."""
 _PROBE_NS = 2.5
-"""The time of `slowness` for an element on the machine of `node_cpu_seconds`."""
+"""The time of `measure_slowness` for an element on the machine of `node_cpu_seconds`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,14 +66,14 @@ class GatewayNeeds:
         return [good(f"a gateway's {name}", f"predicted {text}") for name, text in rows.items()]
 
 
-def predicted(run: Charter, link_bps: float | None, checkpoints: int, *, is_here: bool) -> GatewayNeeds:
+def predict_needs(run: Charter, link_bps: float | None, checkpoints: int, *, is_here: bool) -> GatewayNeeds:
     """For the run of this model that `tapestry found` would write for clusters."""
     link_mbit = (link_bps or _LINK_BPS) / 1e6
     options = RunOptions(sequence_length=run.training.sequence_length, tflops=TFLOPS, link_mbit=link_mbit)
-    return needs_in(with_settings(run, options), options, checkpoints, slowness() if is_here else 1.0)
+    return compute_needs(with_settings(run, options), options, checkpoints, measure_slowness() if is_here else 1.0)
 
 
-def slowness() -> float:
+def measure_slowness() -> float:
     """This processor's time for quantising and hashing, as a multiple of the time that plans assume."""
     chunks_Cn = np.tile(np.linspace(-1, 1, 2**20, dtype=np.float32), (16, 1))  # more than most caches hold
 
@@ -87,7 +87,7 @@ def slowness() -> float:
     return median(probe_ns() for _ in range(9)) / _PROBE_NS
 
 
-def needs_in(run: Charter, options: RunOptions, checkpoints: int, slowness: float) -> GatewayNeeds:
+def compute_needs(run: Charter, options: RunOptions, checkpoints: int, slowness: float) -> GatewayNeeds:
     parameters, fragments = run.model.parameters, run.training.fragments
     in_memory = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints))
     in_files = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints, memory_bytes=1))

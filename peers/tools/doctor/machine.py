@@ -32,7 +32,7 @@ _TIME_ERROR = 5
 """Return value of adjtimex(2) for a clock that is not synchronised."""
 
 
-def accelerator(choice: Choice = "auto", root: Path = Path("/")) -> Finding:
+def check_accelerator(choice: Choice = "auto", root: Path = Path("/")) -> Finding:
     """The device that a trainer would compute on, or the reason why it cannot use an accelerator."""
     try:
         device = find(choice, root=root)
@@ -71,10 +71,18 @@ def _without_device_files(cpu: str, root: Path) -> Finding:
 
 def all_findings(state: Path, choice: Choice = "auto") -> list[Finding]:
     """Every check of the machine. Problems appear in the order in which a person would mend them."""
-    return [libraries(), codec_loops(), memory(), disk(state), descriptors(), clock_keeping(), accelerator(choice)]
+    return [
+        check_libraries(),
+        check_codec_loops(),
+        check_memory(),
+        check_disk(state),
+        check_descriptors(),
+        check_clock_sync(),
+        check_accelerator(choice),
+    ]
 
 
-def libraries() -> Finding:
+def check_libraries() -> Finding:
     """Whether torch and hivemind are installed. hivemind brings p2pd."""
     found: list[str] = []
     for name in ("torch", "hivemind"):
@@ -85,7 +93,7 @@ def libraries() -> Finding:
     return good("libraries", ", ".join(found))
 
 
-def codec_loops() -> Finding:
+def check_codec_loops() -> Finding:
     """Whether `swarm/vector/_kernels.c` was compiled at installation. Looks for the file and imports nothing."""
     folder = Path(swarm.__file__).parent / "vector"
     if any((folder / f"_kernels{suffix}").exists() for suffix in EXTENSION_SUFFIXES):
@@ -97,15 +105,15 @@ def codec_loops() -> Finding:
     return note("codec", "its loops run in torch, which takes about twice the processor time", remedy)
 
 
-def memory() -> Finding:
+def check_memory() -> Finding:
     """Whether enough memory is free, within the limit of this container or service if it has one."""
     try:
-        return memory_of(*cgroup.memory())
+        return judge_memory(*cgroup.memory())
     except OSError:
         return note("memory", "this system does not say how much is free", "")
 
 
-def memory_of(available_bytes: int, total_bytes: int, left_bytes: int | None = None) -> Finding:
+def judge_memory(available_bytes: int, total_bytes: int, left_bytes: int | None = None) -> Finding:
     """The finding for this much memory. `left_bytes`: rest of a container's or service's limit; None without one."""
     found = f"{available_bytes / 1e9:.1f} of {total_bytes / 1e9:.1f} GB are free"
     needed = f"a peer needs {MIN_MEMORY_BYTES / 1e9:.0f} GB and more"
@@ -118,7 +126,7 @@ def memory_of(available_bytes: int, total_bytes: int, left_bytes: int | None = N
     return wrong("memory", found, f"{needed}: end other programs")
 
 
-def disk(state: Path) -> Finding:
+def check_disk(state: Path) -> Finding:
     """Whether the state folder can be written and has room. For a missing folder, the nearest one above it counts."""
     place = next(folder for folder in (state, *state.absolute().parents) if folder.is_dir())
     try:
@@ -132,7 +140,7 @@ def disk(state: Path) -> Finding:
     return note("disk", found, "two checkpoints take 4 to 8 bytes a parameter each: choose a larger disk with --state")
 
 
-def descriptors() -> Finding:
+def check_descriptors() -> Finding:
     """Whether enough open files are allowed: a peer needs two lanes and a few streams per partner, and files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     found = f"{soft} open files are allowed"
@@ -141,7 +149,7 @@ def descriptors() -> Finding:
     return note("open files", found, f"run `ulimit -n {min(hard, 65536)}` first, or raise LimitNOFILE of the service")
 
 
-def clock_keeping() -> Finding:
+def check_clock_sync() -> Finding:
     """Whether the kernel knows of a program that keeps the clock right."""
     try:
         state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))  # zeros: asks, changes nothing
@@ -153,7 +161,7 @@ def clock_keeping() -> Finding:
     return note("clock keeping", "the kernel knows of nothing that keeps the clock right", remedy)
 
 
-def ports(listen: Sequence[Multiaddr]) -> Finding:
+def check_ports(listen: Sequence[Multiaddr]) -> Finding:
     """Whether a peer can listen on these ports. Each is bound and released at once; the first fault is named."""
     try:
         check_free(listen)

@@ -24,7 +24,7 @@ USUAL_OTHERS = RunPeers(trainers=49, auxiliary=1, dialable=10)
 """Stands for a run's peers where nobody was asked."""
 
 
-def planned_here(state: Path, choice: Choice = "auto", granted_bytes: int | None = None) -> Planned:
+def plan_here(state: Path, choice: Choice = "auto", granted_bytes: int | None = None) -> Planned:
     """A peer on this machine with this state folder."""
     try:
         device = find(choice)
@@ -42,12 +42,12 @@ def planned_here(state: Path, choice: Choice = "auto", granted_bytes: int | None
     return Planned(room=room, choices=choices)
 
 
-def as_typed(planned: Planned, link_bps: float | None, checkpoints: int) -> Planned:
+def with_options(planned: Planned, link_bps: float | None, checkpoints: int) -> Planned:
     room = replace(planned.room, link_bps=link_bps or planned.room.link_bps)
     return replace(planned, room=room, choices=replace(planned.choices, checkpoints=checkpoints))
 
 
-def needs(charter: Charter, planned: Planned) -> list[Finding]:
+def run_findings(charter: Charter, planned: Planned) -> list[Finding]:
     found, room = planned.needs(charter), planned.room
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
     if planned.fit(charter) is not Fit.TOO_SMALL:
@@ -74,7 +74,9 @@ def _compared(found: Needs, room: Room) -> Iterator[Finding]:
                 yield wrong(check, each.sentence, each.remedy)
 
 
-def days(charter: Charter, others: RunPeers, choices: Choices, link_bps: float | None = None) -> list[Finding]:
+def daily_findings(
+    charter: Charter, others: RunPeers, choices: Choices, link_bps: float | None = None
+) -> list[Finding]:
     """Findings for a trainer beside these peers; none if the charter does not say how long rounds take."""
     found, cases = list[Finding](), (("a day behind NAT", False), ("a day if dialable", True))
     for check, is_dialable in cases if charter.training.round_seconds else ():
@@ -109,7 +111,7 @@ def memory_modes(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
     return found
 
 
-def planned_in_words(run: Charter) -> str:
+def describe_run(run: Charter) -> str:
     training = run.training
     optimizer = "AdamW" if training.recipe.optimizer == "adamw" else "Muon"
     rounds = f"rounds of {in_time(training.round_seconds)} on home links"

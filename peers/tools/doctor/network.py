@@ -34,7 +34,7 @@ Days = Callable[[Charter, RunPeers], Sequence[Finding]]
 """Findings about a day in a run among these peers."""
 
 
-async def charter_of(caller: Caller, address: Multiaddr) -> Finding:
+async def check_charter(caller: Caller, address: Multiaddr) -> Finding:
     """Whether the node at this address serves a valid charter of a run that has not expired by its newest amendment."""
     try:
         run = await ask_run(caller, [address])
@@ -47,7 +47,7 @@ async def charter_of(caller: Caller, address: Multiaddr) -> Finding:
     )
 
 
-def clock(heard: Sequence[events.AnyEvent], answers: int) -> Finding:
+def judge_clock(heard: Sequence[events.AnyEvent], answers: int) -> Finding:
     """The finding from a `ClockCheck`'s events. `answers` is the number of peers that answered."""
     if not answers:
         return note("clock", "nobody said what time it is", "join through a peer of this version")
@@ -59,7 +59,7 @@ def clock(heard: Sequence[events.AnyEvent], answers: int) -> Finding:
     return good("clock", f"within {MAX_ERROR_S:.0f} s of theirs")
 
 
-def reachability(heard: Sequence[events.AnyEvent]) -> Finding:
+def judge_reachability(heard: Sequence[events.AnyEvent]) -> Finding:
     """The finding from the events of a `Reaching`."""
     for event in heard:
         if isinstance(event, events.Reachable):
@@ -74,7 +74,7 @@ def reachability(heard: Sequence[events.AnyEvent]) -> Finding:
     return note("reachability", "no other machine dialled back", "--join a peer on another machine")
 
 
-def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
+def check_network(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
     """Reports one finding after another. Stops early if the next checks depend on something that is wrong."""
     with fresh_identity() as key:
         try:
@@ -103,21 +103,21 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, netw
     with Ledger(None, unix_s) as ledger:
         caller = Caller(strangers_door(network.transport, ledger))
         for address in reached:
-            say(await charter_of(caller, address))
+            say(await check_charter(caller, address))
         heard: list[events.AnyEvent] = []
         answers = await ClockCheck(unix_s, heard.append).check(caller, peers)
-        say(clock(heard, answers))
+        say(judge_clock(heard, answers))
         heard.clear()
         await Reaching(network.transport, heard.append).ask(peers)
-        say(reachability(heard))
+        say(judge_reachability(heard))
         with suppress(NetworkError, CharterError, TimeoutError):  # the findings above name what does not answer
             run = await ask_run(caller, reached[:1])
             if run.charter.training.round_seconds:
-                for finding in days_of(run.charter, await others_in(run, network, peers)):
+                for finding in days_of(run.charter, await count_peers(run, network, peers)):
                     say(finding)
 
 
-async def others_in(run: Run, network: Network, seeds: Sequence[PeerId]) -> RunPeers:
+async def count_peers(run: Run, network: Network, seeds: Sequence[PeerId]) -> RunPeers:
     """The run's peers by its DHT, which shows a sample of a large run. Raises TimeoutError."""
     sealed, total = await (await network.join_dht(lambda: run, seeds, is_dialable=False)).some()
     read = (read_announcement(data, run, unix_s()) for data in sealed)

@@ -10,7 +10,7 @@ from swarm.errors import DeviceError
 from swarm.sandbox import landlock, levels
 
 
-def trainer() -> Finding:
+def check_trainer() -> Finding:
     """The isolation level that a trainer reaches here, found by a trial."""
     try:
         came = trial()
@@ -18,10 +18,10 @@ def trainer() -> Finding:
         return note(
             "trainer", str(error), "open text trains without one; other text needs `tapestry join --sandbox none`"
         )
-    return of_level(came.isolation, came.detail)
+    return judge_level(came.isolation, came.detail)
 
 
-def of_level(level: str, detail: str) -> Finding:
+def judge_level(level: str, detail: str) -> Finding:
     """The finding for a level of `swarm.sandbox.levels`."""
     if level == levels.CONFINED:
         return good("trainer", f"{level}: {detail}")
@@ -29,7 +29,7 @@ def of_level(level: str, detail: str) -> Finding:
     return note("trainer", f'only "{level}", which is enough for {enough}', levels.with_remedy(level, detail))
 
 
-def lowered(choice: Choice) -> Iterator[Finding]:
+def check_accelerator_isolation(choice: Choice) -> Iterator[Finding]:
     """Notes if the accelerator, or the number of its devices, needs a lower level than this host gives."""
     try:
         device = find(choice)
@@ -48,7 +48,7 @@ def lowered(choice: Choice) -> Iterator[Finding]:
         yield note("trainer's ranks", found, f"{consent}, and else trains on one device")
 
 
-def node() -> Finding:
+def check_node() -> Finding:
     """Whether the node can be kept from the data."""
     version = landlock.abi()
     if version >= landlock.MIN_ABI:

@@ -40,7 +40,7 @@ HUB_ANSWER_S = 5.0
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedTasks:
     """One task, or the tasks of one of the harness's groups, ready for any number of models."""
 
     name: str
@@ -52,7 +52,7 @@ class Loaded:
     """On its files."""
 
 
-def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> Loaded:
+def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> LoadedTasks:
     """A member's task. Local data needs no network, and its only copy lies below `scratch`.
 
     Raises:
@@ -72,10 +72,10 @@ def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> Load
                 config["custom_dataset"] = _giving(_local_data(task, config, scratch, remarks))
         with _hub(task.name, is_reached=not task.splits and _is_hub_reached()):
             found = TaskManager(include_defaults=False).load([config])
-    return _checked(Loaded(task.name, found["tasks"], {}, allows_code, is_private=True, remarks=remarks.lines))
+    return _checked(LoadedTasks(task.name, found["tasks"], {}, allows_code, is_private=True, remarks=remarks.lines))
 
 
-def load_named(names: Sequence[str], say: Callable[[str], None], *, allows_code: bool = False) -> list[Loaded]:
+def load_named(names: Sequence[str], say: Callable[[str], None], *, allows_code: bool = False) -> list[LoadedTasks]:
     """The harness's own tasks, groups and tags. Their data comes from the hub, or else from its cache.
 
     Raises:
@@ -88,12 +88,14 @@ def load_named(names: Sequence[str], say: Callable[[str], None], *, allows_code:
         manager = TaskManager()
     matched = list(dict.fromkeys(each for name in names for each in _matching(name, manager)))
     is_reached = _is_hub_reached()
-    loaded: list[Loaded] = []
+    loaded: list[LoadedTasks] = []
     for name in matched:
         say(f"loading the data of {name}")
         with confined(name, allows_code=allows_code, is_private=False), _hub(name, is_reached=is_reached):
             found = manager.load([name])
-        loaded.append(_checked(Loaded(name, found["tasks"], found.get("groups", {}), allows_code, is_private=False)))
+        loaded.append(
+            _checked(LoadedTasks(name, found["tasks"], found.get("groups", {}), allows_code, is_private=False))
+        )
     return loaded
 
 
@@ -180,7 +182,7 @@ def _hub(name: str, *, is_reached: bool) -> Generator[None]:
         ) from None
 
 
-def _checked(loaded: Loaded) -> Loaded:
+def _checked(loaded: LoadedTasks) -> LoadedTasks:
     for name, task in loaded.tasks.items():
         refuse_late_metrics(name, task)
         if getattr(task, "UNSAFE_CODE", False) and not loaded.allows_code:

@@ -13,7 +13,7 @@ from lm_eval.evaluator import evaluate
 from lm_eval.models.huggingface import HFLM
 
 from peers.tools.eval_tasks.confined import confined
-from peers.tools.eval_tasks.loading import Loaded
+from peers.tools.eval_tasks.loading import LoadedTasks
 from swarm.errors import DataError
 
 _RESAMPLES = 1000
@@ -21,7 +21,7 @@ _RESAMPLES = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asking:
+class PromptSettings:
     """The way in which a model is asked."""
 
     limit: int | None = None
@@ -34,7 +34,7 @@ class Asking:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Result:
+class TaskResult:
     """One metric of a task or group."""
 
     task: str
@@ -49,12 +49,12 @@ class Result:
 
 
 def score_tasks(
-    model: Any, tokenizer: Any, tasks: Sequence[Loaded], asking: Asking, say: Callable[[str], None]
-) -> tuple[list[Result], list[str]]:
+    model: Any, tokenizer: Any, tasks: Sequence[LoadedTasks], asking: PromptSettings, say: Callable[[str], None]
+) -> tuple[list[TaskResult], list[str]]:
     """The results, a group's before those of its tasks; and remarks on the examples. Raises DataError."""
     for loaded in tasks:
         prepare(loaded, asking)
-    results, remarks = list[Result](), [line for loaded in tasks for line in loaded.remarks]
+    results, remarks = list[TaskResult](), [line for loaded in tasks for line in loaded.remarks]
     for loaded in tasks:
         with confined(loaded.name, allows_code=loaded.allows_code, is_private=loaded.is_private) as counts:
             asked = cast("Any", HFLM)(model, backend="causal", tokenizer=tokenizer, max_length=asking.context)
@@ -77,7 +77,7 @@ def score_tasks(
     return results, remarks
 
 
-def prepare(loaded: Loaded, asking: Asking) -> None:
+def prepare(loaded: LoadedTasks, asking: PromptSettings) -> None:
     """Makes every model see the same prompts. Raises DataError if a task cannot be asked in this way."""
     for name, task in loaded.tasks.items():
         own = task.get_config("num_fewshot")
@@ -100,7 +100,7 @@ def prepare(loaded: Loaded, asking: Asking) -> None:
 class _Progress:
     """Stands in for the harness's cache, which hears of every answered request."""
 
-    def __init__(self, loaded: Loaded, say: Callable[[str], None]) -> None:
+    def __init__(self, loaded: LoadedTasks, say: Callable[[str], None]) -> None:
         self._loaded = loaded
         self._say = say
         self._done = 0
@@ -111,11 +111,11 @@ class _Progress:
         self._say(f"{self._loaded.name}: {self._done:,} of {max(requests, self._done):,} requests answered")
 
 
-def _results(name: str, found: dict[str, Any]) -> list[Result]:
+def _results(name: str, found: dict[str, Any]) -> list[TaskResult]:
     values: dict[str, Any] = found["results"].get(name, {})
     named = [key.split(",", 1) for key in values if "," in key and "_stderr," not in key]
     return [
-        Result(
+        TaskResult(
             task=name,
             metric=metric if filtered == "none" else f"{metric},{filtered}",
             value=_finite(values[f"{metric},{filtered}"]),

@@ -25,7 +25,7 @@ from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.provenance.mark import RECORD_NAME
 from peers.provenance.subjects import STATEMENT_NAME, digests
-from peers.tools.build.sources import policies_named
+from peers.tools.build.sources import policy_digests
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
 from peers.tools.exit.manifest import Key, Manifest
@@ -52,7 +52,7 @@ from swarm.sync.folder import Step, end_of, walk
 
 
 @dataclass(frozen=True)
-class Findings:
+class BundleReport:
     """The result of a check. A bundle with a fault has none."""
 
     run_id: str
@@ -102,7 +102,7 @@ class Findings:
         )
 
 
-def check_bundle(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> Findings:
+def check_bundle(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> BundleReport:
     """Unpacks a bundle into an empty folder and checks everything. `witnesses`: places of heads that other peers hold.
 
     Raises:
@@ -115,7 +115,7 @@ def check_bundle(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Pat
         raise LineageError(str(error).replace(f"{into}/", "")) from None  # users know the bundle's paths only
 
 
-def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> Findings:
+def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> BundleReport:
     peer, found = unpack(bundle, into)
     leaving, state = found.predicate, into / manifests.STATE_FOLDER
     try:
@@ -138,7 +138,7 @@ def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> 
     log = audit(ledger, witnesses, peer, until_s=leaving.made_at) if ledger.exists() else None
     if log is not None and log.faults:
         raise LineageError(f"{manifests.STATE_FOLDER}/{LEDGER_NAME}: {log.faults[0]}")
-    return Findings(
+    return BundleReport(
         run_id=run.id,
         run_name=run.charter.run.name,
         peer=peer,
@@ -248,7 +248,7 @@ def _policies(into: Path, trained_under: frozenset[str]) -> tuple[frozenset[str]
     """Digests of the policies that sessions and builds name, and digests of the policy files in the bundle."""
     builds = [path.parent for path in sorted((into / manifests.BUILDS_FOLDER).glob(f"*/{RECORD_NAME}"))]
     try:
-        named = trained_under.union(*map(policies_named, builds))
+        named = trained_under.union(*map(policy_digests, builds))
         return named, frozenset[str]().union(*map(kept_policies, (into / manifests.STATE_FOLDER, *builds)))
     except (PolicyError, StateError) as error:
         raise LineageError(str(error)) from None

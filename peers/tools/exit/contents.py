@@ -5,7 +5,7 @@ Each file is of one of three kinds:
 - Small files that the peer replaces are read at once.
 - Logs are copied up to their last whole line.
 - Files that never change (records, checkpoints, means) are listed by name. If one has gone when it is copied, the copy
-  starts again. `settled` keeps the copied files until the bundle is written.
+  starts again. `copy_pieces` keeps the copied files until the bundle is written.
 
 A file is read before the files that it refers to: heads and receipts before their ledger, checkpoints before the
 records that they need. So every reference in the copy leads to something.
@@ -112,7 +112,7 @@ def model_pieces(state: Path, model: Model) -> list[Piece]:
     return [] if folder is None else folder_pieces(folder, f"{STATE_FOLDER}/{folder.name}")
 
 
-def settled(pieces: Sequence[Piece], into: Path) -> list[Piece]:
+def copy_pieces(pieces: Sequence[Piece], into: Path) -> list[Piece]:
     """Copies the pieces below `into`, where no peer changes or removes them. Files that never change are linked.
 
     Raises:

@@ -20,7 +20,7 @@ from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.terminal.figures import in_bytes
 from peers.tools.exit import contents, tarball
 from peers.tools.exit import manifest as manifests
-from peers.tools.exit.check import Findings, check_bundle, keys_of
+from peers.tools.exit.check import BundleReport, check_bundle, keys_of
 from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.describing import NOT_KNOWN
 from peers.tools.lineage.history import base_at, read_run
@@ -161,7 +161,7 @@ def write_bundle(
     *,
     at: float,
     say: Callable[[str], None] = lambda text: None,
-) -> Findings:
+) -> BundleReport:
     """Writes a bundle to `out`, which must not exist yet. Returns the findings of its check.
 
     `say` gets progress messages: verifying a long run's records takes minutes.
@@ -192,13 +192,13 @@ def _as_it_lies(state: Path) -> set[tuple[str, int]]:
 
 def _written(
     state: Path, scratch: Path, out: Path, identity: Identity, extras: Extras, at: float, say: Callable[[str], None]
-) -> Findings:
+) -> BundleReport:
     empty(scratch)  # remove files of an earlier try
     bundle, into = scratch / "bundle", scratch / "check"
     model = read_run(state, None).charter.model
     say("copying the state folder")
     of_model = [*contents.model_pieces(state, model), *contents.tokenizer_pieces(state, model.tokenizer_digest)]
-    pieces = contents.settled([*contents.state_pieces(state), *of_model], scratch)
+    pieces = contents.copy_pieces([*contents.state_pieces(state), *of_model], scratch)
     taken = scratch / manifests.STATE_FOLDER
     run = read_run(taken, None)
     steps = walk(run, taken, say=say)

@@ -33,8 +33,8 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
 
 if TYPE_CHECKING:
-    from peers.tools.eval_tasks.loading import Loaded
-    from peers.tools.eval_tasks.scoring import Result
+    from peers.tools.eval_tasks.loading import LoadedTasks
+    from peers.tools.eval_tasks.scoring import TaskResult
 
 
 @dataclass(frozen=True)
@@ -180,7 +180,7 @@ def find_tasks(typed: Sequence[str], jurisdiction: str | None, warn: Callable[[s
 
 def load_tasks(
     wanted: TaskSelection, scratch: Path, say: Callable[[str], None], *, allows_code: bool
-) -> "list[Loaded]":
+) -> "list[LoadedTasks]":
     """Raises UsageError or DataError."""
     say("loading the harness")
     from peers.tools.eval_tasks.confined import CodeError
@@ -193,7 +193,7 @@ def load_tasks(
         raise UsageError(f"{error}: if you trust that code with your rights here, give --allow-code") from None
 
 
-def beside(now: "Sequence[Result]", first: "Sequence[Result] | None") -> list[dict[str, Any]]:
+def results_with_round0(now: "Sequence[TaskResult]", first: "Sequence[TaskResult] | None") -> list[dict[str, Any]]:
     """The results for `--json`, each with that of round 0."""
     zero = {(each.task, each.metric): {"value": each.value, "stderr": each.stderr} for each in first or ()}
     return [{**asdict(each), "round0": zero.get((each.task, each.metric))} for each in now]

@@ -22,7 +22,7 @@ from safetensors import SafetensorError, safe_open
 from peers.data.chat.stops import stop_tokens
 from peers.models.files import CARD_NAME, front_matter
 from peers.models.hub import weight_names
-from peers.tools.export.gguf_model import ARCHITECTURES, add_hyperparameters, head_size, not_written, read_config
+from peers.tools.export.gguf_model import ARCHITECTURES, add_hyperparameters, head_size, read_config, unsupported
 from peers.tools.export.gguf_vocabulary import add_vocabulary
 from swarm.errors import ModelError
 
@@ -170,7 +170,7 @@ def _stored(path: Path, config: Any) -> Iterator[Tensor]:
             name, stored = names.get_name(key, try_suffixes=(".weight", ".bias")), file.get_slice(key)
             shape, dtype = tuple(stored.get_shape()), stored.get_dtype()
             if name is None or dtype not in _DTYPES:
-                raise not_written(f"models with the tensor {key} in {dtype}")
+                raise unsupported(f"models with the tensor {key} in {dtype}")
             kind = gguf.GGMLQuantizationType[dtype if len(shape) > 1 else "F32"]  # llama.cpp wants norms and biases so
             yield Tensor(name, shape, kind, partial(_read, path, key, config))
 

@@ -25,7 +25,7 @@ _YARN = {"beta_fast": 32, "beta_slow": 1, "truncate": True, "attention_factor": 
 """The values that llama.cpp assumes."""
 
 
-def not_written(subject: str) -> ModelError:
+def unsupported(subject: str) -> ModelError:
     return ModelError(f"GGUF is not written for {subject}: export with --format hf, and try llama.cpp's own converter")
 
 
@@ -35,9 +35,9 @@ def read_config(config_json: str | bytes) -> Any:
         fields = json.loads(config_json)
         kind = str(fields.pop("model_type"))
     except (ValueError, KeyError, TypeError, AttributeError):
-        raise not_written("a model without a transformers config") from None
+        raise unsupported("a model without a transformers config") from None
     if kind not in ARCHITECTURES:
-        raise not_written(f"{kind} models, only for {', '.join(ARCHITECTURES)}")
+        raise unsupported(f"{kind} models, only for {', '.join(ARCHITECTURES)}")
 
     from huggingface_hub.errors import StrictDataclassError
     from transformers import AutoConfig
@@ -47,7 +47,7 @@ def read_config(config_json: str | bytes) -> Any:
     except (ValueError, KeyError, TypeError, StrictDataclassError) as error:
         raise ModelError(f"transformers refuses the model's config: {error}") from None
     if unknown := list(_unknown_settings(config)):
-        raise not_written(f"{kind} models with {' and '.join(unknown)}")
+        raise unsupported(f"{kind} models with {' and '.join(unknown)}")
     return config
 
 

@@ -21,7 +21,7 @@ from peers.data.chat import ChatTemplate
 from peers.data.chat.source import read_source
 from peers.data.tokenizer import TOKENIZER_NAME
 from peers.data.tokens import read_tokenizer
-from peers.tools.export.gguf_model import not_written
+from peers.tools.export.gguf_model import unsupported
 from swarm.errors import ModelError
 
 SPACE = "▁"
@@ -100,7 +100,7 @@ def _chat_prompt(folder: Path) -> list[int]:
 def _add_bytes(writer: GGUFWriter, size: int, stops: Sequence[int]) -> None:
     spelled = bytes_to_unicode()
     if size < len(spelled):
-        raise not_written(f"a model of {size:,} tokens without a {TOKENIZER_NAME}")
+        raise unsupported(f"a model of {size:,} tokens without a {TOKENIZER_NAME}")
     _add_merges(writer, "gpt-2", [])
     writer.add_token_list([spelled.get(row) or _SPARE.format(row) for row in range(size)])
     writer.add_token_types([TokenType.NORMAL if row in spelled else TokenType.UNUSED for row in range(size)])
@@ -116,7 +116,7 @@ def _tokens(described: dict[str, Any], size: int) -> dict[str, TokenType]:
         found[added["id"]] = added["content"], TokenType.CONTROL if added["special"] else TokenType.USER_DEFINED
     tokens = dict(found.get(number, (_SPARE.format(number), TokenType.UNUSED)) for number in range(size))
     if max(found, default=0) >= size or len(tokens) != size:
-        raise not_written(f"a tokenizer that does not fit the model's {size:,} tokens")
+        raise unsupported(f"a tokenizer that does not fit the model's {size:,} tokens")
     return tokens
 
 
@@ -132,7 +132,7 @@ def _scores(tokens: Mapping[str, TokenType], merges: Sequence[Sequence[str]]) ->
     halves = ((text[:cut], text[cut:]) for text in pieces for cut in range(1, len(text)))
     allowed = {tuple(pair) for pair in merges}
     if _BYTE_TOKENS - tokens.keys() or any(pieces.issuperset(pair) and pair not in allowed for pair in halves):
-        raise not_written("a BPE with byte fallback that SentencePiece has not made")
+        raise unsupported("a BPE with byte fallback that SentencePiece has not made")
     ranks = {text: rank for rank, text in enumerate(dict.fromkeys(map("".join, merges)))}
     return [-float(ranks.get(text, len(ranks))) for text in tokens]
 
@@ -146,9 +146,9 @@ def _add_special_tokens(writer: GGUFWriter, tokenizer: Any, chat: list[int], siz
     before, after = encoded.ids[: own[0]], encoded.ids[own[-1] + 1 :]
     ends = known(*after, tokenizer.eos_token_id, *stops)
     if len(before) > 1 or len(after) > 1:
-        raise not_written("tokenizers that put several tokens before or after a text")
+        raise unsupported("tokenizers that put several tokens before or after a text")
     if not ends:
-        raise not_written("a model without a token that ends a text")
+        raise unsupported("a model without a token that ends a text")
     # llama.cpp adds these to chat prompts too, but training has only what the template writes.
     writer.add_add_bos_token(bool(before) and chat[:1] in ([], before))
     writer.add_add_eos_token(bool(after) and not chat)
@@ -181,12 +181,12 @@ def splitting_of(described: dict[str, Any]) -> ByteLevel | SentencePiece:
     """llama.cpp's match for a tokenizer, as the library `tokenizers` describes it. Raises ModelError without one."""
     model = described["model"]
     if model["type"] != "BPE":
-        raise not_written(f"{model['type']} tokenizers")
+        raise unsupported(f"{model['type']} tokenizers")
     if model["continuing_subword_prefix"] or model["end_of_word_suffix"]:
-        raise not_written("tokenizers that mark parts of words")
+        raise unsupported("tokenizers that mark parts of words")
     for token in described["added_tokens"]:
         if token["lstrip"] or token["rstrip"] or token["single_word"]:
-            raise not_written(f"tokenizers whose token {token['content']} depends on the spaces around it")
+            raise unsupported(f"tokenizers whose token {token['content']} depends on the spaces around it")
     normalizers = [step for step in _steps(described["normalizer"]) if step["type"] != "NFC"]
     steps = _steps(described["pre_tokenizer"])
     found = None
@@ -196,7 +196,7 @@ def splitting_of(described: dict[str, Any]) -> ByteLevel | SentencePiece:
         found = _sentence_piece([*normalizers, *steps])
     if found is None:
         named = ", ".join(step["type"] for step in (*normalizers, *steps)) or "not at all"
-        raise not_written(f"the way in which this tokenizer splits text ({named})")
+        raise unsupported(f"the way in which this tokenizer splits text ({named})")
     return found
 
 

@@ -30,7 +30,7 @@ from peers.models.model import initial_state, load_vector, new_base
 from peers.models.reading import write_tokenizer
 from peers.models.weights import adopted_buffers, around, load_each, load_model, outline_of, with_settings
 from peers.tools.export.source import BaseFetcher, read_source
-from peers.tools.lineage.history import read_run, run_in
+from peers.tools.lineage.history import read_run, read_run_from_charter
 from swarm.chain.run import Run
 from swarm.charter.model import Model, context_of
 from swarm.errors import ModelError, NetworkError, StateError, TapestryError, UsageError
@@ -111,7 +111,7 @@ def open_folder(text: str) -> LoadedModel:
     if not (folder / CHARTER_COPY).is_file():
         return LoadedModel(load_model(folder), folder)
     place = read_place(folder)
-    run = run_in(folder / CHARTER_COPY, None if place is None else place.run_id)
+    run = read_run_from_charter(folder / CHARTER_COPY, None if place is None else place.run_id)
     if run.charter.model.named_tensors and not (folder / hub.CONFIG_NAME).exists():
         raise ModelError(f"{text} holds its members' own model: load it with safetensors.torch.load_model")
     return LoadedModel(_load(folder, run.charter.model, state), folder, run, None if place is None else place.round)
@@ -150,7 +150,7 @@ def _require_config(run: Run) -> None:
         raise ModelError("this run's members bring the model themselves: `tapestry export` writes its weights for them")
 
 
-def way_to_round_zero(
+def find_round_zero_loader(
     opened: LoadedModel, run: Run, given: str | None, fetcher: BaseFetcher
 ) -> Callable[[], None] | str:
     """A function that makes `opened.model` the model of round 0, or a sentence that says why that cannot be had.

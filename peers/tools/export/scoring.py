@@ -24,14 +24,14 @@ from peers.models.chat_scoring import answer_bytes
 from peers.models.loss import IGNORED
 from peers.models.reading import Reading
 from peers.tools.export.eval_inputs import TextFile
-from peers.tools.export.loading import LoadedModel, way_to_round_zero
+from peers.tools.export.loading import LoadedModel, find_round_zero_loader
 from peers.tools.export.sampling import tokenizer_of
 from peers.tools.export.source import BaseFetcher
 from swarm.errors import DataError, ModelError, UsageError
 
 if TYPE_CHECKING:
-    from peers.tools.eval_tasks.loading import Loaded
-    from peers.tools.eval_tasks.scoring import Asking, Result
+    from peers.tools.eval_tasks.loading import LoadedTasks
+    from peers.tools.eval_tasks.scoring import PromptSettings, TaskResult
 
 _CHARACTERS_PER_TOKEN = 64
 """More than real text has on average. Bounds the part of a huge document that is tokenized."""
@@ -67,7 +67,7 @@ class Score:
     bits_per_byte: float
 
 
-def held_out(files: Sequence[TextFile], reading: Reading, context: int, most_tokens: int) -> HeldOut:
+def read_held_out(files: Sequence[TextFile], reading: Reading, context: int, most_tokens: int) -> HeldOut:
     """The beginnings of the files, in equal shares of `most_tokens`.
 
     Raises:
@@ -167,7 +167,7 @@ class Scores:
     """One model's scores."""
 
     text: Score | None
-    tasks: "list[Result]"
+    tasks: "list[TaskResult]"
 
 
 def loss_table(opened: LoadedModel, now: Scores, first: Scores | None) -> tuple[dict[str, Any], list[str]]:
@@ -178,11 +178,11 @@ def loss_table(opened: LoadedModel, now: Scores, first: Scores | None) -> tuple[
     return {**asdict(loss), "round0": None if zero is None else asdict(zero), "change_percent": change}, [
         f"{'':<12} {'nats a token':>12} {'bits per byte':>14}",
         *([] if zero is None or first is now else [_row("round 0", zero)]),
-        _row(name_of(opened), loss) + ("" if change is None or first is now else f"   {change:+.2f} %"),
+        _row(model_label(opened), loss) + ("" if change is None or first is now else f"   {change:+.2f} %"),
     ]
 
 
-def window_of(opened: LoadedModel, typed: int | None, most: int) -> int:
+def choose_window(opened: LoadedModel, typed: int | None, most: int) -> int:
     longest = opened.longest
     if typed is not None:
         if longest is not None and typed > longest:
@@ -194,8 +194,12 @@ def window_of(opened: LoadedModel, typed: int | None, most: int) -> int:
     return max(2, min(usual, opened.run.charter.training.sequence_length))  # a new model has seen no longer text
 
 
-def scorer(
-    opened: LoadedModel, held: HeldOut | None, loaded: "Sequence[Loaded]", asking: "Asking | None", fetcher: BaseFetcher
+def make_scorer(
+    opened: LoadedModel,
+    held: HeldOut | None,
+    loaded: "Sequence[LoadedTasks]",
+    asking: "PromptSettings | None",
+    fetcher: BaseFetcher,
 ) -> Callable[[str], Scores]:
     """A function that scores the weights in the model, under a name for its progress."""
     tokenizer, remarked = tokenizer_of(opened) if loaded else None, set[str]()
@@ -206,7 +210,7 @@ def scorer(
         def say(text: str) -> None:
             fetcher.say(f"{name}: {text}")
 
-        results: list[Result] = []
+        results: list[TaskResult] = []
         if asking is not None:
             from peers.tools.eval_tasks.scoring import score_tasks
 
@@ -222,7 +226,7 @@ def scorer(
     return scored
 
 
-def beside_round_zero(
+def score_with_round_zero(
     opened: LoadedModel, scored: Callable[[str], Scores], round0: str | None, fetcher: BaseFetcher
 ) -> tuple[Scores, Scores | None]:
     """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
@@ -234,16 +238,16 @@ def beside_round_zero(
             raise UsageError("this model is no export of a run, so it has no round 0: leave --round0 out")
         go_back = "round 0 is not scored, since this model is no export of a run: score other models one by one"
     else:
-        go_back = way_to_round_zero(opened, opened.run, round0, fetcher)
+        go_back = find_round_zero_loader(opened, opened.run, round0, fetcher)
     if isinstance(go_back, str):
         fetcher.warn(go_back)
-        return scored(name_of(opened)), None
-    now = scored(name_of(opened))
+        return scored(model_label(opened)), None
+    now = scored(model_label(opened))
     go_back()
     return now, scored("round 0")
 
 
-def name_of(opened: LoadedModel) -> str:
+def model_label(opened: LoadedModel) -> str:
     is_named = opened.round or (opened.round == 0 and opened.source is not None)
     return f"round {opened.round}" if is_named else "the model"
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from peers.models.lora.frozen_sources import provide
 from peers.running import state_folders
 from peers.running.visiting import new_passport, run_until_signal
-from peers.tools.lineage.base import Verified, verify_base
+from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -70,7 +70,7 @@ class BaseFetcher:
     check: Callable[[Run], None] = lambda run: None
     """Sees the run before any long work, and raises if the command cannot use it."""
 
-    def base(self, source: Path | Invite, round_number: int | None) -> Verified:
+    def base(self, source: Path | Invite, round_number: int | None) -> VerifiedBase:
         """The base after a round (None: the newest). Raises a TapestryError that names the remedy."""
         if isinstance(source, Path):
             self.check(read_run(source, None))
@@ -96,7 +96,7 @@ class BaseFetcher:
             self.warn(hint)
         return verified
 
-    def _base_of_running_peer(self, state: Path, round_number: int | None) -> Verified:
+    def _base_of_running_peer(self, state: Path, round_number: int | None) -> VerifiedBase:
         if round_number is None and not last_record(state):
             raise StateError(
                 f"this machine's peer is using its passport, and has no trained round in {state} yet: try again once "
@@ -105,7 +105,7 @@ class BaseFetcher:
         self.warn(f"this machine's peer is using its passport: the model comes from {state}, as far as that peer is")
         return self.base(state, round_number)
 
-    def frozen(self, source: Path | Invite, base: Verified) -> None:
+    def frozen(self, source: Path | Invite, base: VerifiedBase) -> None:
         """Gets an adapter run's frozen weights to where `frozen_of(base.state, model)` looks. Raises as `provide`."""
         model, peers_state = base.run.charter.model, list[Path]()
         if model.is_adapter:
@@ -156,7 +156,7 @@ class BaseFetcher:
             )
         return signed
 
-    def visit(self, invite: Invite, round_number: int | None, joined: Path | None = None) -> Verified:
+    def visit(self, invite: Invite, round_number: int | None, joined: Path | None = None) -> VerifiedBase:
         """Downloads a base with the key of a state folder, or else with a throw-away key."""
         from swarm.observer.visit import fetch_base
 
@@ -166,7 +166,7 @@ class BaseFetcher:
             run, taken = run_until_signal(fetch_base(invite, visitor, folder, round_number, self.say))
         if taken.doubt:
             self.warn(taken.doubt)
-        return Verified(run, taken.mark, taken.base_N, folder)
+        return VerifiedBase(run, taken.mark, taken.base_N, folder)
 
 
 def _local_hint(invite: Invite, after_round: int) -> str:

@@ -13,7 +13,7 @@ from peers.machine.scratch import hidden_beside
 from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
 from peers.terminal.figures import in_bytes
-from peers.tools.lineage.base import Verified, put_byte_tokenizer, verify_base, write_loadable
+from peers.tools.lineage.base import VerifiedBase, put_byte_tokenizer, verify_base, write_loadable
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.run import Run
 from swarm.charter.model import Dtype
@@ -59,7 +59,7 @@ class Export:
         if (free := free_bytes(self.out.parent)) < needed_bytes:
             raise self._no_room(f"it needs {in_bytes(needed_bytes)} of disk space, and {in_bytes(free)} are free")
 
-    def write(self, verified: Verified, scratch: Path, say: Callable[[str], None]) -> None:
+    def write(self, verified: VerifiedBase, scratch: Path, say: Callable[[str], None]) -> None:
         """Makes the folder in `scratch`, which is on the same disk, and then gives it its name."""
         run, folder = verified.run, scratch / "hf"
         say(f"writing the model of round {verified.mark.round}")

@@ -31,7 +31,7 @@ _TRIES = 20
 
 
 @dataclass(frozen=True)
-class Verified:
+class VerifiedBase:
     """A Shared Base that the signed records of its run prove."""
 
     run: Run
@@ -42,7 +42,7 @@ class Verified:
     """The state folder that proves it, or the folder with the charter and the files from a visit."""
 
 
-def verify_base(source: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None) -> Verified:
+def verify_base(source: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None) -> VerifiedBase:
     """The base of a state folder, or of the model folder in it, after a round (None: the last round on record).
 
     Raises:
@@ -64,16 +64,16 @@ def verify_base(source: Path, round_number: int | None, say: Callable[[str], Non
             "Give the state folder of a peer, which holds the charter and the signed records"
         )
     run = read_run(state, None)
-    steps, base_N = proven_base(run, state, round_number, say)
+    steps, base_N = prove_base(run, state, round_number, say)
     mark = end_of(run, steps)
     if is_export and not holds_base(source, run, base_N, state):
         raise ModelError(
             f"the weights in {source} are not the Shared Base of round {mark.round}: build on {state} instead"
         )
-    return Verified(run, mark, base_N, state)
+    return VerifiedBase(run, mark, base_N, state)
 
 
-def proven_base(
+def prove_base(
     run: Run, state: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None
 ) -> tuple[list[Step], Readable]:
     """The verified rounds up to one (None: the last), and their base, float32 [N]. Raises as `verify_base`.
@@ -100,7 +100,7 @@ def proven_base(
     raise AssertionError("the last try returns or raises")
 
 
-def write_base(verified: Verified, folder: Path) -> str:
+def write_base(verified: VerifiedBase, folder: Path) -> str:
     """Makes the model folder with its tokenizer, and returns its `weights_digest`.
 
     An adapter is merged into its frozen weights, which keep their dtype.
@@ -118,7 +118,7 @@ def write_base(verified: Verified, folder: Path) -> str:
 
 
 def write_loadable(
-    verified: Verified, folder: Path, dtype: Dtype, say: Callable[[str], None] = lambda text: None
+    verified: VerifiedBase, folder: Path, dtype: Dtype, say: Callable[[str], None] = lambda text: None
 ) -> None:
     """As `write_model`, but an adapter is merged into its frozen weights, and bytes get a tokenizer too."""
     model, state = verified.run.charter.model, verified.state
@@ -138,12 +138,12 @@ def put_byte_tokenizer(run: Run, folder: Path) -> None:
 
     model = run.charter.model
     if model.config_json and not model.tokenizer_digest:
-        longest = context_of(json.loads(model.config_json)) if model.is_adapter else longest_of(folder)
+        longest = context_of(json.loads(model.config_json)) if model.is_adapter else read_context_length(folder)
         write_tokenizer(folder, longest or run.charter.training.sequence_length)
         put_stop_tokens(folder, model.config_json)
 
 
-def longest_of(folder: Path) -> int | None:
+def read_context_length(folder: Path) -> int | None:
     """The context length of the model in a folder, in tokens; None if its config has none. Raises ModelError."""
     path = folder / "config.json"
     try:

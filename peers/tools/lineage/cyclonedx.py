@@ -31,7 +31,7 @@ def document(statement: Statement, signer: PeerId) -> bytes:
     try:
         bom = _bom(statement, signer)
     except ModuleNotFoundError:
-        raise describing.needs("cyclonedx-python-lib") from None
+        raise describing.missing_package("cyclonedx-python-lib") from None
     data = json.dumps(bom, indent=2, ensure_ascii=False)
     validate(data)
     return data.encode() + b"\n"
@@ -44,11 +44,11 @@ def validate(data: str) -> None:
         from cyclonedx.schema import SchemaVersion
         from cyclonedx.validation.json import JsonStrictValidator, JsonValidationError
     except ModuleNotFoundError:
-        raise describing.needs("cyclonedx-python-lib") from None
+        raise describing.missing_package("cyclonedx-python-lib") from None
     try:
         fault = JsonStrictValidator(SchemaVersion.V1_6).validate_str(data)
     except MissingOptionalDependencyException:
-        raise describing.needs("cyclonedx-python-lib[json-validation]") from None
+        raise describing.missing_package("cyclonedx-python-lib[json-validation]") from None
     if isinstance(fault, JsonValidationError):
         raise LineageError(f"the CycloneDX document does not hold: {fault.data.message}")
 
@@ -96,7 +96,7 @@ def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
         "bom-ref": place,
         "name": describing.model_name(lineage),
         "version": describing.model_version(lineage),
-        "description": describing.training(lineage),
+        "description": describing.describe_training(lineage),
         "components": [
             {
                 "type": "file",

@@ -26,7 +26,7 @@ def model_version(lineage: Lineage) -> str:
     return f"round {lineage.base.round}"
 
 
-def adopted(lineage: Lineage) -> list[str]:
+def describe_origin(lineage: Lineage) -> list[str]:
     """A phrase for the model that the run adopted, with its licence; none if the statement names no such model."""
     base = lineage.base
     named = f"model {base.origin or NOT_KNOWN}, licence {base.licence or NOT_KNOWN}"
@@ -48,7 +48,7 @@ def fingerprint(statement: Statement) -> str:
     return (weights or statement.subject)[0].digest["sha256"]
 
 
-def training(lineage: Lineage) -> str:
+def describe_training(lineage: Lineage) -> str:
     """The model's training, in a few sentences."""
     members = sorted({participant.member for span in lineage.rounds for participant in span.roster})
     rejected = sum(span.rejected for span in lineage.rounds)
@@ -58,7 +58,7 @@ def training(lineage: Lineage) -> str:
         f"{lineage.base.run_id}, {rejected} of them rejected; updates were averaged peer to peer, data stayed with "
         "the members."
     )
-    text += "".join(f" The run began with the {each}." for each in adopted(lineage))
+    text += "".join(f" The run began with the {each}." for each in describe_origin(lineage))
     for stage in lineage.stages:
         text += f" Then {stage.name} ({stage.method}) by one member alone, on data of its own."
     if lineage.privacy is not None:
@@ -74,7 +74,7 @@ def source_name(source: DataSource) -> str:
     return f"data set {source.artifact_id[:16]}"
 
 
-def needs(package: str) -> UsageError:
+def missing_package(package: str) -> UsageError:
     """The error for a library that is not installed."""
     return UsageError(f"this needs {package}: {install_extra('provenance')}")
 
@@ -92,7 +92,7 @@ def spdx_expression(text: str) -> str | None:
 def as_text(statement: Statement, signer: PeerId) -> str:
     """The graph as text: first the shared part, then the stages of a build, and the model last."""
     lineage = statement.predicate
-    lines = adopted(lineage)
+    lines = describe_origin(lineage)
     lines += [_parent(parent) for parent in lineage.parents] if lineage.kind == "shared-base" else []
     if lineage.rounds:
         lines.append(f"  | {lineage.base.round} rounds of run {lineage.base.run_name} ({lineage.base.run_id})")
@@ -133,7 +133,7 @@ def as_dot(statement: Statement) -> str:
 def _edges(lineage: Lineage) -> Iterator[tuple[str, str] | tuple[str, str, str]]:
     base = f"Shared Base of round {lineage.base.round}"
     stages = _stages(lineage)
-    for origin in adopted(lineage):
+    for origin in describe_origin(lineage):
         yield origin, base
     if lineage.kind == "shared-base":
         for parent in lineage.parents:

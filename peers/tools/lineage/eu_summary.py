@@ -104,7 +104,7 @@ def _general(statement: Statement, signer: PeerId) -> Answers:
         ("provider name and contact details", f"{NOT_KNOWN}; the statement is signed by peer {signer}"),
         ("authorised representative in the Union", NOT_KNOWN),
         ("versioned model name", f"{describing.model_name(lineage)} ({describing.fingerprint(statement)})"),
-        ("model dependencies", "; ".join([*parents, *describing.adopted(lineage)])),
+        ("model dependencies", "; ".join([*parents, *describing.describe_origin(lineage)])),
         ("date of placing on the Union market", NOT_KNOWN),
         ("date of this statement", describing.made_at(lineage).isoformat()),
         ("modality", "text"),
@@ -173,7 +173,7 @@ def _processing(lineage: Lineage) -> Answers:
         ("removal of illegal content", NOT_KNOWN),
         ("other information: protection of records", dp),
         ("where data was processed", "on each peer's own machines; updates left them, data only as a shared corpus"),
-        ("how it was trained", describing.training(lineage)),
+        ("how it was trained", describing.describe_training(lineage)),
     ]
 
 

@@ -24,10 +24,10 @@ def read_run(state: Path, expected_run_id: str | None) -> Run:
     """
     if not (state / CHARTER_NAME).is_file():
         raise UsageError(f"{state} is not a peer's state folder: there is no {CHARTER_NAME} in it")
-    return run_in(state / CHARTER_NAME, expected_run_id)
+    return read_run_from_charter(state / CHARTER_NAME, expected_run_id)
 
 
-def run_in(path: Path, expected_run_id: str | None) -> Run:
+def read_run_from_charter(path: Path, expected_run_id: str | None) -> Run:
     """The run of a charter file. Raises as `read_run`."""
     signed = files.read(path)
     if expected_run_id is not None and run_id(signed.charter) != expected_run_id:
@@ -53,7 +53,7 @@ def base_at(run: Run, mark: ChainPosition) -> Base:
     )
 
 
-def round_with(run: Run, steps: Iterable[Step], state: str) -> int | None:
+def find_round(run: Run, steps: Iterable[Step], state: str) -> int | None:
     """The first round that led to a state, in hex; None if no round did. `steps` begin with round 1."""
     marks = [ChainPosition.genesis(run), *(step.after for step in steps)]
     return next((mark.round for mark in marks if mark.state_digest.hex() == state), None)

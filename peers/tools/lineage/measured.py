@@ -33,7 +33,7 @@ CHANGE = "change of the held-out loss, median of what members told"
 _VOTED = (ACCEPTING, REJECTING, CHANGE)
 
 
-def voted(run: Run, steps: Sequence[Step]) -> tuple[Measure, ...]:
+def vote_measures(run: Run, steps: Sequence[Step]) -> tuple[Measure, ...]:
     """Members' votes on the base that these rounds lead to; empty if the charter asks for none."""
     taken = next((step.decided for step in reversed(steps) if not step.decided.value.keeps_base), None)
     if taken is None or not taken.value.candidate:
@@ -51,13 +51,13 @@ def voted(run: Run, steps: Sequence[Step]) -> tuple[Measure, ...]:
     return (*found, Measure(name=CHANGE, value=float(median(changes)), unit="per cent")) if changes else tuple(found)
 
 
-def check_voted(run: Run, steps: Sequence[Step], evaluation: Sequence[Measure]) -> None:
+def check_vote_measures(run: Run, steps: Sequence[Step], evaluation: Sequence[Measure]) -> None:
     """Checks that a statement reports the votes in the record. Raises LineageError."""
-    if tuple(measure for measure in evaluation if measure.name in _VOTED) != voted(run, steps):
+    if tuple(measure for measure in evaluation if measure.name in _VOTED) != vote_measures(run, steps):
         raise LineageError("members' votes on the base in the statement are not those of the commit record")
 
 
-def held_out_text(data: Path, policy: Path | None) -> tuple[Sequence[LabelledFile], Accounting]:
+def find_held_out_files(data: Path, policy: Path | None) -> tuple[Sequence[LabelledFile], Accounting]:
     """The files of a labelled data folder that a base is scored on, and the others.
 
     Raises:
@@ -71,10 +71,10 @@ def held_out_text(data: Path, policy: Path | None) -> tuple[Sequence[LabelledFil
     return files, accounting_of(data, found, files, "is private, protected, or not for evaluation alone")
 
 
-def held_out(
+def score_held_out(
     run: Run, base_N: Readable, folder: Path, *, state: Path, files: Sequence[LabelledFile], remarks: Remarks
 ) -> tuple[Measure, ...]:
-    """Bits per byte of a base on the files of `held_out_text`, by language. The answers of conversations count apart.
+    """Bits per byte of a base on the files of `find_held_out_files`, by language. The answers of conversations count apart.
 
     Args:
         folder: a model folder of the run, for the tokenizer and the adopted buffers.

@@ -28,9 +28,9 @@ from peers.provenance.statement import (
     source_of,
 )
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
-from peers.tools.lineage.base import proven_base, put_byte_tokenizer
+from peers.tools.lineage.base import prove_base, put_byte_tokenizer
 from peers.tools.lineage.history import base_at, read_run, spans_of
-from peers.tools.lineage.measured import voted
+from peers.tools.lineage.measured import vote_measures
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
 from swarm.chain.run import Run
@@ -47,11 +47,11 @@ from swarm.vector.grid import Readable
 
 Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
 """Scores a base, float32 [N], with its model folder."""
-MARK_ONLY = "the node's own mark"
+NO_ACCOUNTANT = "the node's own mark"
 
 
 @dataclass(frozen=True)
-class Signed:
+class SignedStatement:
     """A signed statement and its file."""
 
     file: Path
@@ -66,7 +66,7 @@ def sign_state(
     at: float,
     folder: Path | None = None,
     measure: Measuring | None = None,
-) -> Signed:
+) -> SignedStatement:
     """Signs the Shared Base at a state folder's head. Writes the base as a model folder first, if it is not there.
 
     Args:
@@ -103,12 +103,12 @@ def sign_state(
 
 def sign_export(
     folder: Path, place: Place, state: Path, identity: Identity, *, tier: Tier, at: float, measure: Measuring | None
-) -> Signed:
+) -> SignedStatement:
     """Signs a folder of `tapestry export`, in any dtype. `place` is from its card. Raises as `sign_state`."""
     if not any(folder.glob("*.safetensors")):
         raise LineageError(f"{folder} has no safetensors to compare with the base: sign one of `export --format hf`")
     run = read_run(state, place.run_id)
-    steps, base_N = proven_base(run, state, place.round)
+    steps, base_N = prove_base(run, state, place.round)
     if not _is_written(run, base_N, state, folder):
         raise LineageError(f"the model in {folder} is not the base of round {place.round}: export it again")
     measured = () if measure is None else measure(run, base_N, folder)
@@ -131,7 +131,7 @@ def _lineage(
         rounds=spans_of(run, steps),
         data=data_of(state, tier),
         privacy=privacy_of(run, state),
-        evaluation=(*voted(run, steps), *measured),
+        evaluation=(*vote_measures(run, steps), *measured),
         code=code(),
     )
     statement.check_rules(lineage)
@@ -139,7 +139,7 @@ def _lineage(
     return lineage
 
 
-def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> Signed:
+def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> SignedStatement:
     """Signs the files of a model folder, and writes the statement beside them.
 
     Raises LineageError, UsageError or StateError.
@@ -147,7 +147,7 @@ def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> Signe
     made = Statement(subject=subjects_of(folder), predicate=lineage)
     file = folder / STATEMENT_NAME
     replace_file(file, [dsse.seal(statement.encode(made), identity)])
-    return Signed(file, made)
+    return SignedStatement(file, made)
 
 
 def _is_written(run: Run, base_N: Readable, state: Path, folder: Path) -> bool:
@@ -186,7 +186,7 @@ def privacy_of(run: Run, state: Path) -> PrivacySpent | None:
     if not charges and mark is None:
         return None
     delta = run.charter.privacy.delta
-    epsilon, accountant = 0.0, MARK_ONLY
+    epsilon, accountant = 0.0, NO_ACCOUNTANT
     if charges:
         with suppress(UsageError, ModuleNotFoundError):  # without Opacus only the mark can be stated
             epsilon, accountant = epsilon_of(charges, delta), accountant_name()

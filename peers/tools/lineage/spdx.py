@@ -38,7 +38,7 @@ def document(statement: Statement, signer: PeerId) -> bytes:
     try:
         from spdx_python_model import v3_0_1 as spdx
     except ModuleNotFoundError:
-        raise describing.needs("spdx-python-model") from None
+        raise describing.missing_package("spdx-python-model") from None
     data = BytesIO()
     try:
         objects = _Document(spdx, statement, signer).objects()
@@ -89,14 +89,14 @@ class _Document:
             spdx.ai_AIPackage,
             "model",
             name=describing.model_name(lineage),
-            description=describing.training(lineage),
+            description=describing.describe_training(lineage),
             suppliedBy=self._signer,
             originatedBy=[self._signer],
             releaseTime=self._created,
             software_packageVersion=describing.model_version(lineage),
             software_downloadLocation=f"urn:tapestry-swarm:model:{describing.fingerprint(self._statement)}",
             software_primaryPurpose=spdx.software_SoftwarePurpose.model,
-            ai_informationAboutTraining=describing.training(lineage),
+            ai_informationAboutTraining=describing.describe_training(lineage),
             ai_typeOfModel=["causal language model"],
             ai_metric=[spdx.DictionaryEntry(key=each.name, value=f"{each.value:.9g}") for each in lineage.evaluation],
         )

@@ -24,7 +24,7 @@ from peers.provenance.statement import Lineage, Statement
 from peers.provenance.subjects import STATEMENT_NAME, check_folder
 from peers.tools.lineage import describing
 from peers.tools.lineage.history import base_at, check_parents, read_run, spans_of
-from peers.tools.lineage.measured import check_voted
+from peers.tools.lineage.measured import check_vote_measures
 from peers.tools.lineage.replay import Replayed, replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
 from swarm.chain.run import Run
@@ -81,7 +81,7 @@ class Verdict:
         return (
             f"verified: {what} of round {lineage.base.round}, run {lineage.base.run_id}\n"
             f"signed by {self.signer} ({self.signer_is})\n{self.coverage.text}; {weights}"
-            + "".join(f"\n{each}" for each in describing.adopted(lineage))
+            + "".join(f"\n{each}" for each in describing.describe_origin(lineage))
             + "".join(f"\nby the signer's word alone: {parent.name}" for parent in gone)
         )
 
@@ -145,7 +145,7 @@ def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tup
     if lineage.kind == "shared-base":
         if lineage.parents[0].digest.get(statement.STATE_DIGEST) != run.genesis.charter.model.state_digest:
             raise LineageError("a missing parent: the statement descends from another state 0 than the charter's")
-        check_voted(run, steps, lineage.evaluation)
+        check_vote_measures(run, steps, lineage.evaluation)
     check_parents(run, steps, lineage.parents)
     return steps, replay(run, state, steps, zero)
 

@@ -178,9 +178,9 @@ def figures_of(
         better=next(better, None),
         alarm=curve.jump,
         stall=curve.stall,
-        curve=thinned(sums.points, MAX_POINTS),
+        curve=thin_curve(sums.points, MAX_POINTS),
         rollbacks=tuple(
-            Rollback(each.round, each.tokens, each.lost_rounds, each.lost_tokens, thinned(each.lost_points, 24))
+            Rollback(each.round, each.tokens, each.lost_rounds, each.lost_tokens, thin_curve(each.lost_points, 24))
             for each in sums.rollbacks[-MAX_ROLLBACKS:]
         ),
         peers=len(peers),
@@ -191,7 +191,7 @@ def figures_of(
     )
 
 
-def thinned(points: Sequence[Point], most: int) -> tuple[Loss, ...]:
+def thin_curve(points: Sequence[Point], most: int) -> tuple[Loss, ...]:
     """At most so many points: both ends, and the lowest and highest loss of each stretch, so that no spike is lost."""
     if len(points) > most:
         step = -(-len(points) // (most // 2 - 1))

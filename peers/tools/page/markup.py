@@ -123,7 +123,7 @@ def chart(figures: Figures) -> str:
     return f'<div class="chart"><svg role="img">{"".join(parts)}</svg></div>'
 
 
-def files_of(figures: Figures) -> dict[str, bytes]:
+def render_files(figures: Figures) -> dict[str, bytes]:
     """The files by name. Those that others link to come first."""
     top = msgspec.structs.replace(figures, credit=figures.credit[:TOP_PEERS])
     return {

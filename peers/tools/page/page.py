@@ -31,7 +31,7 @@ _SHOWN_S = 60
 
 
 @dataclass(frozen=True)
-class Heard:
+class SourceStatus:
     """The facts that a source has beside its records."""
 
     names: Sequence[wire.Sealed] = ()
@@ -44,7 +44,7 @@ class Heard:
     """True if the run may have rounds that the source cannot know."""
 
 
-def rest_s(run: Run) -> float:
+def refresh_interval_s(run: Run) -> float:
     """Seconds from one refresh to the next."""
     return min(max(1.0, run.charter.training.round_seconds / 10 or 10.0), 30.0)
 
@@ -63,7 +63,7 @@ class Page:
         self._names = Names(run.id)
         self._last: Figures | None = None
 
-    async def refresh(self, heard: Heard, say: Callable[[str], None]) -> Figures | None:
+    async def refresh(self, heard: SourceStatus, say: Callable[[str], None]) -> Figures | None:
         """The figures, if they have changed. Reads only new records. Raises StateError."""
         self._records.last_round = heard.last_round
         while not await asyncio.to_thread(self._extend):
@@ -84,7 +84,7 @@ class Page:
             self._saved = self._sums.now.digest, now_s
         return is_done
 
-    def _figures(self, heard: Heard) -> Figures:
+    def _figures(self, heard: SourceStatus) -> Figures:
         records, now_s = self._records, self._wall_clock()
         documents = records.store.load_documents() if (records.store.folder / "governance").is_dir() else ()
         try:
@@ -98,7 +98,7 @@ class Page:
         figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or heard.invite, now_s=now_s)
         return msgspec.structs.replace(figures, may_be_behind=heard.may_be_behind and not is_over)
 
-    def _state(self, rules: Rules, heard: Heard, now_s: float) -> State:
+    def _state(self, rules: Rules, heard: SourceStatus, now_s: float) -> State:
         charter, now = rules.charter, self._sums.now
         if now_s >= charter.run.expires:
             return "expired"

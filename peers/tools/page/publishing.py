@@ -17,8 +17,8 @@ from peers.running.state_folders import bootstrap_folder
 from peers.running.visiting import new_passport
 from peers.tools.lineage.history import read_run
 from peers.tools.page.figures import Figures
-from peers.tools.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, files_of
-from peers.tools.page.page import Heard, Page, rest_s
+from peers.tools.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, render_files
+from peers.tools.page.page import Page, SourceStatus, refresh_interval_s
 from peers.tools.page.server import Server
 from swarm.chain.run import Run
 from swarm.chain.voter_set import few_of
@@ -63,9 +63,9 @@ class Mirror:
         self._may_be_behind = False
 
     @property
-    def heard(self) -> Heard:
+    def heard(self) -> SourceStatus:
         names = [sealed for kept in self._names.values() if kept for sealed in kept.names]
-        return Heard(names, self._has_trainers, self._last_round, encode(self._widened), self._may_be_behind)
+        return SourceStatus(names, self._has_trainers, self._last_round, encode(self._widened), self._may_be_behind)
 
     async def fetch(self) -> Run:
         """Brings the folder up to date, and returns the run. Raises a TapestryError that names the remedy."""
@@ -82,7 +82,7 @@ class Mirror:
             while monotonic_s() < until_s:
                 await self._update(entrance, chain)
                 is_away = False
-                await asyncio.sleep(rest_s(entrance.run))
+                await asyncio.sleep(refresh_interval_s(entrance.run))
 
         while True:
             try:
@@ -140,16 +140,16 @@ class Folder:
     path: Path
 
     @property
-    def heard(self) -> Heard:
+    def heard(self) -> SourceStatus:
         invite = invite_of(self, self.run.id, None, lambda _: None)
         # The bootstrap node of a consortium is no peer, and gets no records however far the run is.
         is_consortium = len(self.run.charter.members) > 1
         may_be_behind = is_consortium and not _has_records_or_peer(self.path)
-        return Heard(kept_names(self.path), invite=invite, may_be_behind=may_be_behind)
+        return SourceStatus(kept_names(self.path), invite=invite, may_be_behind=may_be_behind)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Publishing:
+class Publisher:
     """One run of the command. `watch` and the dashboard take only the figures."""
 
     source: Folder | Mirror
@@ -179,7 +179,7 @@ class Publishing:
         page = Page(folder.run, folder.path, kept, self.invite, unix_s)
 
         def hand_on(figures: Figures) -> None:
-            files = files_of(figures) if self.listening or self.out else {}
+            files = render_files(figures) if self.listening or self.out else {}
             if self.listening:
                 server.show(files)
             if self.out is not None:
@@ -195,7 +195,7 @@ class Publishing:
         async def keep_refreshing() -> None:
             trouble = ""
             while True:
-                await asyncio.sleep(rest_s(folder.run))
+                await asyncio.sleep(refresh_interval_s(folder.run))
                 try:
                     await refresh()
                     trouble = ""
@@ -210,7 +210,7 @@ class Publishing:
             await first_of(keep_refreshing(), *works)
 
 
-def prepare(out: Path) -> None:
+def prepare_output(out: Path) -> None:
     """Makes the folder for the files. Raises UsageError if it has somebody else's page, and StateError."""
     if out.exists() and not out.is_dir():
         raise UsageError(f"{out} is a file: give --out a folder")

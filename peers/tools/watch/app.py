@@ -152,7 +152,10 @@ def headline(view: Overview, name: str) -> Text:
         f"{totals.tokens_per_s:,.0f} tokens/s",
     ]
     if totals.telling and "across" not in view.unused:
-        parts += [f"{bytes_of(totals.inside_bytes)} inside regions", f"{bytes_of(totals.across_bytes)} across borders"]
+        parts += [
+            f"{format_bytes(totals.inside_bytes)} inside regions",
+            f"{format_bytes(totals.across_bytes)} across borders",
+        ]
     if totals.refused:
         parts.append(f"{totals.refused} frames refused")
     if totals.lost:
@@ -168,9 +171,9 @@ def headline(view: Overview, name: str) -> Text:
 def peer_cells(row: PeerRow, name: str) -> list[Text]:
     """A row of the table of peers."""
     words = [row.name, name, row.member or UNKNOWN, row.region]
-    numbers = [str(row.round), f"{row.tokens_per_s:,.0f}", figure(row.loss)]
-    told = [bytes_of(row.sent_bytes), str(row.refused)] if row.tells else [UNKNOWN, UNKNOWN]
-    rest = [*told, figure(row.epsilon, 2), ago(row.seen_s_ago)]
+    numbers = [str(row.round), f"{row.tokens_per_s:,.0f}", format_number(row.loss)]
+    told = [format_bytes(row.sent_bytes), str(row.refused)] if row.tells else [UNKNOWN, UNKNOWN]
+    rest = [*told, format_number(row.epsilon, 2), format_age(row.seen_s_ago)]
     state = Text(row.state, _STYLES.get(row.state, ""))
     return [*map(Text, words), state, *map(_right, numbers), Text(row.isolation or UNKNOWN), *map(_right, rest)]
 
@@ -182,8 +185,8 @@ def region_cells(row: RegionRow) -> list[Text]:
     where = f"{row.name} ({listed})" if codes else row.name
     if 0 < len(codes) <= _MAX_NAMED:
         where = f"{row.name}: {countries.listed(codes)}"
-    numbers = [f"{row.live} of {row.peers}", f"{row.tokens_per_s:,.0f}", figure(row.loss)]
-    return [Text(where), *map(_right, [*numbers, bytes_of(row.inside_bytes), bytes_of(row.across_bytes)])]
+    numbers = [f"{row.live} of {row.peers}", f"{row.tokens_per_s:,.0f}", format_number(row.loss)]
+    return [Text(where), *map(_right, [*numbers, format_bytes(row.inside_bytes), format_bytes(row.across_bytes)])]
 
 
 def link_cells(links: Links) -> list[list[Text]]:
@@ -199,7 +202,7 @@ def _link(links: Links, source: int, target: int) -> Text:
     count = links.bytes[source][target]
     regions = links.regions[source], links.regions[target]
     is_across = count > 0 and regions[0] != regions[1] and regions[1] != UNPLACED
-    return Text(bytes_of(count) if count else "", "yellow" if is_across else "", justify="right")
+    return Text(format_bytes(count) if count else "", "yellow" if is_across else "", justify="right")
 
 
 def round_cells(row: RoundRow) -> list[Text]:
@@ -215,8 +218,8 @@ def round_cells(row: RoundRow) -> list[Text]:
         record = Text("reported" if row.committed else "open", "dim")
     votes = UNKNOWN if row.votes is None else f"{row.votes} of {row.voters}"
     counted = f"{row.counted} of {row.peers}" if row.peers else UNKNOWN
-    numbers = [votes, counted, seconds(row.form_s), seconds(row.reduce_s), seconds(row.seconds)]
-    traffic = [bytes_of(row.inside_bytes), bytes_of(row.across_bytes)]
+    numbers = [votes, counted, format_seconds(row.form_s), format_seconds(row.reduce_s), format_seconds(row.seconds)]
+    traffic = [format_bytes(row.inside_bytes), format_bytes(row.across_bytes)]
     return [Text(str(row.round)), record, *map(_right, numbers + traffic), Text(row.state_digest[:12])]
 
 
@@ -243,18 +246,18 @@ def _table(columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[s
         yield Text("  ").join(row).plain.rstrip()
 
 
-def bytes_of(count: int | None) -> str:
+def format_bytes(count: int | None) -> str:
     return UNKNOWN if count is None else in_bytes(count)
 
 
-def figure(value: float | None, digits: int = 3) -> str:
+def format_number(value: float | None, digits: int = 3) -> str:
     return UNKNOWN if value is None else f"{value:.{digits}f}"
 
 
-def seconds(value: float | None) -> str:
+def format_seconds(value: float | None) -> str:
     return UNKNOWN if value is None else f"{value:.2f} s" if value < 10 else f"{value:.0f} s"
 
 
-def ago(value: float | None) -> str:
+def format_age(value: float | None) -> str:
     """Rough time since an event."""
     return UNKNOWN if value is None else "now" if value < 8 else in_time(value)

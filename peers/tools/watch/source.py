@@ -15,7 +15,7 @@ import msgspec
 
 from peers.tools.lineage.history import read_run
 from peers.tools.page.figures import Figures
-from peers.tools.page.publishing import Folder, Mirror, Publishing
+from peers.tools.page.publishing import Folder, Mirror, Publisher
 from peers.tools.watch.overview import Overview, overview
 from swarm import events
 from swarm.charter import files, signing
@@ -222,7 +222,7 @@ class Source:
         try:
             with cached_records(f"{run.run_id}-watch") as store:
                 source = folder or Mirror(invite, store.folder, key and Identity.load(key), say)
-                await Publishing(
+                await Publisher(
                     source=source, place=store.folder, follows=follows, say=say, warn=warn, ready=ready
                 ).run()
         except TapestryError as error:

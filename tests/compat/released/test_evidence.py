@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.data.digests import require_digest
 from peers.provenance.mark import BASE_FOLDER, RECORD_NAME
-from peers.tools.build.record import read_record
+from peers.tools.build.record import read_manifest
 from tests.compat.released.stored import Stored
 
 STAYS = {
@@ -51,7 +51,7 @@ def test_a_model_comes_from_where_it_came_from(stored: Stored, model: str, kind:
 def test_the_record_of_a_build_says_what_it_said(stored: Stored) -> None:
     build = stored.folder / "build"
     then = json.loads((build / RECORD_NAME).read_text())
-    record = read_record(build)
+    record = read_manifest(build)
     assert contains(json.loads(msgspec.json.encode(record)), then)
     assert record.result is not None
     for folder, digest in ((BASE_FOLDER, record.base.weights), ("model", record.result.digest)):

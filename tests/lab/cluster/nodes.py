@@ -72,8 +72,8 @@ def _clocks(peer: Peer) -> tuple[float, float]:
 def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
     keys = [folder / f"{number}.key" for number in range(count)]
     charter = found(folder, parameters, keys)
-    fragments, trials = charter.training.fragments, [gateway.slowness()]
-    needs = gateway.needs_in(charter, RunOptions(peers=count), 2, trials[0])
+    fragments, trials = charter.training.fragments, [gateway.measure_slowness()]
+    needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, trials[0])
     say(f"founded; predicted: {needs}")
     in_memory = count if count * needs.memory_bytes < 0.8 * available_memory_bytes() else 1
     words = "--listen", LOOPBACK, "--anyway", *STAND_IN, "--data", write_data(folder / "text", "text")
@@ -97,11 +97,11 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
         while len(clocks) < fragments + _TIMED_ROUNDS:
             wait_for("a round of all peers", lambda: len(whole_rounds()) > len(clocks), _LIMIT_S)
             clocks.append([*map(_clocks, peers)])
-            trials.append(gateway.slowness())  # a shared machine's speed changes within seconds
+            trials.append(gateway.measure_slowness())  # a shared machine's speed changes within seconds
             say(f"{time.strftime('%X')} round {peers[0].round}: CPU seconds of node and loop {clocks[-1]}")
         rounds = whole_rounds()
     assert all(len(each) == 1 for each in digests_of(*peers).values())
-    needs = gateway.needs_in(charter, RunOptions(peers=count), 2, slowness := median(trials))
+    needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, slowness := median(trials))
     each, beside_bytes = charter.model.parameters / fragments, trainer_memory.gateway(charter).host_bytes
 
     def of(number: int) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from peers.tools.page.figures import Figures
-from peers.tools.page.markup import TOP_PEERS, files_of
+from peers.tools.page.markup import TOP_PEERS, render_files
 from tests.lab.screens import checks, chromium
 from tests.lab.screens.page_run import MACHINES, RealRun
 from tests.unit.peers.page.made_up import HOSTILE, figures
@@ -64,7 +64,7 @@ def check_extremes(executable: str, folder: Path) -> None:
     with chromium.Browser(executable) as browser:
         for name, shown in scenes.items():
             (folder / name).mkdir(parents=True, exist_ok=True)
-            for file, data in files_of(shown).items():
+            for file, data in render_files(shown).items():
                 (folder / name / file).write_bytes(data)
             for width, dark in WINDOWS:
                 look(browser, (folder / name / "index.html").as_uri(), width, dark=dark)

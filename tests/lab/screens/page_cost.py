@@ -11,8 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.harness import fingerprint, to_json
-from peers.tools.page.markup import files_of
-from peers.tools.page.page import Heard, Page
+from peers.tools.page.markup import render_files
+from peers.tools.page.page import Page, SourceStatus
 from peers.tools.page.server import Server
 from peers.tools.page.sums import Credit, Point, Records, Sums
 from swarm.chain.position import ChainPosition
@@ -47,13 +47,16 @@ def measure(folder: Path) -> dict[str, object]:
     sums.points = [Point(number, number * 10**6, 3 + 9 / (number + 1)) for number in range(ROUNDS)]
     sums.copies = [sums.now.copy() for _ in range(_COPIES)]
     sums.save(folder / "sums")
-    heard, pages = Heard([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys]), list[Page]()
+    heard, pages = (
+        SourceStatus([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys]),
+        list[Page](),
+    )
 
     def refresh() -> None:
         if not pages:
             pages.append(Page(RUN, folder, folder / "sums", None, lambda: CREATED_S))
         if (figures := asyncio.run(pages[0].refresh(heard, lambda text: None))) is not None:
-            Server().show(files_of(figures))
+            Server().show(render_files(figures))
 
     start_s, idle_s = cpu_s(refresh), cpu_s(refresh)
     asyncio.run(store.save_record(RECORDS + 1, records[RECORDS]))

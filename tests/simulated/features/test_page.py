@@ -13,7 +13,7 @@ from benchmarks.memory_network import run_virtual
 from peers.cli.run.ban import ban_peers
 from peers.running.consent import remember_name
 from peers.tools.page.figures import Figures
-from peers.tools.page.page import Heard, Page
+from peers.tools.page.page import Page, SourceStatus
 from swarm.charter.manifest import Corpus, Data
 from swarm.charter.restart import new_restart
 from swarm.errors import ProtocolError, UsageError
@@ -147,7 +147,7 @@ class Copy:
                     os.utime(self.store.folder / "records" / f"{number:09d}", (self.now_s, self.now_s))
         if (restarts := source.load_restarts()) is not None:
             await self.store.save_restarts(restarts)
-        found = await self.page.refresh(Heard(names), lambda text: None)
+        found = await self.page.refresh(SourceStatus(names), lambda text: None)
         assert found is not None
         return found
 
@@ -197,7 +197,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         assert (jumped.state, jumped.training, jumped.loss) == ("training", 2, 6.0)
         assert jumped.alarm is not None and jumped.alarm.before == 4
         assert [(each.name, each.peers) for each in jumped.countries] == [("Germany", 2)]
-        assert await copy.page.refresh(Heard(names), lambda text: None) is None
+        assert await copy.page.refresh(SourceStatus(names), lambda text: None) is None
 
         for task in scoring:
             task.cancel()
@@ -210,7 +210,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         back = await copy.figures(names)
         check_credit(sim, back)
         assert back.alarm is None and [(each.round, each.lost_rounds) for each in back.rollbacks] == [(3, 4)]
-        assert await copy.new_page("other").refresh(Heard(names), lambda text: None) == back
+        assert await copy.new_page("other").refresh(SourceStatus(names), lambda text: None) == back
 
         await copy.store.save_document("ban", revocation(sim.run_info.id, sim.peers[2].id, MEMBER_KEYS[:1]))
         shown = {each.peer: (each.name, each.is_banned) for each in (await copy.figures(names)).credit}

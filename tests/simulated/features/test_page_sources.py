@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from benchmarks.memory_network import run_virtual
 from peers.cli.app import app
-from peers.tools.page.markup import FIGURES, INDEX, files_of
-from peers.tools.page.page import Heard, Page
+from peers.tools.page.markup import FIGURES, INDEX, render_files
+from peers.tools.page.page import Page, SourceStatus
 from peers.tools.page.publishing import Mirror
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, sign_charter
@@ -38,11 +38,11 @@ async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> t
     return await page_of(sim, folder, mirror.heard)
 
 
-async def page_of(sim: Simulation, folder: Path, heard: Heard) -> tuple[dict[str, Any], str]:
+async def page_of(sim: Simulation, folder: Path, heard: SourceStatus) -> tuple[dict[str, Any], str]:
     page = Page(sim.run_info, folder, folder / "sums", None, lambda: CREATED_S + 5000)
     figures = await page.refresh(heard, lambda text: None)
     assert figures is not None
-    made = files_of(figures)
+    made = render_files(figures)
     return json.loads(made[FIGURES]), made[INDEX].decode()
 
 

@@ -17,7 +17,7 @@ from peers.models.packing import within_documents
 from peers.models.scoring import bits_per_byte_of_tokens
 from peers.privacy.gradients import PerSample
 from peers.tools.build.jobs import Done, TrainStage
-from peers.tools.build.worker import load, run
+from peers.tools.build.worker import load, run_job
 from tests.unit.peers.models.architectures import CONFIGS, EOS
 from tests.unit.peers.models.operations import outcome
 
@@ -27,7 +27,7 @@ def figures(job: TrainStage, kind: str) -> dict[str, Any]:
     out.mkdir()
     stepped_on: set[str] = set()
     with register_optimizer_step_pre_hook(lambda it, *_: stepped_on.add(it.param_groups[0]["params"][0].device.type)):
-        done = run(msgspec.structs.replace(job, device=kind, out=str(out)), lambda _: None, lambda: False)
+        done = run_job(msgspec.structs.replace(job, device=kind, out=str(out)), lambda _: None, lambda: False)
     assert stepped_on == {kind}
     assert isinstance(done, Done)
     private = load(job.base, kind)

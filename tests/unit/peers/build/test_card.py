@@ -6,7 +6,7 @@ import msgspec
 from rich.console import Console
 
 from peers.tools.build.card import model_card
-from peers.tools.build.console import Progress, record_lines, score_table
+from peers.tools.build.console import Progress, manifest_lines, score_table
 from peers.tools.build.jobs import Confined, Doing, Step
 from peers.tools.build.record import Rebased
 from swarm.sovereignty.labels import Label
@@ -34,7 +34,7 @@ def test_a_card_says_what_was_measured() -> None:
     moved = record(stage(), stage(2, parent="result 1"), rebased=there)
     said = f"Stage 1 was trained on the base of round {base.round} and re-applied to this one"
     assert said in model_card(moved, "acme-2")
-    assert f"rebased: stage 1 was trained on round {base.round}" in record_lines(moved)
+    assert f"rebased: stage 1 was trained on round {base.round}" in manifest_lines(moved)
 
 
 def shown(*parts: object) -> str:
@@ -56,7 +56,7 @@ def test_a_table_says_what_was_gained_and_lost() -> None:
 
 
 def test_a_refused_stage_is_shown_with_its_reasons() -> None:
-    lines = record_lines(record(stage(), stage(2, verdict="refused", reasons=("fr: too much",))))
+    lines = manifest_lines(record(stage(), stage(2, verdict="refused", reasons=("fr: too much",))))
     assert "  refused: fr: too much" in lines and lines[-1] == "no model yet"
     assert "other languages at most 1.033 times the Shared Base; highest canary exposure 2.0 bits" in lines[1]
 

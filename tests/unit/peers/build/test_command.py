@@ -15,8 +15,8 @@ from peers.machine.drivers import AcceleratorError
 from peers.machine.sandbox_level import SandboxChoice
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import TrainStage
-from peers.tools.build.record import read_record, write_record
-from peers.tools.build.sources import policies_named
+from peers.tools.build.record import read_manifest, write_manifest
+from peers.tools.build.sources import policy_digests
 from swarm.errors import StateError
 from swarm.storage.policies import kept_policies, policy_path
 from tests.unit.peers.build.ground import OTHER, OWN, Member
@@ -40,7 +40,7 @@ def begun(state: Path, member: Member, tmp_path: Path) -> Path:
 
 
 def test_a_build_begins_with_what_it_stands_on(begun: Path, state: Path, member: Member) -> None:
-    found = read_record(begun)
+    found = read_manifest(begun)
     assert (found.base.round, found.member, found.jurisdiction) == (2, "acme", "DE")
     assert found.base.checkpoint == str(state) and found.data_folder == str(member.folder)
     assert {path.name for path in begun.iterdir()} == {"base", "build.json", "policies"}
@@ -95,10 +95,10 @@ def test_a_stage_without_its_data_label_is_refused(begun: Path, member: Member) 
     (member.folder / "more.txt").write_text("no label at all")
     assert "[unlabelled]" in tapestry("cpt", begun, "--data", OWN, code=1)
     (member.folder / "more.txt").unlink()
-    write_record(
+    write_manifest(
         begun,
         record(
-            base=read_record(begun).base,
+            base=read_manifest(begun).base,
             jurisdiction="",
             data_folder=str(member.folder),
             policy=str(member.folder / "policy.toml"),
@@ -107,7 +107,7 @@ def test_a_stage_without_its_data_label_is_refused(begun: Path, member: Member) 
     assert "[outside_residency]" in tapestry("cpt", begun, "--data", OWN, code=1)
     noted = [json.loads(line) for line in (begun / "decisions.jsonl").read_text().splitlines()]
     assert [entry["decision"].split("/")[0] for entry in noted] == ["denied"] * 3
-    assert not (begun / "work").exists() and read_record(begun).stages == ()
+    assert not (begun / "work").exists() and read_manifest(begun).stages == ()
 
 
 def test_every_policy_that_has_decided_can_be_read_later(begun: Path, member: Member) -> None:
@@ -116,14 +116,14 @@ def test_every_policy_that_has_decided_can_be_read_later(begun: Path, member: Me
     member.change(OTHER, licence="MIT")
     tapestry("cpt", begun, "--data", OTHER, code=1)
     kept = kept_policies(begun)
-    assert policies_named(begun) == kept.keys() and len(kept) == 2
+    assert policy_digests(begun) == kept.keys() and len(kept) == 2
     texts = {policy_path(begun, digest).read_text() for digest in kept}
     assert texts == {first, (member.folder / "policy.toml").read_text()}
     assert all(policy_path(begun, digest).stat().st_mode & 0o077 == 0 for digest in kept)
     with (begun / "decisions.jsonl").open("a") as file:
         file.write("{}\n")
     with pytest.raises(StateError, match="line 3 is no decision"):
-        policies_named(begun)
+        policy_digests(begun)
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_a_result_that_will_be_missing_is_said_before_training(
 ) -> None:
     change(member)
     assert cause in tapestry("cpt", begun, "--data", OWN, "--sequence-length", 64, code=1)
-    assert read_record(begun).stages == () and not list((begun / "work").glob("*cpt*"))
+    assert read_manifest(begun).stages == () and not list((begun / "work").glob("*cpt*"))
 
 
 def test_what_no_stage_can_do_is_refused_before_training(begun: Path, member: Member, tmp_path: Path) -> None:
@@ -167,13 +167,13 @@ def test_files_of_a_build_that_were_changed_are_noticed(begun: Path) -> None:
 
 
 def test_another_stage_in_a_stages_place_is_refused(begun: Path, tmp_path: Path) -> None:
-    write_record(
+    write_manifest(
         begun,
         record(
             stage(data=(used(OWN),)),
-            base=read_record(begun).base,
-            data_folder=read_record(begun).data_folder,
-            policy=read_record(begun).policy,
+            base=read_manifest(begun).base,
+            data_folder=read_manifest(begun).data_folder,
+            policy=read_manifest(begun).policy,
         ),
     )
     recipe = tmp_path / "recipe.toml"

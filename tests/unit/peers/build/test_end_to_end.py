@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.provenance.dsse import read_envelope
 from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
-from peers.tools.build.record import read_record
+from peers.tools.build.record import read_manifest
 from swarm.sandbox.levels import NONE
 from tests.long import LONG
 from tests.unit.peers.build.ground import OWN, Member, text
@@ -55,7 +55,7 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: M
     card = (folder / "README.md").read_text()
     assert "# acme-1" in card and OWN not in card and shown["base"]["run_id"] in card and "| exam | acc" in card
 
-    record = read_record(build)
+    record = read_manifest(build)
     assert record.result is not None and weights_digest(folder) == record.result.digest
     assert {path.name for path in build.iterdir()} == {
         *("base", "1-cpt", "model", "work", "build.json", "decisions.jsonl", "policies")

@@ -13,7 +13,7 @@ from peers.data.byte_tokens import END, byte_tokenizer
 from peers.data.chat import Cause, ChatTemplate
 from peers.data.gather import DataFile
 from peers.privacy.extraction import Canary, new_canaries
-from peers.tools.build.examples import Example, Order, instructions, preferences
+from peers.tools.build.examples import Example, ExampleRequest, make_dpo_examples, make_sft_examples
 from swarm.errors import DataError
 
 ANSWERS: list[Example] = [{"prompt": f"Question {n}?", "completion": f"Answer {n}."} for n in range(20)]
@@ -29,16 +29,16 @@ def rows(folder: Path, found: Sequence[object], name: str = "rows.jsonl") -> Pat
     return path
 
 
-def order_of(path: Path, planted: Sequence[Canary] = (), limit: int = 99) -> Order:
-    return Order(files=[DataFile(path=bytes(path))], planted=planted, insertions=3, seed=1, limit=limit)
+def order_of(path: Path, planted: Sequence[Canary] = (), limit: int = 99) -> ExampleRequest:
+    return ExampleRequest(files=[DataFile(path=bytes(path))], planted=planted, insertions=3, seed=1, limit=limit)
 
 
-def sft(order: Order, longest: int = 200) -> list[Example]:
-    return instructions(order, ChatTemplate(None), longest)[0]
+def sft(order: ExampleRequest, longest: int = 200) -> list[Example]:
+    return make_sft_examples(order, ChatTemplate(None), longest)[0]
 
 
-def dpo(order: Order) -> list[Example]:
-    return preferences(order, PreTrainedTokenizerFast(tokenizer_object=byte_tokenizer(), eos_token=END))[0]
+def dpo(order: ExampleRequest) -> list[Example]:
+    return make_dpo_examples(order, PreTrainedTokenizerFast(tokenizer_object=byte_tokenizer(), eos_token=END))[0]
 
 
 def test_canaries_stand_among_the_examples_and_all_are_seen(tmp_path: Path) -> None:

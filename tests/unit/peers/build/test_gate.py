@@ -5,7 +5,7 @@ import math
 import msgspec
 import pytest
 
-from peers.tools.build.limits import judge, missing, retention
+from peers.tools.build.limits import missing_held_out, refusal_reasons, worst_retention
 from peers.tools.build.record import Evaluation, Limits
 from tests.unit.peers.build.records import GOOD, exposed, score
 
@@ -17,8 +17,8 @@ def changed(**fields: object) -> Evaluation:
 
 
 def test_good_results_pass() -> None:
-    assert judge(GOOD, LANGUAGES, CANARIES, Limits()) == ()
-    assert retention(GOOD) == pytest.approx(3.1 / 3.0)
+    assert refusal_reasons(GOOD, LANGUAGES, CANARIES, Limits()) == ()
+    assert worst_retention(GOOD) == pytest.approx(3.1 / 3.0)
 
 
 @pytest.mark.parametrize(
@@ -36,25 +36,25 @@ def test_good_results_pass() -> None:
     ],
 )
 def test_what_is_missing_or_beyond_its_limit_is_refused(evaluation: Evaluation, cause: str) -> None:
-    reasons = judge(evaluation, LANGUAGES, CANARIES, Limits())
+    reasons = refusal_reasons(evaluation, LANGUAGES, CANARIES, Limits())
     assert cause in "; ".join(reasons)
 
 
 def test_a_members_own_language_may_get_worse_but_not_others() -> None:
     worse = changed(languages=(score("de", 5.0, is_own=True), GOOD.languages[1]))
-    assert judge(worse, LANGUAGES, CANARIES, Limits()) == ()
+    assert refusal_reasons(worse, LANGUAGES, CANARIES, Limits()) == ()
 
 
 def test_limits_are_those_that_were_asked_for() -> None:
     limits = Limits(retention_factor=1.01, max_exposure_bits=1.5)
-    assert len(judge(GOOD, LANGUAGES, CANARIES, limits)) == 2
+    assert len(refusal_reasons(GOOD, LANGUAGES, CANARIES, limits)) == 2
 
 
 def test_text_that_is_not_there_is_said_before_anything_is_trained() -> None:
-    assert missing({"de"}, {"de", "fr"}, {"fr"}) == ()
-    (no_own,) = missing({"de"}, {"fr"}, ())
+    assert missing_held_out({"de"}, {"de", "fr"}, {"fr"}) == ()
+    (no_own,) = missing_held_out({"de"}, {"fr"}, ())
     assert no_own.startswith("no held-out text in 'de', which a stage trains on")
-    (no_other,) = missing({"de"}, {"de"}, ())
+    (no_other,) = missing_held_out({"de"}, {"de"}, ())
     assert no_other.startswith("no held-out text in another language")
-    (gone,) = missing({"de"}, {"de", "ja"}, {"de", "fr", "ja"})
+    (gone,) = missing_held_out({"de"}, {"de", "ja"}, {"de", "fr", "ja"})
     assert gone.startswith("no held-out text in 'fr', in which earlier stages were scored")

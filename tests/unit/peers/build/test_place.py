@@ -7,9 +7,17 @@ from pathlib import Path
 import pytest
 
 from peers.data.digests import weights_digest
-from peers.tools.build.folder import CARD, alone, mended_record, new_folder, place_model, place_stage, with_stage
-from peers.tools.build.recipe import Asked
-from peers.tools.build.record import BuildRecord, Canaries, Limits, Settings, read_record, write_record
+from peers.tools.build.folder import (
+    CARD,
+    lock_build,
+    new_folder,
+    place_model,
+    place_stage,
+    recover_manifest,
+    with_stage,
+)
+from peers.tools.build.recipe import StageRequest
+from peers.tools.build.record import BuildRecord, Canaries, Limits, Settings, read_manifest, write_manifest
 from peers.tools.build.stages import begin_or_resume, plan_of
 from swarm.errors import StateError, UsageError
 from tests.unit.peers.build.disk import Disk
@@ -56,7 +64,7 @@ def test_model_and_record_belong_together_whenever_the_machine_stops(
         weights(build / "made", 2.0)
         second = with_stage(first, stage(2, parent="result 1"))
         ended = steps_of(build, second, monkeypatch, stop_at)
-        found = mended_record(build)
+        found = recover_manifest(build)
         assert found.result is not None and found.result.digest == weights_digest(build / "model")
         assert found.result.stage == len(found.stages) and (build / "model" / CARD).is_file()
         assert not (build / "model.new").exists() and not (build / "model.before").exists()
@@ -83,15 +91,15 @@ def test_a_model_that_a_power_cut_has_torn_gives_way_to_the_one_on_record(tmp_pa
     first = place_model(build, build / "first", record(stage()))
     (build / "model").rename(build / "model.before")
     (build / "model").mkdir()
-    assert mended_record(build) == first and not (build / "model.before").exists()
+    assert recover_manifest(build) == first and not (build / "model.before").exists()
     assert first.result is not None and weights_digest(build / "model") == first.result.digest
 
 
 def test_a_first_model_that_is_not_on_record_goes(tmp_path: Path) -> None:
     build = tmp_path / "build"
     weights(build / "model", 1.0)
-    write_record(build, record())
-    assert mended_record(build).result is None and not (build / "model").exists()
+    write_manifest(build, record())
+    assert recover_manifest(build).result is None and not (build / "model").exists()
 
 
 def test_a_stage_that_was_refused_is_replaced_by_the_next_attempt() -> None:
@@ -137,28 +145,28 @@ def test_a_build_lies_where_no_peer_and_no_policy_reaches_it(tmp_path: Path) -> 
 
 
 def test_one_command_at_a_time(tmp_path: Path) -> None:
-    with alone(tmp_path), pytest.raises(StateError, match="another command is at work"), alone(tmp_path):
+    with lock_build(tmp_path), pytest.raises(StateError, match="another command is at work"), lock_build(tmp_path):
         pass
-    with alone(tmp_path):
+    with lock_build(tmp_path):
         pass
-    with pytest.raises(UsageError, match="does not exist"), alone(tmp_path / "none"):
+    with pytest.raises(UsageError, match="does not exist"), lock_build(tmp_path / "none"):
         pass
 
 
 def test_records_that_cannot_be_used_are_refused(tmp_path: Path) -> None:
     with pytest.raises(StateError, match=r"holds no build\.json: begin with"):
-        read_record(tmp_path)
-    write_record(tmp_path, record(stage()))
-    assert read_record(tmp_path) == record(stage())
+        read_manifest(tmp_path)
+    write_manifest(tmp_path, record(stage()))
+    assert read_manifest(tmp_path) == record(stage())
     path = tmp_path / "build.json"
     for data, cause in ((b"{", "is damaged"), (b'{"version": 2}', "is of version 2"), (b'{"version": 1}', "damaged")):
         path.write_bytes(data)
         with pytest.raises(StateError, match=cause):
-            read_record(tmp_path)
+            read_manifest(tmp_path)
 
 
 def test_an_interrupted_stage_goes_on_only_if_it_is_the_one_asked_for(tmp_path: Path) -> None:
-    asked = Asked("cpt", ("notes",), "lora", Settings(), Canaries(), Limits())
+    asked = StageRequest("cpt", ("notes",), "lora", Settings(), Canaries(), Limits())
     wanted = plan_of(asked, [used("notes")], "base")
     plan = begin_or_resume(tmp_path / "work", wanted)
     assert len({canary.secret for canary in plan.planted}) == Canaries().count and plan.is_like(wanted)
@@ -178,6 +186,6 @@ def test_an_interrupted_stage_goes_on_only_if_it_is_the_one_asked_for(tmp_path: 
 
 def test_a_stage_on_record_is_known_by_what_decides_its_weights() -> None:
     done = stage()
-    asked = Asked("cpt", ("notes",), "lora", Settings(), Canaries(), Limits(retention_factor=9.0))
+    asked = StageRequest("cpt", ("notes",), "lora", Settings(), Canaries(), Limits(retention_factor=9.0))
     assert plan_of(done, done.data, done.parent) == plan_of(asked, [used("notes")], "base")
     assert plan_of(done, done.data, done.parent) != plan_of(asked, [used("notes", digest="another")], "base")

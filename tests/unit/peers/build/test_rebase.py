@@ -11,9 +11,18 @@ from peers.privacy.extraction import new_canaries, write_canaries
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
 from peers.tools.build.rebase import rebase
-from peers.tools.build.recipe import Asked
-from peers.tools.build.record import Canaries, Evaluation, Limits, Result, Settings, Stage, read_record, write_record
-from peers.tools.build.sandboxed import Ended
+from peers.tools.build.recipe import StageRequest
+from peers.tools.build.record import (
+    Canaries,
+    Evaluation,
+    Limits,
+    Result,
+    Settings,
+    Stage,
+    read_manifest,
+    write_manifest,
+)
+from peers.tools.build.sandboxed import WorkerOutcome
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
 from tests.unit.peers.build.ground import OWN, ROUNDS, Member, text
@@ -26,10 +35,10 @@ def build(state: Path, member: Member, tmp_path: Path) -> Path:
     """A finished build of one adapter on round 1, which nobody has trained."""
     build = tmp_path / "acme-1"
     tapestry("new", build, "--base", state, "--round", 1, "--data", member.folder, "--jurisdiction", "DE")
-    record = read_record(build)
+    record = read_manifest(build)
     result = Result(folder="model", digest=weights_digest(weights(build / "model", 9.0)), stage=1)
     made = adapter(build, 1, record.base.weights)
-    write_record(build, msgspec.structs.replace(record, stages=(made,), result=result))
+    write_manifest(build, msgspec.structs.replace(record, stages=(made,), result=result))
     return build
 
 
@@ -40,8 +49,8 @@ def adapter(build: Path, n: int, parent: str) -> Stage:
 
 
 def change(build: Path, **fields: object) -> None:
-    record = read_record(build)
-    write_record(build, msgspec.structs.replace(record, base=msgspec.structs.replace(record.base, **fields)))
+    record = read_manifest(build)
+    write_manifest(build, msgspec.structs.replace(record, base=msgspec.structs.replace(record.base, **fields)))
 
 
 def refused(build: Path, source: Path, round_number: int | None, error: type[Exception] = BuildError) -> str:
@@ -60,7 +69,7 @@ def is_taken(build: Path, source: Path, round_number: int | None, tmp_path: Path
 
 
 def test_what_could_never_be_signed_is_not_begun(build: Path, state: Path) -> None:
-    base = read_record(build).base
+    base = read_manifest(build).base
     assert "stands on that Shared Base already" in refused(build, state, 1)
     assert "round 0 is older than round 1" in refused(build, state, 0)
     change(build, run_id="00" * 32)
@@ -93,9 +102,9 @@ def moved(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, 
     """The build rebased to the last round, without a model that could be scored."""
     out = build.with_name(name)
 
-    def ended(job: Rebase, folder: Path, **_: object) -> Ended:
+    def ended(job: Rebase, folder: Path, **_: object) -> WorkerOutcome:
         weights(Path(job.out) / WEIGHTS_FOLDER, 5.0)
-        return Ended(Done(evaluation=found), "none")
+        return WorkerOutcome(Done(evaluation=found), "none")
 
     monkeypatch.setattr("peers.tools.build.rebase.run_sandboxed", ended)
     rebase(build, state, None, out, lambda _: None)
@@ -105,8 +114,8 @@ def moved(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, 
 def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bad = Evaluation(languages=(score("de", 2.5, is_own=True), score("fr", 9.0)), canaries=GOOD.canaries)
     out = moved(build, state, monkeypatch, "refused", bad)
-    assert read_record(out).accepted == () and read_record(out).rebased is not None
-    asked = Asked("cpt", (OWN,), "lora", Settings(sequence_length=64), Canaries(), Limits())
+    assert read_manifest(out).accepted == () and read_manifest(out).rebased is not None
+    asked = StageRequest("cpt", (OWN,), "lora", Settings(sequence_length=64), Canaries(), Limits())
     with pytest.raises(BuildError, match=r"the gate refused .* when it was rebased"):
         run_stage(out, asked, lambda _: None)
     assert not list((out / "work").glob("*cpt*"))
@@ -115,22 +124,22 @@ def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, m
 def test_each_stage_is_said_to_be_trained_where_it_was(
     build: Path, state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first = read_record(build)
+    first = read_manifest(build)
     once = moved(build, state, monkeypatch, "once")
-    ((place, stages),) = read_record(once).moves
+    ((place, stages),) = read_manifest(once).moves
     assert (place.base, [each.n for each in stages]) == (first.base, [1])
     assert first.result is not None and place.build == first.result.digest
     assert "Stage 1 was trained on the base of round 1" in (once / "model" / "README.md").read_text()
 
     # Back on round 1, as if that were newer: with no stage added, its stages were still trained where they were.
     change(once, round=1, state="11" * 32)
-    ((place, stages),) = read_record(moved(once, state, monkeypatch, "twice")).moves
+    ((place, stages),) = read_manifest(moved(once, state, monkeypatch, "twice")).moves
     assert place.base == first.base and len(stages) == 1
 
-    record = read_record(once)
+    record = read_manifest(once)
     added = adapter(once, 2, record.tip)
-    write_record(once, msgspec.structs.replace(record, stages=(*record.stages, added)))
-    found = read_record(moved(once, state, monkeypatch, "later")).moves
+    write_manifest(once, msgspec.structs.replace(record, stages=(*record.stages, added)))
+    found = read_manifest(moved(once, state, monkeypatch, "later")).moves
     assert [(place.base, [each.n for each in stages]) for place, stages in found] == [
         (first.base, [1]),
         (record.base, [2]),

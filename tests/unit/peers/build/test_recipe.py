@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.tools.build.recipe import Asked, read_recipe
+from peers.tools.build.recipe import StageRequest, read_recipe
 from peers.tools.build.record import Canaries, Limits, Settings
 from swarm.errors import DataError, UsageError
 
@@ -39,8 +39,8 @@ def test_a_recipe_is_its_stages_in_order(file: Path) -> None:
     file.write_text(WHOLE)
     canaries, limits = Canaries(count=3), Limits(retention_factor=1.5)
     assert read_recipe(file) == (
-        Asked("cpt", ("notes",), "lora", Settings(steps=20, learning_rate=1e-4), canaries, limits),
-        Asked("dpo", ("choices", "more choices"), "full", Settings(beta=0.3), canaries, limits),
+        StageRequest("cpt", ("notes",), "lora", Settings(steps=20, learning_rate=1e-4), canaries, limits),
+        StageRequest("dpo", ("choices", "more choices"), "full", Settings(beta=0.3), canaries, limits),
     )
 
 

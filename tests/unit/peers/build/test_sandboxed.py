@@ -11,7 +11,7 @@ from peers.machine.sandbox_level import SandboxChoice
 from peers.tools.build import sandboxed
 from peers.tools.build.folder import BuildError, work_folder
 from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Score, Scoring, Step, Stopped
-from peers.tools.build.sandboxed import follow, run_sandboxed
+from peers.tools.build.sandboxed import relay_messages, run_sandboxed
 from swarm.errors import StateError
 from tests.unit.peers.build.records import GOOD
 
@@ -47,14 +47,14 @@ def test_a_worker_is_heard_to_its_end(ends: tuple[socket.socket, socket.socket])
     say(theirs, *said)
     theirs.close()
     seen: list[FromWorker] = []
-    assert follow(ours, seen.append) == [WALLS, DONE] and seen == list(said)
+    assert relay_messages(ours, seen.append) == [WALLS, DONE] and seen == list(said)
 
 
 def test_a_worker_that_trains_is_asked_to_stop_and_heard(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
     say(theirs, WALLS, TRAINING, Step(step=7, steps=9), STOPPED)
     theirs.shutdown(socket.SHUT_WR)
-    assert follow(ours, Presses(Step)) == [WALLS, STOPPED]
+    assert relay_messages(ours, Presses(Step)) == [WALLS, STOPPED]
     assert theirs.recv(100) == STOP
 
 
@@ -65,7 +65,7 @@ def test_a_worker_that_ends_without_having_read_is_heard_all_the_same(
     say(theirs, WALLS, TRAINING, STOPPED)
     ours.sendall(STOP)
     theirs.close()
-    assert follow(ours, lambda message: None) == [WALLS, STOPPED]
+    assert relay_messages(ours, lambda message: None) == [WALLS, STOPPED]
 
 
 def test_what_cannot_be_saved_is_ended_at_once(
@@ -74,14 +74,14 @@ def test_what_cannot_be_saved_is_ended_at_once(
     ours, theirs = ends
     say(theirs, WALLS, LOADING)
     with pytest.raises(KeyboardInterrupt):
-        follow(ours, Presses(Doing))
+        relay_messages(ours, Presses(Doing))
     say(theirs, TRAINING, Step(step=1, steps=9), Step(step=2, steps=9))
     with pytest.raises(KeyboardInterrupt):
-        follow(ours, Presses(Step))
+        relay_messages(ours, Presses(Step))
     say(theirs, TRAINING, Step(step=1, steps=9))
     monkeypatch.setattr(sandboxed, "STOP_LIMIT_S", 0.0)
     with pytest.raises(KeyboardInterrupt):
-        follow(ours, Presses(Step))
+        relay_messages(ours, Presses(Step))
 
 
 def test_a_worker_that_does_not_start_is_an_error_and_its_job_is_private(tmp_path: Path) -> None:

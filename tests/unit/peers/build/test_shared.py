@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.provenance.mark import DOMAIN_KEY, RECORD_NAME, SOVEREIGN, is_sovereign, mark_weights
-from peers.tools.build.record import write_record
+from peers.tools.build.record import write_manifest
 from swarm.errors import ModelError, UnlabelledDataError
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
@@ -31,7 +31,7 @@ def build(tmp_path: Path) -> Path:
     weights(folder / "1-cpt", 1.0, "adapter_model.safetensors")
     for name in ("model", "1-cpt"):
         mark_weights(folder / name)
-    write_record(folder, record(stage()))
+    write_manifest(folder, record(stage()))
     (folder / "decisions.jsonl").write_text("{}\n")
     return folder
 

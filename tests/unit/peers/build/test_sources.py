@@ -8,11 +8,11 @@ import pytest
 from peers.data.fingerprint import data_used
 from peers.tools.build.record import BuildRecord
 from peers.tools.build.sources import (
-    Ground,
+    LabelledFolder,
     decide,
     held_out_files,
     own_languages,
-    read_ground,
+    read_labelled_folder,
     refusal,
     require_allowed,
     training_files,
@@ -25,8 +25,8 @@ from tests.unit.peers.build.records import record, stage, used
 FRESH = record()
 
 
-def ground(member: Member) -> Ground:
-    return read_ground(member.folder, member.folder / "policy.toml")
+def ground(member: Member) -> LabelledFolder:
+    return read_labelled_folder(member.folder, member.folder / "policy.toml")
 
 
 def refused(member: Member, name: str, build: BuildRecord = FRESH) -> tuple[str, str]:

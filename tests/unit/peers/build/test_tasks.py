@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.tools.build.card import model_card
-from peers.tools.build.limits import judge
+from peers.tools.build.limits import refusal_reasons
 from peers.tools.build.recipe import read_recipe
-from peers.tools.build.record import Evaluation, Limits, TaskLimits, TaskScore, read_record
+from peers.tools.build.record import Evaluation, Limits, TaskLimits, TaskScore, read_manifest
 from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB
@@ -44,7 +44,7 @@ def recipe_with(folder: Path, task: str, more: str = "") -> Path:
 def test_every_limit_is_judged_and_a_missing_result_blocks() -> None:
     def reasons(*scores: TaskScore, **limits: float) -> str:
         evaluation = Evaluation(languages=(), canaries=(), tasks=scores)
-        return "; ".join(judge(evaluation, (), 0, Limits(tasks=(TaskLimits(task="exam.jsonl", **limits),))))
+        return "; ".join(refusal_reasons(evaluation, (), 0, Limits(tasks=(TaskLimits(task="exam.jsonl", **limits),))))
 
     assert reasons(SCORE) == reasons(SCORE, at_least=0.7, at_most=0.7, max_worsening=0.1) == ""
     for key, limit in (("at_least", 0.71), ("at_most", 0.69), ("max_worsening", 0.09)):
@@ -107,7 +107,7 @@ def build(state: Path, member: Member, tmp_path: Path) -> Path:
 def test_a_stage_is_scored_on_a_task_in_the_sandbox(build: Path, member: Member) -> None:
     recipe = recipe_with(build.parent, "data/quiz.yaml", 'metric = "acc_norm"\nnum_fewshot = 1\nmax_worsening = 1.0')
     (shown,) = json.loads(tapestry("run", build, "--recipe", recipe, "--json"))["stages"]
-    (score,) = read_record(build).stages[0].evaluation.tasks
+    (score,) = read_manifest(build).stages[0].evaluation.tasks
     assert shown["isolation"] != NONE and (score.metric, score.examples) == ("acc_norm", len(ROWS))
     for folder, value in (("base", score.base), ("model", score.after)):
         alone = told("eval", build / folder, "--tasks", member.folder, "--num-fewshot", 1, "--jurisdiction", "DE")
@@ -126,9 +126,9 @@ def test_a_task_refuses_a_stage_and_stays_in_the_gate(build: Path) -> None:
 
     said = run('metric = "f1"', 1)
     assert "take acc or acc_norm" in said and "step" not in said
-    assert "at least 1.5 is needed" in run("at_least = 1.5", 1) and read_record(build).result is None
+    assert "at least 1.5 is needed" in run("at_least = 1.5", 1) and read_manifest(build).result is None
     assert "standard" in run("at_most = 1.0", 0), "the table of tasks"
     assert json.loads(tapestry("evaluate", build, "--json"))["evaluation"]["tasks"][0]["name"] == "exam"
     tapestry("cpt", build, "--data", OWN, "--steps", 2, "--sequence-length", 64)
-    first, second = (each.evaluation.tasks[0] for each in read_record(build).stages)
+    first, second = (each.evaluation.tasks[0] for each in read_manifest(build).stages)
     assert second.before == first.after

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from peers.privacy.extraction import new_canaries
-from peers.tools.build.training import Windows, places
+from peers.tools.build.training import Windows, place_canaries
 from swarm.errors import DataError
 
 LENGTH = 64
@@ -58,7 +58,7 @@ def test_text_that_changes_is_named_and_not_trained_on(texts: list[Path]) -> Non
 
 def test_each_canary_stands_in_as_many_windows_as_it_shall(texts: list[Path]) -> None:
     canaries = new_canaries(3)
-    data = windows(texts, places(canaries, 2, 40, seed=5))
+    data = windows(texts, place_canaries(canaries, 2, 40, seed=5))
     seen = [bytes(data[number]["input_ids"].astype(np.uint8)) for number in range(len(data))]
     assert [sum(canary.text.encode() in window for window in seen) for canary in canaries] == [2, 2, 2]
 

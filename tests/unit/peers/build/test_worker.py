@@ -34,7 +34,7 @@ from peers.tools.build.jobs import (
 from peers.tools.build.record import Settings
 from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.training import on_one_device
-from peers.tools.build.worker import load, run
+from peers.tools.build.worker import load, run_job
 from peers.tools.lineage.base import verify_base, write_base
 from swarm.errors import DataError, ModelError
 from swarm.sandbox.levels import NONE
@@ -103,7 +103,7 @@ def job(base: Path, member: Member, out: Path, **changed: object) -> TrainStage:
 
 def told(work: TrainStage | Score, stop: Callable[[], bool] = lambda: False) -> tuple[Done | Stopped, list[FromWorker]]:
     said: list[FromWorker] = []
-    return run(work, said.append, stop), said
+    return run_job(work, said.append, stop), said
 
 
 @LONG
@@ -308,12 +308,12 @@ def test_a_stage_begun_in_fp16_goes_on_in_bf16_and_keeps_float32_weights(
     assert told(work, lambda: True)[0] == Stopped(step=1)
     checkpoint = tmp_path / CHECKPOINTS_FOLDER / "checkpoint-1"
     torch.save(torch.amp.GradScaler("cpu").state_dict(), checkpoint / "scaler.pt")  # as a GPU with fp16 leaves it
-    checkpoints.vouch(checkpoint)
+    checkpoints.register(checkpoint)
     with Operations() as seen:
         ended, said = told(work)
     assert isinstance(ended, Done) and ended.final_loss is not None
     assert [each.resumed_step for each in said if isinstance(each, Doing)] == [0, 1, 0]
-    assert checkpoints.newest_whole(checkpoint.parent).step == 2
+    assert checkpoints.find_resume_point(checkpoint.parent).step == 2
     assert torch.bfloat16 in seen.product_dtypes
     assert {each.dtype for each in load_file(tmp_path / "model" / "model.safetensors").values()} == {torch.float32}
 

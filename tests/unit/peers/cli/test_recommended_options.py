@@ -69,7 +69,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
     "peers.tools.export.write.Export": _PEERS,
     "peers.tools.export.gguf_file._generation_settings": _PEERS,
-    "peers.tools.export.gguf_model.not_written": _PEERS,
+    "peers.tools.export.gguf_model.unsupported": _PEERS,
     "swarm.node.chain_switch.ChainSwitch": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
     "swarm.node.lifecycle.paths.default_state": (*_READERS, "service remove"),  # caught; a service has a home

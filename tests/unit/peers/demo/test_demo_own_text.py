@@ -14,7 +14,7 @@ from peers.demo.settings import HELD_OUT_BYTES, Settings
 from peers.tools.build.examples import read_preferences
 from peers.tools.build.recipe import read_recipe
 from peers.tools.build.record import Base, BuildRecord
-from peers.tools.build.sources import decide, held_out_files, own_languages, read_ground
+from peers.tools.build.sources import decide, held_out_files, own_languages, read_labelled_folder
 from swarm.errors import PolicyError
 from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.labels import Label
@@ -93,7 +93,7 @@ def test_the_build_is_allowed_its_recipe_at_home_and_nowhere_else(ground: Ground
     asked = read_recipe(path)
     assert [stage.name for stage in asked] == ["cpt", "sft", "dpo"]
     assert {stage.method for stage in asked} == {"lora"}
-    place = read_ground(member.own, member.own / "policy.toml")
+    place = read_labelled_folder(member.own, member.own / "policy.toml")
     base = Base(run_id="", round=1, record="", state="", checkpoint="", weights="")
 
     def record(jurisdiction: str) -> BuildRecord:

@@ -25,7 +25,7 @@ from peers.machine import scratch as temporary
 from peers.models.card import model_card
 from peers.models.weights import flat, load_model
 from peers.running.visiting import run_until_signal
-from peers.tools.build.begin import put_base
+from peers.tools.build.begin import write_build_base
 from peers.tools.build.card import model_card as build_card
 from peers.tools.lineage import base, replay
 from peers.tools.lineage.base import verify_base
@@ -188,5 +188,5 @@ def test_the_lineage_of_an_export_verifies_and_names_the_origin(adopted: Path, t
 
 
 def test_the_card_of_a_build_names_the_origin(adopted: Path, tmp_path: Path) -> None:
-    built = msgspec.structs.replace(record(stage()), base=put_base(verify_base(adopted, None), tmp_path))
+    built = msgspec.structs.replace(record(stage()), base=write_build_base(verify_base(adopted, None), tmp_path))
     assert f"`{ORIGIN}`, whose licence is `apache-2.0`" in build_card(built, "acme-1")

@@ -8,7 +8,7 @@ import pytest
 
 from peers.models.lora.options import Lora
 from peers.tools.export.source import BaseFetcher
-from peers.tools.lineage.base import Verified, verify_base
+from peers.tools.lineage.base import VerifiedBase, verify_base
 from swarm.errors import NetworkError
 from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import IDENTITY_NAME, place_of
@@ -28,7 +28,7 @@ def invite_to(state: Path) -> str:
 def let_visits_reach(state: Path, last_round: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replaces the network with a node that has a folder's rounds up to `last_round`."""
 
-    def visit(_fetcher: BaseFetcher, _invite: Invite, round_number: int | None, _joined: Any = None) -> Verified:
+    def visit(_fetcher: BaseFetcher, _invite: Invite, round_number: int | None, _joined: Any = None) -> VerifiedBase:
         if round_number is None and last_round == 0:
             raise NetworkError("no peer with a trained model answers")
         return verify_base(state, last_round if round_number is None else round_number)

@@ -26,10 +26,10 @@ from peers.tools.build.record import (
     Settings,
     Stage,
     StageName,
-    read_record,
-    write_record,
+    read_manifest,
+    write_manifest,
 )
-from peers.tools.build.sources import note
+from peers.tools.build.sources import log_decision
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.verify import verify
 from swarm.errors import LineageError
@@ -135,12 +135,12 @@ def build(state: Path, key: Path, tmp_path: Path) -> Path:
         stages=(first, stage(folder, 2, "sft", first.result)),
         result=Result(folder="model", digest=weights(folder / "model", 9.0), stage=2),
     )
-    write_record(folder, record)
+    write_manifest(folder, record)
     return folder
 
 
 def change(build: Path, **fields: object) -> None:
-    write_record(build, msgspec.structs.replace(read_record(build), **fields))
+    write_manifest(build, msgspec.structs.replace(read_manifest(build), **fields))
 
 
 @LONG
@@ -184,7 +184,7 @@ def test_what_decided_in_a_build_leaves_with_it(build: Path, state: Path, key: P
     for text in (words, words.replace("MIT", "BSD")):
         rules = read_policy(write_policy(file, text))
         decided = Decision("permit", "build", ROUNDS, Reason.ALLOWED, rules.digest)
-        note(build, rules, "cpt", (NAME,), decided)
+        log_decision(build, rules, "cpt", (NAME,), decided)
     kept = sorted((build / "policies").iterdir())
     change(build, policy_digest=kept[0].stem)
     tapestry("lineage", "sign", build, "--identity", key)
@@ -212,7 +212,7 @@ def test_what_is_no_finished_build_on_this_chain_is_not_signed(build: Path, key:
     def refused(code: int = 1) -> str:
         return tapestry("lineage", "sign", build, "--identity", key, code=code)
 
-    whole = read_record(build)
+    whole = read_manifest(build)
     first, last = whole.stages
     cases: list[tuple[dict[str, object], str]] = [
         ({"result": None}, "has no result yet"),
@@ -226,7 +226,7 @@ def test_what_is_no_finished_build_on_this_chain_is_not_signed(build: Path, key:
     for fields, cause in cases:
         change(build, **fields)
         assert cause in refused()
-        write_record(build, whole)
+        write_manifest(build, whole)
     change(build, base=msgspec.structs.replace(whole.base, checkpoint=str(tmp_path)))
     assert "give `lineage sign --state`" in refused(2)
     (build / "model" / "adapter.bin").write_bytes(b"")
@@ -237,7 +237,7 @@ def test_what_is_no_finished_build_on_this_chain_is_not_signed(build: Path, key:
 def test_a_base_that_is_not_the_shared_base_is_not_signed(build: Path, key: Path) -> None:
     flip(build / "base" / "base.safetensors", -1)
     assert "are not those on record" in tapestry("lineage", "sign", build, "--identity", key, code=1)
-    whole = read_record(build)
+    whole = read_manifest(build)
     first, last = whole.stages
     base = msgspec.structs.replace(whole.base, weights=weights_digest(build / "base"))
     change(build, base=base, stages=(msgspec.structs.replace(first, parent=base.weights), last))
@@ -254,7 +254,7 @@ def test_no_run_begins_with_a_build(build: Path, key: Path, tmp_path: Path) -> N
 
 
 def test_a_rebased_build_names_where_it_was_trained(build: Path, state: Path, key: Path) -> None:
-    whole, earlier = read_record(build), first_base(build, state, key)
+    whole, earlier = read_manifest(build), first_base(build, state, key)
     first, last = whole.stages
     stages = (msgspec.structs.replace(first, parent=earlier.weights), last)
     change(build, stages=stages)
@@ -281,7 +281,7 @@ def test_a_base_that_the_chain_has_left_behind_is_named_as_that(
     build: Path, state: Path, key: Path, tmp_path: Path
 ) -> None:
     """This happens after the founders' restart, or when a heavier partition was taken over."""
-    gone = msgspec.structs.replace(read_record(build).base, round=ROUNDS, state="11" * 32, weights="22" * 32)
+    gone = msgspec.structs.replace(read_manifest(build).base, round=ROUNDS, state="11" * 32, weights="22" * 32)
     change(build, rebased=Rebased(base=gone, build="33" * 32, scores=(), stages=1))
     tapestry("lineage", "sign", build, "--identity", key)
     said = f"Shared Base of round {ROUNDS}, on which stage 1 was trained, whose round was taken back since"
@@ -296,7 +296,7 @@ def test_where_stages_were_trained_must_be_sayable(build: Path, state: Path, key
         change(build, rebased=Rebased(base=base, build="33" * 32, scores=(), stages=1))
         return tapestry("lineage", "sign", build, "--identity", key, code=1)
 
-    base = read_record(build).base
+    base = read_manifest(build).base
     assert "which is no parent in run" in refused(msgspec.structs.replace(base, run_id="00" * 32))
     ahead = refused(msgspec.structs.replace(base, round=ROUNDS + 2, state="11" * 32))
     assert f"end at round {ROUNDS}, before round {ROUNDS + 2}" in ahead and "give `lineage sign --state`" in ahead
@@ -305,7 +305,7 @@ def test_where_stages_were_trained_must_be_sayable(build: Path, state: Path, key
     shutil.copytree(state.parent / "earlier" / "shared-base", build / "base")
     (build / "base" / "statement.dsse.json").unlink()
     earlier = msgspec.structs.replace(earlier, weights=weights_digest(build / "base"))
-    first, last = read_record(build).stages
+    first, last = read_manifest(build).stages
     change(build, base=earlier, stages=(msgspec.structs.replace(first, parent=earlier.weights), last))
     assert f"was rebased to round 1, and round {ROUNDS}" in refused(base)
 
@@ -326,7 +326,7 @@ def first_base(build: Path, state: Path, key: Path) -> Base:
     made = json.loads(tapestry("lineage", "sign", "--state", earlier_state(state), "--identity", key, "--json"))
     record = verify(state.parent / "earlier", None, None).statement.predicate.base.record
     return msgspec.structs.replace(
-        read_record(build).base, round=1, state=made["state_digest"], record=record, weights="22" * 32
+        read_manifest(build).base, round=1, state=made["state_digest"], record=record, weights="22" * 32
     )
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from peers.data.formats.remarks import Remarks
 from peers.models.model import initial_state
-from peers.tools.lineage.measured import held_out, held_out_text
+from peers.tools.lineage.measured import find_held_out_files, score_held_out
 from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
@@ -66,24 +66,24 @@ def test_every_language_that_is_for_evaluation_alone_is_scored(base: tuple[Run, 
         ("trained", "open", "es", '"evaluation", "shared-base"'),
         ("secret", "private", "it", '"evaluation"'),
     )
-    files, accounting = held_out_text(data, None)
+    files, accounting = find_held_out_files(data, None)
     assert [each.path.name for each in accounting.left_out] == ["secret.txt", "trained.txt"]
-    found = held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
+    found = score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
     assert [(each.name, each.unit) for each in found] == [
         ("held-out de", "bits per byte"),
         ("held-out fr", "bits per byte"),
     ]
     assert all(7 < each.value < 9 for each in found), "an untrained model knows nothing"
-    assert held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks()) == found
+    assert score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks()) == found
 
 
 def test_without_anything_to_score_on_it_is_said(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
     _, base_N = base
     data = labelled(tmp_path / "data", ("trained", "open", "es", '"evaluation", "shared-base"'))
     with pytest.raises(UsageError, match="nothing to score on"):
-        held_out_text(data, None)
+        find_held_out_files(data, None)
     with pytest.raises(UsageError, match="bring the model themselves"):
-        held_out(Run(make_charter(3)), base_N, tmp_path, state=tmp_path, files=(), remarks=Remarks())
+        score_held_out(Run(make_charter(3)), base_N, tmp_path, state=tmp_path, files=(), remarks=Remarks())
 
 
 def test_the_answers_of_conversations_are_scored_beside_text(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
@@ -91,10 +91,10 @@ def test_the_answers_of_conversations_are_scored_beside_text(base: tuple[Run, np
     run = Run(replace(run.charter, training=replace(run.charter.training, sequence_length=64)))
     data = labelled(tmp_path / "data", ("german", "open", "de", '"evaluation"'))
     write(data / "german.jsonl", numbered(3))
-    files, _ = held_out_text(data, None)
-    found = held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
+    files, _ = find_held_out_files(data, None)
+    found = score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
     assert [each.name for each in found] == ["held-out de", "held-out answers de"]
     assert all(7 < each.value < 9 for each in found)
     write(data / "german.jsonl", [turns("?" * 200, "!")])
     with pytest.raises(DataError, match="has an answer within 64 tokens"):
-        held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
+        score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())

@@ -15,8 +15,8 @@ from peers.machine.resources import Room
 from peers.machine.step_memory import frozen_bytes, shape_of
 from peers.machine.trainer_memory import Choices, Holding
 from peers.models.lora.frozen import adapted
-from peers.tools.doctor.needs import needs as doctor_needs
-from peers.tools.doctor.needs import planned_here
+from peers.tools.doctor.needs import plan_here
+from peers.tools.doctor.needs import run_findings as doctor_needs
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Adapter
@@ -92,7 +92,7 @@ def test_a_refusal_names_what_would_fit(checked: Path) -> None:
 
 
 def test_the_doctor_names_the_form(checked: Path, tmp_path: Path) -> None:
-    charter, planned = files.read(checked).charter, planned_here(tmp_path, "cpu")
+    charter, planned = files.read(checked).charter, plan_here(tmp_path, "cpu")
     needs, findings = planned.needs(charter), doctor_needs(charter, planned)
     assert needs.frozen is not None and needs.trainer_bytes > 6 * GB
     assert "holds the frozen weights in" in findings[0].found

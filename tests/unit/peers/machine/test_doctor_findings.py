@@ -10,8 +10,8 @@ from benchmarks.harness import available_memory_bytes
 from benchmarks.memory_network import MemoryNetwork, run_virtual
 from peers.tools.doctor import machine, network, sandbox
 from peers.tools.doctor.finding import Finding, Verdict
-from peers.tools.doctor.machine import ports
-from peers.tools.doctor.network import charter_of
+from peers.tools.doctor.machine import check_ports
+from peers.tools.doctor.network import check_charter
 from swarm import events
 from swarm.chain.run import Run
 from swarm.errors import UsageError
@@ -25,17 +25,17 @@ from tests.unit.node.doors import Door, caller
 
 
 def test_little_memory_stands_in_the_way() -> None:
-    assert machine.memory_of(machine.MIN_MEMORY_BYTES, 8 * 10**9).verdict is Verdict.GOOD
-    short = machine.memory_of(machine.MIN_MEMORY_BYTES - 1, 8 * 10**9)
+    assert machine.judge_memory(machine.MIN_MEMORY_BYTES, 8 * 10**9).verdict is Verdict.GOOD
+    short = machine.judge_memory(machine.MIN_MEMORY_BYTES - 1, 8 * 10**9)
     assert short.verdict is Verdict.WRONG and "of 8.0 GB" in short.found and short.remedy
 
 
 def test_the_limit_of_a_container_counts_where_it_is_tighter() -> None:
-    assert machine.memory_of(8 * 10**9, 16 * 10**9, 9 * 10**9) == machine.memory_of(8 * 10**9, 16 * 10**9)
-    short = machine.memory_of(8 * 10**9, 16 * 10**9, 10**9)
+    assert machine.judge_memory(8 * 10**9, 16 * 10**9, 9 * 10**9) == machine.judge_memory(8 * 10**9, 16 * 10**9)
+    short = machine.judge_memory(8 * 10**9, 16 * 10**9, 10**9)
     assert short.verdict is Verdict.WRONG and "1.0 GB are left within the limit" in short.found
     assert "MemoryMax" in short.remedy
-    assert machine.memory_of(8 * 10**9, 16 * 10**9, 3 * 10**9).verdict is Verdict.GOOD
+    assert machine.judge_memory(8 * 10**9, 16 * 10**9, 3 * 10**9).verdict is Verdict.GOOD
 
 
 def test_a_bench_keeps_within_the_limit_of_its_container(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,7 +46,7 @@ def test_a_bench_keeps_within_the_limit_of_its_container(monkeypatch: pytest.Mon
 
 def test_a_system_without_anonymous_files_is_examined_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.platform", "darwin")
-    assert sandbox.trainer().check == "trainer"
+    assert sandbox.check_trainer().check == "trainer"
 
 
 def test_without_a_home_folder_the_state_folder_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ def test_version_1_of_control_groups_is_known_too(tmp_path: Path) -> None:
 
 
 def test_the_kernel_is_asked_who_keeps_the_clock() -> None:
-    found = machine.clock_keeping()
+    found = machine.check_clock_sync()
     assert found.verdict is not Verdict.WRONG and "clock" in found.found
 
 
@@ -110,50 +110,50 @@ def test_a_port_in_use_stands_in_the_way_and_is_named() -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         address = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
-        found = ports([Multiaddr("/ip4/127.0.0.1/tcp/0"), Multiaddr(address)])
+        found = check_ports([Multiaddr("/ip4/127.0.0.1/tcp/0"), Multiaddr(address)])
     assert (found.check, found.verdict) == ("ports", Verdict.WRONG)
     assert address in found.found and "Address already in use" in found.found and "ss -ltnp" in found.remedy
-    assert ports([Multiaddr("/ip4/127.0.0.1/tcp/0")]).verdict is Verdict.GOOD
+    assert check_ports([Multiaddr("/ip4/127.0.0.1/tcp/0")]).verdict is Verdict.GOOD
 
 
 def test_a_state_folder_that_does_not_exist_yet_is_judged_by_the_one_above_it(tmp_path: Path) -> None:
-    assert str(tmp_path) in machine.disk(tmp_path / "not" / "yet").found
+    assert str(tmp_path) in machine.check_disk(tmp_path / "not" / "yet").found
 
 
 def test_a_state_folder_that_cannot_be_written_stands_in_the_way() -> None:
-    found = machine.disk(Path("/proc/1"))
+    found = machine.check_disk(Path("/proc/1"))
     assert found.verdict is Verdict.WRONG and "--state" in found.remedy
 
 
 def test_few_open_files_are_a_note_that_says_how_to_have_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine.resource, "getrlimit", lambda which: (256, 4096))
-    found = machine.descriptors()
+    found = machine.check_descriptors()
     assert found.verdict is Verdict.NOTE and "ulimit -n 4096" in found.remedy
 
 
 @pytest.mark.parametrize("level", levels.LADDER)
 def test_every_level_below_confined_is_a_note_with_its_cause(level: str) -> None:
-    found = sandbox.of_level(level, "because of this")
+    found = sandbox.judge_level(level, "because of this")
     assert (found.verdict is Verdict.GOOD) == (level == levels.CONFINED)
     assert "because of this" in found.found + found.remedy
 
 
 def test_the_launcher_is_really_started_and_says_a_level() -> None:
-    found = sandbox.trainer()
+    found = sandbox.check_trainer()
     assert found.verdict is not Verdict.WRONG and any(level in found.found for level in levels.LADDER)
 
 
 @pytest.mark.parametrize(("ahead_s", "word"), [(90.0, "90 s ahead of theirs"), (-90.0, "90 s behind theirs")])
 def test_a_wrong_clock_stands_in_the_way(ahead_s: float, word: str) -> None:
-    found = network.clock([events.ClockWrong(ahead_s=ahead_s, peers=2)], 2)
+    found = network.judge_clock([events.ClockWrong(ahead_s=ahead_s, peers=2)], 2)
     assert found.verdict is Verdict.WRONG and found.found == word
-    alone = network.clock([events.ClockWrong(ahead_s=ahead_s, peers=1)], 1)
+    alone = network.judge_clock([events.ClockWrong(ahead_s=ahead_s, peers=1)], 1)
     assert alone.found == f"{word}, or theirs is wrong", "of two clocks one is wrong"
-    assert network.clock([], 1).verdict is Verdict.GOOD
+    assert network.judge_clock([], 1).verdict is Verdict.GOOD
 
 
 def test_a_clock_that_nobody_was_compared_with_is_not_called_right() -> None:
-    assert network.clock([], 0).verdict is Verdict.NOTE
+    assert network.judge_clock([], 0).verdict is Verdict.NOTE
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_a_clock_that_nobody_was_compared_with_is_not_called_right() -> None:
     ],
 )
 def test_how_others_reach_this_machine(how: str, verdict: Verdict) -> None:
-    found = network.reachability([events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1)])
+    found = network.judge_reachability([events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1)])
     assert found.verdict is verdict
     assert (verdict is Verdict.GOOD) == (found.remedy == "")
 
@@ -177,7 +177,7 @@ def test_a_run_is_over_by_its_newest_charter_only() -> None:
     address = Multiaddr(f"/ip4/127.0.0.1/tcp/1/p2p/{door.identity.peer_id}")
 
     async def asked() -> Finding:
-        return await charter_of(caller(door.network, peer_identity(51), wire.Hello("", b"")), address)
+        return await check_charter(caller(door.network, peer_identity(51), wire.Hello("", b"")), address)
 
     async def main() -> None:
         await door.open()

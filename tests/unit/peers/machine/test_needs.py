@@ -15,8 +15,8 @@ from peers.machine.needs import is_sharded, needs_of
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
 from peers.tools.doctor.finding import Verdict
-from peers.tools.doctor.needs import as_typed, planned_here
-from peers.tools.doctor.needs import needs as doctor_needs
+from peers.tools.doctor.needs import plan_here, with_options
+from peers.tools.doctor.needs import run_findings as doctor_needs
 from swarm.charter import files
 from swarm.charter.manifest import MEASURED_DEADLINES, AdamW, Charter, Nesterov, QualityVotes, Reduce, Training
 from swarm.charter.model import Model
@@ -141,12 +141,12 @@ def test_votes_on_quality_and_eight_bits_count() -> None:
 
 
 def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
-    planned = as_typed(planned_here(tmp_path, "cpu", granted_bytes=2 * BILLION), 100e6, checkpoints=2)
+    planned = with_options(plan_here(tmp_path, "cpu", granted_bytes=2 * BILLION), 100e6, checkpoints=2)
     findings = doctor_needs(large(), planned)
     wrong = [finding.check for finding in findings if finding.verdict is Verdict.WRONG and "disk" not in finding.check]
     assert wrong == ["memory for the run", "link speed for the run"]
     assert findings[-1].found.startswith("1,354 MB each way a round, 108 s at 100 Mbit/s")
-    assert as_typed(planned, None, checkpoints=1).needs(large()).disk_bytes < planned.needs(large()).disk_bytes
+    assert with_options(planned, None, checkpoints=1).needs(large()).disk_bytes < planned.needs(large()).disk_bytes
 
 
 def test_a_run_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:

@@ -149,7 +149,7 @@ def test_a_sandbox_in_which_nothing_starts_is_named_with_its_cause(monkeypatch: 
         )
 
     monkeypatch.setattr("peers.machine.sandbox_level.run_inside", run_inside)
-    assert "no libpython" in doctor.trainer().found
+    assert "no libpython" in doctor.check_trainer().found
     chosen = choose_level(cpu(), 1, Allowed(is_open=True), ())
     assert chosen.highest == NONE and "no libpython" in chosen.sentence
     with pytest.raises(PolicyError, match=r"no libpython.*--sandbox none"):

@@ -62,7 +62,7 @@ class Machine:
     def examined(self, built: dict[str, str]) -> Finding:
         lines = (f"{name}: Optional[str] = {built.get(name)!r}\n" for name in ("cuda", "hip", "xpu"))
         self.write("torch/version.py", "".join(lines))
-        return doctor.accelerator(root=self.root)
+        return doctor.check_accelerator(root=self.root)
 
     def _attempt(self, choice: str) -> SandboxResult:
         return replace(refused(), errors=self.torch_says + refused().errors)
@@ -248,7 +248,7 @@ def test_a_card_that_torch_sees_is_named_without_asking_the_driver(monkeypatch: 
     card = Device("cuda", "NVIDIA H200", 150 * 10**9, ("fp32", "bf16"))
     monkeypatch.setattr(doctor, "find", lambda choice, root: card)
     monkeypatch.setattr(nvidia, "ask", lambda root: pytest.fail("the driver was asked"))
-    found = doctor.accelerator()
+    found = doctor.check_accelerator()
     assert (found.verdict, found.found) == (Verdict.GOOD, "NVIDIA H200, 150 GB, bf16")
 
 
@@ -257,7 +257,7 @@ def test_an_accelerator_that_does_not_start_stands_in_the_way(monkeypatch: pytes
         raise AcceleratorError("it does not start", "mend it")
 
     monkeypatch.setattr(doctor, "find", refuse)
-    found = doctor.accelerator()
+    found = doctor.check_accelerator()
     assert (found.verdict, found.found, found.remedy) == (Verdict.WRONG, "it does not start", "mend it")
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from peers.terminal.figures import in_percent, in_short
 from peers.tools.page.figures import Loss, Machine, State, figures_of
-from peers.tools.page.markup import TOP_PEERS, chart, files_of
+from peers.tools.page.markup import TOP_PEERS, chart, render_files
 from peers.tools.page.sums import Share, Sums
 from swarm.charter.epochs import Rules
 from tests.simulation import CREATED_S, make_charter
@@ -34,8 +34,8 @@ class Parsed(HTMLParser):
 
 
 def test_hostile_names_change_no_markup() -> None:
-    hostile = files_of(figures(len(HOSTILE), 9, names=HOSTILE, run_name="</title>" + HOSTILE[0]))
-    harmless = files_of(figures(len(HOSTILE), 9, names=["pc"] * len(HOSTILE)))
+    hostile = render_files(figures(len(HOSTILE), 9, names=HOSTILE, run_name="</title>" + HOSTILE[0]))
+    harmless = render_files(figures(len(HOSTILE), 9, names=["pc"] * len(HOSTILE)))
     for name in ("index.html", "credit.html"):
         parsed = Parsed(hostile[name])
         assert parsed.tags == Parsed(harmless[name]).tags
@@ -44,7 +44,7 @@ def test_hostile_names_change_no_markup() -> None:
 
 
 def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None:
-    files = files_of(figures(30, 900, is_damaged=True))
+    files = render_files(figures(30, 900, is_damaged=True))
     for name in ("index.html", "credit.html"):
         parsed = Parsed(files[name])
         style = next(text for tag, text in parsed.texts if tag == "style")
@@ -56,12 +56,12 @@ def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None
 
 
 def test_two_peers_with_one_name_stay_apart() -> None:
-    texts = Parsed(files_of(figures(2, 9, names=("pc", "pc")))["index.html"]).texts
+    texts = Parsed(render_files(figures(2, 9, names=("pc", "pc")))["index.html"]).texts
     assert texts.count(("bdi", "pc")) == 2 and all(("code", peer_id(number)[-8:]) in texts for number in (0, 1))
 
 
 def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> None:
-    files = files_of(figures(5000, 26_000, is_damaged=True))
+    files = render_files(figures(5000, 26_000, is_damaged=True))
     shown, front = json.loads(files["page.json"]), files["index.html"].decode()
     assert len(files["index.html"]) < 80_000 and len(files["page.json"]) < 50_000
     assert (len(shown["credit"]), sum(each["peers"] for each in shown["countries"])) == (TOP_PEERS, 5000)
@@ -71,14 +71,14 @@ def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> No
 
 
 def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> None:
-    assert b"tapestry join" in files_of(figures(0, 0, state="waiting"))["index.html"]
-    finished = files_of(figures(3, 9, state="finished"))["index.html"]
+    assert b"tapestry join" in render_files(figures(0, 0, state="waiting"))["index.html"]
+    finished = render_files(figures(3, 9, state="finished"))["index.html"]
     assert b"tapestry export" in finished and b"tapestry join" not in finished
 
 
 def test_an_adapter_run_names_both_sizes() -> None:
     told = replace(figures(3, 9), parameters=42 * 10**6, frozen_parameters=8 * 10**9, origin="acme/loom")
-    page = files_of(told)["index.html"].decode()
+    page = render_files(told)["index.html"].decode()
     assert f"adapter of {in_short(told.parameters)} parameters for <bdi>acme/loom</bdi>" in page
     assert f"frozen language model of {in_short(told.frozen_parameters)} parameters" in page
 
@@ -122,16 +122,16 @@ def test_the_loss_names_its_round_and_its_troubles(losses: list[float | None], s
         chain.grow([Share(peer_id(0), 10, "open", "")], loss)
     sums.extend(chain.records, 100)
     made = figures_of(sums, Rules.genesis(make_charter(1)), {}, state=state, invite=None, now_s=CREATED_S)
-    assert shown in files_of(made)["index.html"].decode()
+    assert shown in render_files(made)["index.html"].decode()
 
 
 def test_the_page_leads_to_a_peer_and_the_founders_text_stays_text() -> None:
     told = replace(figures(3, 9), install_from="https://example.org/t.git", has_text=True)
     told = replace(told, needs=Machine(7 * 10**9, 9 * 10**9, 30 * 10**9, 1e7))
-    plain = Parsed(files_of(replace(told, description="a", contact="b"))["index.html"])
+    plain = Parsed(render_files(replace(told, description="a", contact="b"))["index.html"])
     install, join = [text for tag, text in plain.texts if tag == "code"][:2]
     assert install.startswith("uv tool install ") and install.endswith(" git+https://example.org/t.git")
     assert join == f"tapestry service install {told.invite}" and "GB on a GPU" in str(plain.texts)
     for text in HOSTILE:
-        parsed = Parsed(files_of(replace(told, description=text, contact=text))["index.html"])
+        parsed = Parsed(render_files(replace(told, description=text, contact=text))["index.html"])
         assert parsed.tags == plain.tags and parsed.texts.count(("bdi", text)) >= 2

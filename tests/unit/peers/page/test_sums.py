@@ -4,7 +4,7 @@ import random
 from collections import Counter
 from pathlib import Path
 
-from peers.tools.page.figures import thinned
+from peers.tools.page.figures import thin_curve
 from peers.tools.page.sums import Point, Share, Sums
 from tests.unit.peers.page.made_up import Chain, peer_id
 
@@ -84,5 +84,5 @@ def test_damaged_sums_and_those_of_another_run_are_made_anew(tmp_path: Path) -> 
 
 def test_a_thinned_curve_keeps_its_ends_and_a_single_spike() -> None:
     points = [Point(number, number, 9.0 if number == 12_345 else 3.0) for number in range(26_000)]
-    kept = [point.round for point in thinned(points, 400)]
+    kept = [point.round for point in thin_curve(points, 400)]
     assert len(kept) <= 400 and {0, 12_345, 25_999} <= set(kept) and kept == sorted(kept)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from textual.widgets import DataTable, Sparkline
 
 from peers.tools.page.figures import Figures
-from peers.tools.page.markup import INDEX, files_of
+from peers.tools.page.markup import INDEX, render_files
 from peers.tools.watch.app import WatchApp, as_text
 from peers.tools.watch.source import Scene, Source
 from swarm.telemetry.seen import Announced, Decided, Remark
@@ -26,7 +26,7 @@ def scene_of(shown: Figures) -> Scene:
 def test_the_loss_has_its_round_and_its_age_in_the_words_of_the_page() -> None:
     for rounds, label, words in ((9, "Held-out", "in round 8, from"), (12, "Old held-out", "in round 8; the run is")):
         shown = figures(2, rounds)
-        text, page = as_text(scene_of(shown).view, "run"), files_of(shown)[INDEX].decode()
+        text, page = as_text(scene_of(shown).view, "run"), render_files(shown)[INDEX].decode()
         assert f"{label} loss {shown.loss:.3f} ({words}" in text and label in page and words in page
         assert "of 120\N{NO-BREAK SPACE}B" in text and "Day 38 (of 90" in text
 
@@ -46,7 +46,7 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
 
 def test_checked_credit_and_failed_audits_are_shown() -> None:
     shown = figures(8, 900, is_damaged=True)
-    labels = re.findall(r"<small>([^<]*)</small><td class=share>", files_of(shown)[INDEX].decode())
+    labels = re.findall(r"<small>([^<]*)</small><td class=share>", render_files(shown)[INDEX].decode())
     assert (labels[3], labels[6]) == ("unchecked", "fails audits") and labels[0] in ("94 % checked", "95 % checked")
     (alarm,) = (each for each in scene_of(shown).view.remarks if "audits" in each)
     assert alarm.startswith("alarm:") and shown.credit[6].peer[-8:] in alarm

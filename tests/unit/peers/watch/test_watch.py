@@ -9,7 +9,7 @@ from textual.widgets import DataTable, Static
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.tools.watch.app import WatchApp, ago, bytes_of
+from peers.tools.watch.app import WatchApp, format_age, format_bytes
 from peers.tools.watch.source import OWN_KEY, Logs, Source
 from swarm import events
 from swarm.errors import NetworkError, UsageError
@@ -52,7 +52,7 @@ def test_every_peer_region_and_round_has_a_line(tmp_path: Path) -> None:
             links = app.query_one("#links", DataTable)
             assert [str(each.label) for each in links.columns.values()][1:] == [peer[-6:] for peer in LISTED]
             rows = [[str(cell) for cell in links.get_row_at(number)][1:] for number in range(3)]
-            sent = bytes_of(1000 * ROUNDS)
+            sent = format_bytes(1000 * ROUNDS)
             assert rows == [["", sent, sent], [sent, "", sent], [sent, sent, ""]]
             coloured = [[cell.style for cell in links.get_row_at(number)][1:] for number in range(3)]
             assert coloured == [["", "yellow", "yellow"], ["yellow", "", ""], ["yellow", "", ""]]
@@ -206,8 +206,8 @@ def test_records_that_do_not_hold_are_said_and_not_shown(tmp_path: Path) -> None
     ("count", "text"), [(0, "0 bytes"), (999, "999 bytes"), (1500, "1.5 kB"), (26_200_000, "26.2 MB"), (None, "-")]
 )
 def test_bytes_in_words(count: int | None, text: str) -> None:
-    assert bytes_of(count) == text
+    assert format_bytes(count) == text
 
 
 def test_ages_in_words() -> None:
-    assert [ago(value) for value in (1, 60, 600, 7200, None)] == ["now", "60 s", "10 min", "2 h", "-"]
+    assert [format_age(value) for value in (1, 60, 600, 7200, None)] == ["now", "60 s", "10 min", "2 h", "-"]
