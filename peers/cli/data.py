@@ -79,7 +79,7 @@ def show_data(
     census = Census(accounting, template, sequence_length, duplicates)
     if text and not as_json:
         _print_text(choice.trained, census)
-        accounting.say()
+        accounting.print_notes()
         return
     document = _as_document(choice, census, with_text=text)
     show(document, _as_lines(document), as_json=as_json)

@@ -63,7 +63,7 @@ class Accounting:
         """Fields for a command's `--json`, with the readers' remarks so far."""
         return self.about_files | {"skipped_rows": self.remarks.skipped_rows + self.tally.skipped}
 
-    def say(self) -> None:
+    def print_notes(self) -> None:
         """Prints the sentences on standard error, with the readers' remarks so far."""
         for line in (*self.lines, *self.remarks.lines, *self.tally.lines):
             print(line, file=sys.stderr, flush=True)

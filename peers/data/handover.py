@@ -94,14 +94,14 @@ class ReadProgress:
         self._path = scratch / _READ_NAME
         self._next_s = process_s() + _SAID_EVERY_S
 
-    def tell(self, count: int) -> None:
+    def report(self, count: int) -> None:
         """Called by the trainer, as often as it likes."""
         if process_s() >= self._next_s:
             self._next_s = process_s() + _SAID_EVERY_S
             with suppress(OSError):  # a full disk ends the reading itself, with its cause
                 self._path.write_text(str(count))
 
-    def hear(self) -> int | None:
+    def poll(self) -> int | None:
         """Called by the supervisor, as often as it likes: the bytes read, if there is a new report."""
         if process_s() < self._next_s:
             return None

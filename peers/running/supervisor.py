@@ -246,7 +246,7 @@ class Peer:
                 self._on_event(stamped)
             if self._training.is_built_in_on_gpu and (warning := stalls.check(process_s())) is not None:
                 self._on_event(events.Stamped(at=unix_s(), event=warning))
-            if read is not None and (count := read.hear()) is not None:
+            if read is not None and (count := read.poll()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
             if self._scratch is not None:

@@ -93,7 +93,7 @@ def train_plainly(
     Raises:
         NoMemoryError: no step fits, although the device is all but free.
     """
-    training, tell = step.training, step.tell
+    training, tell = step.training, step.report
     optimizer.least_tokens = training.sequence_length
 
     def look() -> None:
@@ -164,7 +164,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
     packed = run.packed or _pack(run, packed_folder)
     if run.provided is None:
         place = CorpusPosition(run.scratch, training, seed, packed.digest)
-        sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, place.before())
+        sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, place.load())
     else:
         place = sampler = run.provided
     warn_once = cache(run.warn)
@@ -174,7 +174,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
     scored = np.frombuffer(shared or ranks.broadcast_bytes(lambda: sampler.held_out().tobytes()), np.int64).copy()
     held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), step, run.warn)
     if device.kind != "cpu" and step.may_compile:
-        step.tell(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
+        step.report(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
     optimizer = run.join(step.inner, training)
     with ExitStack() as stack:
         feed, auditing, source = None, None, "the disk" if run.provided is None else "other peers"
@@ -208,7 +208,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
                 warn_once(sentence)
             if step.may_compile and ranks.broadcast(step.compiling.is_due):
                 with suppress(NoMemoryError):  # the next step waits for memory
-                    step.tell(_compile(run, step))
+                    step.report(_compile(run, step))
             if optimizer.round != final_round:
                 score()
 
@@ -248,7 +248,7 @@ def _pack(run: TrainerContext, folder: Path) -> PackedText:
     def tell(count: int) -> None:
         nonlocal read_bytes
         read_bytes += count
-        so_far.tell(read_bytes)
+        so_far.report(read_bytes)
 
     def pack() -> Path:
         reading, to_owner = run.reading, partial(leave_remarks, run.scratch)

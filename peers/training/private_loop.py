@@ -237,7 +237,7 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
         tokenizer=run.reading.folder,
         words=encoding if isinstance(encoding := run.reading.encoding, TokenizerEncoding) else None,
         scratch=run.scratch,
-        progress=ReadProgress(run.scratch).tell,
+        progress=ReadProgress(run.scratch).report,
     )
     records = reader.read(run.given.trained, rules.unit, run.given.held_out)
     forget(run.scratch)  # states of plain training may hold records that are private now

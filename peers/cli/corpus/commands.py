@@ -95,13 +95,13 @@ def pack_corpus(
         raise UsageError(f"{out} exists already and is not overwritten: remove it to pack again, or give another --out")
     arguments.new_file(out)
     require_size(vocabulary, tokenizer)  # options fail before any question is asked
-    most_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
+    max_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
     if chat_template and not tokenizer:
         raise UsageError("--chat-template is for a model's tokens: give --tokenizer too")
     given = None if tokenizer is None else context.with_resource(tokenizer_with(tokenizer, chat_template))
     source = source_of(folder, policy, licence, field)
     _warn_unless_open(source)
-    order = PackOptions(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
+    order = PackOptions(name=name or source.name, tokenizer=given, vocabulary=vocabulary, max_tokens=max_tokens)
     files = source.files
     if drop_duplicates:
         files = [replace(text, file=structs.replace(text.file, drop_duplicates=True)) for text in files]

@@ -117,7 +117,7 @@ class AnswerFinder:
             asked, prompt = (renderer.render([_ASKED], asks=asks).text for asks in (False, True))
         except RefusedError as error:
             raise ModelError(f"the chat template fails on a question with its answer: {str(error)!r}") from None
-        self.are_rendered = _STAND_IN in last
+        self.renders_answers = _STAND_IN in last
         closing, following = (text.partition(_STAND_IN)[2] for text in (last, earlier))
         self.turn_tokens = frozenset([*added.findall(following), *added.findall(prompt, _shared(asked, prompt))[:1]])
         """The added tokens that begin and end turns."""

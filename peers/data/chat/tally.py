@@ -70,7 +70,7 @@ class ConversationTally:
         return sum(count for cause, count in self.counts.items() if cause not in _KEPT)
 
     @property
-    def nameless_lines(self) -> list[str]:
+    def anonymous_lines(self) -> list[str]:
         """A sentence for each cause. It names no file, so a trainer's warnings may hold it."""
         return [self._line(cause) for cause in Cause if self.counts[cause]]
 

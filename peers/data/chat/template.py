@@ -171,7 +171,7 @@ class ChatTemplate:
         if conversation.form == "plain":
             return self._plain(conversation, most_characters)
         compiled = self._for(conversation)
-        if not compiled.answers.are_rendered:
+        if not compiled.answers.renders_answers:
             raise ModelError(f"the model's chat template leaves answers in plain text out: {_REMEDY}")
         turns, tools = (
             _escaped(conversation.turns, compiled),

@@ -142,9 +142,9 @@ class Splitter:
             if not all(_is_numbered(record.lines, layout) for record in swallowing):
                 return "csv"  # which refuses the first of them
         elif _looks_enclosed(records, layout):
-            self._remarks.guessed(self._name, f"{where}: quotation marks around a cell are taken off; {_AS_TEXT}")
+            self._remarks.note_guess(self._name, f"{where}: quotation marks around a cell are taken off; {_AS_TEXT}")
             return "csv"
-        self._remarks.guessed(self._name, f"{where}: quotation marks are kept as text; {_AS_CSV}")
+        self._remarks.note_guess(self._name, f"{where}: quotation marks are kept as text; {_AS_CSV}")
         return "none"
 
 

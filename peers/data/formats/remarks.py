@@ -72,11 +72,11 @@ class Remarks:
 
         return count_row
 
-    def skipped(self, name: str, rows: int) -> None:
+    def note_skipped(self, name: str, rows: int) -> None:
         """Notes that so many rows of a file had no text so far."""
         self._skipped[name] = max(rows, self._skipped.get(name, 0))
 
-    def guessed(self, name: str, sentence: str) -> None:
+    def note_guess(self, name: str, sentence: str) -> None:
         """Notes that a file can be read in two ways."""
         self._guesses[name] = sentence
 
@@ -88,7 +88,7 @@ class Remarks:
         return sum(self._skipped.values())
 
     @property
-    def nameless_lines(self) -> list[str]:
+    def anonymous_lines(self) -> list[str]:
         """The same for a trainer, whose warnings pass the node: names of files are private."""
         said = [f"rows skipped, since their text is null or empty: {self.skipped_rows:,}"] if self._skipped else []
         if self._guesses:

@@ -151,7 +151,7 @@ def documents(
             note(unread_remarks(row, field, others))
         if is_null(text) or text == "":
             skipped += 1
-            remarks.skipped(name, skipped)
+            remarks.note_skipped(name, skipped)
         if isinstance(text, str):
             note(remarks.check(text))
             yield text

@@ -62,7 +62,7 @@ class Conversations:
     def sentences(self) -> list[str]:
         """Warnings that count the conversations that are cut or skipped."""
         remedy = f"the run's context is {self._length:,} tokens: shorten them, or found a run with longer sequences"
-        return [f"{line} of {self.count:,}; {remedy}" for line in self._long.nameless_lines]
+        return [f"{line} of {self.count:,}; {remedy}" for line in self._long.anonymous_lines]
 
     def _spans(self, shard: Shard) -> NDArray[np.int64]:
         """[D, 2]: where each conversation begins, and how many of its tokens are used. Counts the long ones."""

@@ -107,8 +107,8 @@ def packed_text(
             "--state on a larger disk"
         ) from None
     remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
-    fates = (f"{line}; {remedy}" for line in packing.fates.nameless_lines)
-    for sentence in (*packing.remarks.nameless_lines, *fates, *end.tally.sentences(encoding.separator)):
+    fates = (f"{line}; {remedy}" for line in packing.fates.anonymous_lines)
+    for sentence in (*packing.remarks.anonymous_lines, *fates, *end.tally.sentences(encoding.separator)):
         warn(sentence)
     tell_owner([*packing.remarks.lines, *packing.fates.lines])
     return folder

@@ -159,7 +159,7 @@ class PackOptions:
     """A folder with a tokenizer; without it a new one is trained on a sample."""
     vocabulary: int | None = None
     """Tokens of a new tokenizer; by default the highest possible number."""
-    most_tokens: int | None = None
+    max_tokens: int | None = None
     held_out: Sequence[DataFile] = ()
     """Files for evaluation, whose documents are not packed."""
 
@@ -207,7 +207,7 @@ def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: PackOptions
     # A new tokenizer depends on all files.
     tokens = tokenizer_digest_of(order.tokenizer) if order.tokenizer else [order.vocabulary, *map(file_identity, files)]
     scored = [file_identity(TextFile.on_disk(file)) for file in order.held_out]
-    with journal_beside(out, files, (tokens, order.most_tokens, scored)) as journal:
+    with journal_beside(out, files, (tokens, order.max_tokens, scored)) as journal:
         try:
             try:
                 packed = _pack(files, rules, journal, order, watcher)
@@ -228,9 +228,9 @@ def _pack(
     mark = _first_mark(files, journal, order, watcher)
     words, boundary = read_vocabulary(tokenizer := journal.corpus / TOKENIZER_FOLDER)
     encoding, digests = TokenizerEncoding(words, boundary, words.bos), journal.corpus.with_name("digests")
-    packing = Packing(files, encoding, order.most_tokens, tokenizer=tokenizer, held_out=order.held_out, digests=digests)
+    packing = Packing(files, encoding, order.max_tokens, tokenizer=tokenizer, held_out=order.held_out, digests=digests)
     meter = _Meter(packing, mark, watcher, journal.keep)
-    limit = f"up to {order.most_tokens:,} tokens of " if order.most_tokens else ""
+    limit = f"up to {order.max_tokens:,} tokens of " if order.max_tokens else ""
     watcher.say(f"packing {limit}{in_bytes(meter.total_bytes)}, with a vocabulary of {words.size:,}")
     meter.read(0)
     end = write_shards(journal.corpus, packing, mark, meter.read, meter.reached)
@@ -243,8 +243,8 @@ def _pack(
         later = len(files) - end.file - 1
         rest = f", and leaves out {counted(later, 'later file')}" if later else ""
         notes.append(f"--tokens ends the corpus in {files[end.file].file.name}{rest}")
-    elif order.most_tokens:
-        notes.append(f"all the text gives fewer tokens than the {order.most_tokens:,} of --tokens")
+    elif order.max_tokens:
+        notes.append(f"all the text gives fewer tokens than the {order.max_tokens:,} of --tokens")
     return PackResult(corpus, end.tally, notes, packing.remarks, mark.tokens)
 
 
@@ -261,7 +261,7 @@ def _first_mark(files: Sequence[TextFile], journal: Journal, order: PackOptions,
     folder.mkdir()
     if order.tokenizer is None:
         watcher.say("training a tokenizer on a sample")
-        train_vocabulary(files, folder, order.vocabulary or MAX_VOCABULARY, order.most_tokens, watcher.doing)
+        train_vocabulary(files, folder, order.vocabulary or MAX_VOCABULARY, order.max_tokens, watcher.doing)
         sync_folder(folder)
         journal.keep(PackPosition())
     else:
@@ -284,14 +284,14 @@ class _Meter:
         self._watcher = watcher
         self._keep = keep
         for place, rows in mark.skipped:
-            packing.remarks.skipped(packing.files[place].file.name, rows)
+            packing.remarks.note_skipped(packing.files[place].file.name, rows)
         for remark, counts in mark.remarks:
             for place, count in counts.items():
                 packing.remarks.count(packing.files[place].file.name, remark, count)
 
     def read(self, count: int) -> None:
         self._read_bytes += count
-        share = max(self._read_bytes / max(1, self.total_bytes), self._tokens / (self._packing.most_tokens or math.inf))
+        share = max(self._read_bytes / max(1, self.total_bytes), self._tokens / (self._packing.max_tokens or math.inf))
         read = f"{in_bytes(self._read_bytes)} of {in_bytes(self.total_bytes)} read"
         self._watcher.doing(f"packing: {read}, {counted(self._tokens, 'token')}", min(1.0, share))
 

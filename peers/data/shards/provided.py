@@ -53,7 +53,7 @@ class CorpusPosition:
         self._path = folder / name
         self._now = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
 
-    def before(self) -> int:
+    def load(self) -> int:
         """Sequences that an earlier trainer drew; 0 if it had another text, seed or sequence length."""
         try:
             before = msgspec.json.decode(read_file(self._path) or b"{}", type=_Drawn)
@@ -186,7 +186,7 @@ class ProvidedText:
             start, stop = (sampler.count * edge // portion.tokens for edge in (portion.start, portion.stop))
             named += f" from {start}"
         place = CorpusPosition(self._scratch, training, seed, named, _PORTION_NAME if portion else POSITION_FILE)
-        sampler.drawn = 0 if is_again else max(start, place.before())
+        sampler.drawn = 0 if is_again else max(start, place.load())
         self._reading, batches = None if is_again else (place, sampler), sampler.batches()
         shard_of = {files_of(path)[0]: turn.shard for path, turn in zip(paths, turns, strict=True)}
         while (left := stop - sampler.drawn) > 0:

@@ -64,7 +64,7 @@ def train_vocabulary(
     files: Sequence[TextFile],
     folder: Path,
     size: int,
-    most_tokens: int | None = None,
+    max_tokens: int | None = None,
     doing: Callable[[str, float | None], None] = lambda _text, _share: None,
 ) -> None:
     """Trains a tokenizer on a sample of the files, and puts it into an empty folder.
@@ -79,10 +79,10 @@ def train_vocabulary(
         OSError: the disk refuses.
     """
     size_bytes = _SAMPLE_BYTES * size
-    if most_tokens is None:
+    if max_tokens is None:
         chunks = sample_of_all(files, size_bytes, END)
     else:
-        chunks = sample_of_first(files, min(size_bytes, _BYTES_A_TOKEN * most_tokens), END)
+        chunks = sample_of_first(files, min(size_bytes, _BYTES_A_TOKEN * max_tokens), END)
     texts = within_memory(chunks, lambda read: doing(f"reading a sample: {in_bytes(read)}", None))
     sample_bytes, began_s = sum(len(text.encode()) for text in texts), process_s()
     trained: Future[str] = Future()

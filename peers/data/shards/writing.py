@@ -58,7 +58,7 @@ class Packing:
     files: Sequence[TextFile]
     """In the order of `sort_by_dataset`."""
     encoding: Encoding
-    most_tokens: int | None = None
+    max_tokens: int | None = None
     remarks: Remarks = field(default_factory=Remarks)
     """Gets the rows that are skipped."""
     tokenizer: Path | None = None
@@ -132,7 +132,7 @@ def write_shards(
     """
     tally, last_file = mark.tally, len(packing.files)
     packing.fates.update(chat.ConversationTally(tally.conversations))
-    left = None if packing.most_tokens is None else packing.most_tokens - mark.tokens
+    left = None if packing.max_tokens is None else packing.max_tokens - mark.tokens
     duplicates, saved = Duplicates(packing.remarks, packing.held_out, packing.digests, mark.file), mark.file
     with (
         closing(duplicates),
@@ -177,7 +177,7 @@ def write_manifest_and_policy(
         DataError: there is no text.
     """
     if not end.shards:
-        causes = (*packing.fates.nameless_lines, *packing.remarks.nameless_lines)
+        causes = (*packing.fates.anonymous_lines, *packing.remarks.anonymous_lines)
         raise DataError("; ".join(("there is no text to pack", *causes)))
     datasets = {dataset.name: dataset for dataset in rules.datasets}
     sources = [datasets[each] for each in packing.datasets[: end.shards[-1].source + 1]]
@@ -203,7 +203,7 @@ def open_shard_name(mark: PackPosition) -> str:
 
 def _batches(packing: Packing, mark: PackPosition, progress: OnProgress, duplicates: Duplicates) -> Iterator[_Batch]:
     # Under a low limit, batches are small, so that little is read or downloaded in vain.
-    most_bytes = min(_BATCH_BYTES, max(2**12, (packing.most_tokens or 2 * _BATCH_BYTES) // 2))
+    most_bytes = min(_BATCH_BYTES, max(2**12, (packing.max_tokens or 2 * _BATCH_BYTES) // 2))
     sources = {name: source for source, name in enumerate(packing.datasets)}
     pieces: list[DocumentPart | Row] = []
     files_P: list[int] = []

@@ -230,7 +230,7 @@ def show_check_result(judged: CheckResult, title: str, columns: dict[str, str], 
 def report_unused_files(record: BuildRecord) -> dict[str, Any]:
     """Names the files that the build leaves out, and returns them for `--json`."""
     accounting = accounting_for(record)
-    accounting.say()
+    accounting.print_notes()
     return accounting.about_files
 
 

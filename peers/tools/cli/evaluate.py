@@ -88,7 +88,7 @@ def evaluate(
             held = scoring.read_held_out(files, reading_of(opened.tokenizer, opened.model.config), context, max_tokens)
             for remark in held.remarks:
                 warn(remark)
-            accounting.say()
+            accounting.print_notes()
         if loaded:
             from peers.tools.eval_tasks.scoring import PromptSettings
 

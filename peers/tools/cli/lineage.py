@@ -86,7 +86,7 @@ def sign(
         "files": {subject.name: subject.digest for subject in signed.statement.subject},
     }
     if accounting is not None:
-        accounting.say()
+        accounting.print_notes()
         document |= accounting.document
     show(document, f"signed: {signed.file}, round {base.round} of run {base.run_id}", as_json=json)
 

@@ -99,7 +99,7 @@ def test_rows_without_text_are_skipped_and_counted_once(name: str) -> None:
         found = documents(io.BytesIO(WRITE[name]([None, "eins", "", "zwei"])), name, remarks=remarks)
         assert list(filter(None, found)) == ["eins", "zwei"]
     assert remarks.lines[0] == f"skips 2 rows whose text is null or empty, in 1 file ({name})"
-    assert name not in remarks.nameless_lines[0]
+    assert name not in remarks.anonymous_lines[0]
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])

@@ -168,7 +168,7 @@ def test_rows_without_an_answer_are_counted_and_the_first_is_named() -> None:
     assert [(len(each.turns), each.answers) for each in found] == [(2, (1,)), (4, (3,))]
     assert tally.counts == {Cause.NO_ANSWER: 3, Cause.EMPTY: 3} == ConversationTally(dict(tally.counts)).counts
     assert tally.lines[1].startswith("conversations skipped, since they have no answer: 3 (first: a.jsonl, line 2); ")
-    assert "a.jsonl" not in "".join(tally.nameless_lines) and tally.skipped == 6
+    assert "a.jsonl" not in "".join(tally.anonymous_lines) and tally.skipped == 6
 
 
 @pytest.mark.parametrize("name", NAMES)

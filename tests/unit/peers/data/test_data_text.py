@@ -138,7 +138,7 @@ def test_the_supervisor_hears_how_far_the_trainer_has_read(tmp_path: Path, monke
     heard: list[int] = []
     for second in range(45):
         clock[0] = float(second)
-        trainer.tell(second * 1000)
-        heard += [count for count in [supervisor.hear()] if count is not None]
+        trainer.report(second * 1000)
+        heard += [count for count in [supervisor.poll()] if count is not None]
     assert heard == [10_000, 20_000, 30_000, 40_000]
     assert not list(tmp_path.iterdir())

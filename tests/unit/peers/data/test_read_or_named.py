@@ -176,7 +176,7 @@ def test_keys_that_differ_in_every_row_and_many_files_give_few_lines() -> None:
     remarks, rows = Remarks(), [{"text": "a", f"key{number}": 1} for number in range(100)]
     for number in [*range(30), 0]:
         list(documents(written(rows, "a.jsonl"), f"/data/{number}/a.jsonl", remarks=remarks))
-    assert len(remarks.lines) == 21 and not remarks.nameless_lines
+    assert len(remarks.lines) == 21 and not remarks.anonymous_lines
     assert remarks.lines[0].startswith("0/a.jsonl: fields that are not read: '...' in 60 rows, 'key0' in 1 row")
 
 

@@ -87,12 +87,12 @@ def test_the_place_is_kept_and_only_for_the_same_text(tmp_path: Path) -> None:
     def place(seed: int = 1, corpus: str = "a") -> CorpusPosition:
         return CorpusPosition(tmp_path, training, seed, corpus)
 
-    assert place().before() == 0
+    assert place().load() == 0
     place().keep(20)
-    assert place().before() == 20
-    assert place(seed=2).before() == place(corpus="b").before() == 0
+    assert place().load() == 20
+    assert place(seed=2).load() == place(corpus="b").load() == 0
     (tmp_path / "drawn.json").write_text("torn")
-    assert place().before() == 0
+    assert place().load() == 0
 
 
 @pytest.mark.parametrize(("size", "count"), [(LENGTH + 1, 1), (LENGTH + 2, 1), (2 * LENGTH, 1), (3 * LENGTH, 2)])
@@ -165,6 +165,6 @@ def test_only_secure_sums_stop_a_trainer_that_cannot_save_its_position(tmp_path:
     (tmp_path / "file").touch()
     position, plain = CorpusPosition(tmp_path / "file", Training(), 1, "a"), samples.charter()
     save_position(position.keep, 5, replace(plain, aggregation=Mean()))
-    assert position.before() == 0
+    assert position.load() == 0
     with pytest.raises(StateError, match="no update leaves before the position in the text is saved"):
         save_position(position.keep, 5, replace(plain, aggregation=SecureSum()))

@@ -58,8 +58,8 @@ def test_a_conversation_is_one_record_whatever_stands_beside_it(tmp_path: Path, 
     decode = read_tokenizer(tokenizer).tokenizer.decode
     assert decode(ids_of(tokens_T[is_target(tokens_T)]).tolist(), skip_special_tokens=False).startswith("here<|im_end")
     assert reader.tally.counts == {"no_answer": 1, "too_long": 1, "cut_inside": 1}
-    leave_remarks(tmp_path, reader.tally.nameless_lines)
-    assert take_remarks(tmp_path) == reader.tally.nameless_lines and not take_remarks(tmp_path)
+    leave_remarks(tmp_path, reader.tally.anonymous_lines)
+    assert take_remarks(tmp_path) == reader.tally.anonymous_lines and not take_remarks(tmp_path)
 
 
 def test_a_changed_word_changes_one_sequence_and_no_sequence_has_two_rows(tmp_path: Path, tokenizer: Path) -> None:
