@@ -14,7 +14,7 @@ from bootstrap.opening import remove_opening_key
 from swarm import events
 from swarm.clock import process_s
 from swarm.net.invite import Invite
-from swarm.net.offered import Offered
+from swarm.net.offered import OfferedAddresses
 from swarm.net.tasks import first_of
 from swarm.node.discovery.servers import with_servers
 from swarm.node.engine import Engine
@@ -45,7 +45,7 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
             keep_mirroring(engine, Path(config.state), {corpus.digest for corpus in hosting.corpora}),
         )
 
-    async def keep_announcing(engine: Engine, own: Offered) -> None:
+    async def keep_announcing(engine: Engine, own: OfferedAddresses) -> None:
         nonlocal announced
         run_id = engine.run_info.id
         while True:

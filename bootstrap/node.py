@@ -42,7 +42,7 @@ from swarm.net.calls import Caller
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.interfaces import bridged_hosts
 from swarm.net.nat.relay import Relay
-from swarm.net.offered import Offered, announced, offered
+from swarm.net.offered import OfferedAddresses, announced_addresses, offer_addresses
 from swarm.net.server import Server
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.network import open_network
@@ -73,7 +73,7 @@ class Entrance:
     """Facts to announce once the node answers."""
 
     run_id: str
-    offered: Offered
+    offered: OfferedAddresses
     serves_state_0: bool
     is_witness: bool
 
@@ -81,9 +81,9 @@ class Entrance:
 Announce = Callable[[Entrance], None]
 
 
-def offered_by(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> Offered:
+def offered_by(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> OfferedAddresses:
     """The addresses for a node's invite: the chosen ones, or else its own."""
-    return offered(announced(chosen, port_of(own), me) or map(str, own), bridged_hosts())
+    return offer_addresses(announced_addresses(chosen, port_of(own), me) or map(str, own), bridged_hosts())
 
 
 async def follow(chain: StoredChain, caller: Caller, peer: PeerId) -> None:

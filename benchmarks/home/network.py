@@ -15,7 +15,7 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.net.tasks import all_of
-from swarm.net.transport import Some, StreamLostError
+from swarm.net.transport import AnnouncementSample, StreamLostError
 from swarm.reduce.plan import MAX_RATE_BPS
 
 _LATENCY = Link(min_latency_s=0.01, max_latency_s=0.05)
@@ -297,7 +297,7 @@ class HomeDHT:
         self._network.addresses.pop(self._peer, None)
         return found
 
-    async def some(self, named: Collection[PeerId] = ()) -> Some:
+    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         entries, total = self._network.dht.some(self._peer, named)
         await self._read(len(named), [sealed for sealed, _ in entries.values()])
         if total > WHOLE_ENTRIES:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import Entry, Listing
-from swarm.net.transport import Some
+from swarm.net.transport import AnnouncementSample
 
 
 class MemoryDHT:
@@ -47,13 +47,13 @@ class MemoryDHTView:
     async def announcements(self) -> Sequence[bytes]:
         return self.shared.live()
 
-    async def some(self, named: Collection[PeerId] = ()) -> Some:
+    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         return self.keep(*self.shared.some(self.peer, named))
 
-    def keep(self, entries: Mapping[PeerId, Entry], total: int) -> Some:
+    def keep(self, entries: Mapping[PeerId, Entry], total: int) -> AnnouncementSample:
         """Adds an answer to the earlier ones that have not expired, as `KademliaDHT` does."""
         now_s, found = asyncio.get_running_loop().time(), self._found
         found.update(entries)
         for peer in [peer for peer, (_, until_s) in found.items() if until_s <= now_s]:
             del found[peer]
-        return Some(tuple(sealed for sealed, _ in found.values()), total)
+        return AnnouncementSample(tuple(sealed for sealed, _ in found.values()), total)

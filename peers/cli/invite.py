@@ -11,7 +11,7 @@ from swarm.charter import files
 from swarm.charter.signing import run_id, verify_charter
 
 if TYPE_CHECKING:
-    from swarm.net.offered import Offered
+    from swarm.net.offered import OfferedAddresses
 
 
 def invite(
@@ -30,18 +30,20 @@ def invite(
     """
     from swarm.net.addresses import parse_join_address
     from swarm.net.interfaces import bridged_hosts
-    from swarm.net.invite import ways_in
-    from swarm.net.offered import offered
+    from swarm.net.invite import expand_invites
+    from swarm.net.offered import offer_addresses
 
     run = run_id(verify_charter(files.read(charter)))
-    found = offered((str(parse_join_address(text)) for text in ways_in(address, run).addresses), bridged_hosts())
+    found = offer_addresses(
+        (str(parse_join_address(text)) for text in expand_invites(address, run).addresses), bridged_hosts()
+    )
     text = invite_to(run, found)
     if found.limits:
         print(f"{found.limits}: others need an --address that they can dial", file=sys.stderr, flush=True)
     show({"invite": text, "run_id": run, "addresses": found.addresses}, text, as_json=as_json)
 
 
-def invite_to(run_id: str, found: "Offered") -> str:
+def invite_to(run_id: str, found: "OfferedAddresses") -> str:
     """The invite with the addresses that most machines can use, up to its limit."""
     from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 

@@ -127,16 +127,20 @@ class Options(TrainerOptions, _FirstOptions):
     @cached_property
     def invited(self) -> "Invite | None":
         """The run and the addresses of all typed invites. Raises UsageError."""
-        from swarm.net.invite import Invite, is_invite, ways_in  # every command loads this file, and multiaddr is slow
+        from swarm.net.invite import (  # every command loads this file, and multiaddr is slow
+            Invite,
+            expand_invites,
+            is_invite,
+        )
 
-        ways = ways_in(filter(is_invite, self.join or ()), invite=self.invite)
+        ways = expand_invites(filter(is_invite, self.join or ()), invite=self.invite)
         return None if ways.run_id is None else Invite(ways.run_id, ways.addresses)
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        from swarm.net.invite import ways_in
+        from swarm.net.invite import expand_invites
 
-        return ways_in(self.join or (), invite=self.invite).addresses
+        return expand_invites(self.join or (), invite=self.invite).addresses
 
     @property
     def folder(self) -> Path:

@@ -33,7 +33,7 @@ from swarm.clock import process_s, unix_s
 from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, log_event
 from swarm.diloco.ranks import Ranks, ranks_here
 from swarm.errors import CharterError, NetworkError, PolicyError, UnlabelledDataError, UsageError
-from swarm.net.invite import Invite, decode, encode, ways_in
+from swarm.net.invite import Invite, decode, encode, expand_invites
 from swarm.node.lifecycle.cgroup import for_vectors
 from swarm.node.lifecycle.config import ANY_PORT, NO_PASSPORT, NodeConfig, require_label
 from swarm.node.lifecycle.paths import default_state, place_of
@@ -103,7 +103,7 @@ def join(
     try:
         if invite is None and not bootstrap and charter is None:
             raise UsageError("give swarm.join an invite; or a charter file, a bootstrap address, or both")
-        ways = ways_in([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id, invite=invite)
+        ways = expand_invites([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id, invite=invite)
         invited = None if invite is None else decode(invite)
         folder = Path(state) if state is not None else place_of(invited.run_id) if invited else default_state()
         rules = _policy(policy, charter)

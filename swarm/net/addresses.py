@@ -69,7 +69,7 @@ def tcp_address(host: str, port: int) -> Multiaddr:
     return Multiaddr(f"/{'ip6' if ':' in host else 'ip4'}/{host}/tcp/{port}")
 
 
-class Reaches(IntEnum):
+class AddressScope(IntEnum):
     """From which machines an address leads to this one, the widest reach first."""
 
     WORLD = 0
@@ -83,7 +83,7 @@ class Reaches(IntEnum):
     """Only this machine."""
 
 
-def reach_of(address: Multiaddr, bridged: Collection[str] = ()) -> Reaches:
+def scope_of(address: Multiaddr, bridged: Collection[str] = ()) -> AddressScope:
     """Which machines could use an address, as far as its host tells.
 
     Args:
@@ -93,20 +93,20 @@ def reach_of(address: Multiaddr, bridged: Collection[str] = ()) -> Reaches:
     host = host_of(address)
     if host is None:  # a host name
         names = (str(value) for protocol, value in address.items() if protocol.name in _HOSTS)
-        return Reaches.MACHINE if next(names, "") == "localhost" else Reaches.WORLD
+        return AddressScope.MACHINE if next(names, "") == "localhost" else AddressScope.WORLD
     ip = ipaddress.ip_address(host)
     if ip.is_loopback:
-        return Reaches.MACHINE
+        return AddressScope.MACHINE
     if ip.is_link_local:
-        return Reaches.LINK
+        return AddressScope.LINK
     if host in bridged:
-        return Reaches.CONTAINERS
-    return Reaches.WORLD if ip.is_global else Reaches.NETWORK
+        return AddressScope.CONTAINERS
+    return AddressScope.WORLD if ip.is_global else AddressScope.NETWORK
 
 
 def widest_first(addresses: Iterable[str], bridged: Collection[str] = ()) -> list[str]:
-    """Multiaddrs in the order in which other machines can use them; `bridged` as for `reach_of`."""
-    return sorted(addresses, key=lambda text: reach_of(Multiaddr(text), bridged))
+    """Multiaddrs in the order in which other machines can use them; `bridged` as for `scope_of`."""
+    return sorted(addresses, key=lambda text: scope_of(Multiaddr(text), bridged))
 
 
 def without_peer(text: str) -> str:

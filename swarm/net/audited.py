@@ -12,12 +12,12 @@ from swarm import growing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.transport import DHT, Some, Stream, StreamHandler, StreamLostError, Transport
+from swarm.net.transport import DHT, AnnouncementSample, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.turns import compute
 
-_WAITS_FROM_BYTES = 16 * 1024
+_MIN_THROTTLED_BYTES = 16 * 1024
 _BURST_S = 0.5
 """Seconds of an idle link that may be made up for at once."""
 F = TypeVar("F")
@@ -27,7 +27,7 @@ DIRECTORY = "directory"
 SEND_LIMIT_S = 30.0
 """A peer that takes longer to read one frame is lost: frames for it must not pile up."""
 
-_CHUNKS = wire.Part, wire.Sum, wire.ChunkResult
+_CHUNK_FRAMES = wire.Part, wire.Sum, wire.ChunkResult
 """Frames whose bytes stay as they are while a thread encodes them."""
 _KIND_OF: dict[type[wire.Frame], Kind] = {
     wire.Hello: Kind.HELLO,
@@ -138,7 +138,7 @@ class Throttle:
         """Waits until `size_bytes` may be sent."""
         now_s, cost_s = monotonic_s(), 8 * size_bytes / self._limit_bps
         self._free_s = max(now_s - _BURST_S, self._free_s) + cost_s
-        if size_bytes < _WAITS_FROM_BYTES or self._free_s <= now_s:
+        if size_bytes < _MIN_THROTTLED_BYTES or self._free_s <= now_s:
             return
         try:
             await asyncio.sleep(self._free_s - now_s)
@@ -211,7 +211,7 @@ class AuditedStream:
             )
         if growing.is_newer(growing.release_of(type(frame)), self._reads):
             raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
-        payload, digest = await compute(len(frame.data) if isinstance(frame, _CHUNKS) else 0, self._encode, frame)
+        payload, digest = await compute(len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0, self._encode, frame)
         if self._throttle is not None:
             await self._throttle.turn(len(payload))
         self._ledger.record_digest(self.remote, kind, len(payload), digest.hex(), permit.id)
@@ -307,7 +307,7 @@ class AuditedDHT:
     async def announcements(self) -> Sequence[bytes]:
         return await self._dht.announcements()
 
-    async def some(self, named: Collection[PeerId] = ()) -> Some:
+    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         return await self._dht.some(named)
 
 

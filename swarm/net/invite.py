@@ -43,17 +43,17 @@ _INVITATION = b"\x80"
 _MEMBER = struct.Struct(f">c{SECRET_BYTES}s2sH")
 _RUN_ID_BYTES = 32
 _LENGTH = struct.Struct(">H")
-_FEWEST_LETTERS = 16
+_MIN_LETTERS = 16
 """A shorter text does not count as an invite that was cut."""
 _LOOK_ALIKES = frozenset("0OIl")
 """Letters that base58 does not use."""
 _LETTERS = frozenset(base58.BITCOIN_ALPHABET.decode())
-_AROUND = re.compile(r"^[\W_]+|[\W_]+$")
+_SURROUNDING_PUNCTUATION = re.compile(r"^[\W_]+|[\W_]+$")
 _JOIN_LINE = re.compile(r"^\s*(?:.{1,80}:)?\W*tapestry\s+join\s|^\s*.{1,80}:\s")
 """People copy the whole line that a bootstrap node prints, or keep the name before it."""
 _SOFT_BREAK = re.compile(r"[-=\\](?=\s)")
 """Mail programs and editors end a broken line with one of these."""
-_LONGEST_HOST = 40
+_MAX_HOST_LETTERS = 40
 """A longer word without a slash counts as an invite, which may be cut. A shorter one counts as a wrong address."""
 _QUOTING = ">"
 """Mail programs begin each line of a quoted message with it."""
@@ -120,10 +120,12 @@ def decode_any(text: str) -> Invite | Invitation:
     # Programs and people put characters into and around an invite.
     pasted = _JOIN_LINE.sub("", text)
     invisible = (letter for letter in set(pasted) if letter.isspace() or unicodedata.category(letter) == "Cf")
-    letters = _AROUND.sub("", _SOFT_BREAK.sub("", pasted).translate(dict.fromkeys(map(ord, (_QUOTING, *invisible)))))
+    letters = _SURROUNDING_PUNCTUATION.sub(
+        "", _SOFT_BREAK.sub("", pasted).translate(dict.fromkeys(map(ord, (_QUOTING, *invisible))))
+    )
     strange = set(letters) - _LETTERS
-    if len(letters) < _FEWEST_LETTERS or strange - _LOOK_ALIKES:
-        raise _no_invite(text)
+    if len(letters) < _MIN_LETTERS or strange - _LOOK_ALIKES:
+        raise _not_an_invite(text)
     if strange:
         wrong = next(letter for letter in letters if letter in strange)
         raise UsageError(
@@ -137,33 +139,33 @@ def decode_any(text: str) -> Invite | Invitation:
             "the invite is cut or has a wrong letter: copy it again, from its first letter to its last"
         ) from None
     if not data.startswith(_INVITATION):
-        return _invite_in(data, text)
+        return _parse_invite(data, text)
     try:
         _, secret, code, length = _MEMBER.unpack_from(data)
         name, country = data[_MEMBER.size :][:length].decode(), code.decode()
         check_name("name", name)
     except (struct.error, UnicodeDecodeError, CharterError):
-        raise _no_invite(text) from None
+        raise _not_an_invite(text) from None
     if not is_jurisdiction(country):
-        raise _no_invite(text)
-    return Invitation(_invite_in(data[_MEMBER.size + length :], text), name, country, secret)
+        raise _not_an_invite(text)
+    return Invitation(_parse_invite(data[_MEMBER.size + length :], text), name, country, secret)
 
 
-def _invite_in(data: bytes, text: str) -> Invite:
+def _parse_invite(data: bytes, text: str) -> Invite:
     if data[:1] > bytes((_VERSION,)):
         raise UsageError("the invite was made by a later release of Tapestry: upgrade this machine")
     run_id, rest = data[1 : 1 + _RUN_ID_BYTES], data[1 + _RUN_ID_BYTES :]
     try:
-        addresses = tuple(_addresses(rest))
+        addresses = tuple(_parse_addresses(rest))
     except (ValueError, UsageError):
         addresses = ()
     if data[:1] != bytes((_VERSION,)) or not 1 <= len(addresses) <= MAX_ADDRESSES:
-        raise _no_invite(text)
+        raise _not_an_invite(text)
     return Invite(run_id.hex(), addresses)
 
 
 @dataclass(frozen=True)
-class Ways:
+class EntryPoints:
     """Addresses to join through, and the run that an invite among them names."""
 
     run_id: str | None
@@ -172,10 +174,10 @@ class Ways:
 
 def is_invite(text: str) -> bool:
     """Whether a text that was given for an address is meant as an invite."""
-    return "/" not in text and len(text) > _LONGEST_HOST
+    return "/" not in text and len(text) > _MAX_HOST_LETTERS
 
 
-def ways_in(texts: Iterable[str], run_id: str | None = None, *, invite: str | None = None) -> Ways:
+def expand_invites(texts: Iterable[str], run_id: str | None = None, *, invite: str | None = None) -> EntryPoints:
     """Replaces the invites among typed addresses by their addresses. Other texts stay as they are.
 
     Args:
@@ -194,10 +196,10 @@ def ways_in(texts: Iterable[str], run_id: str | None = None, *, invite: str | No
             raise UsageError(f"an invite leads to run {each.run_id}, not to run {run_id}: ask for one to that run")
         run_id = each.run_id
         addresses += each.addresses
-    return Ways(run_id, tuple(dict.fromkeys(addresses)))
+    return EntryPoints(run_id, tuple(dict.fromkeys(addresses)))
 
 
-def _addresses(data: bytes) -> Iterator[str]:
+def _parse_addresses(data: bytes) -> Iterator[str]:
     """Decodes the addresses. Raises ValueError or UsageError for bytes that are no addresses to join."""
     while data:
         if len(data) < _LENGTH.size:
@@ -210,7 +212,7 @@ def _addresses(data: bytes) -> Iterator[str]:
         yield str(address)
 
 
-def _no_invite(text: str) -> UsageError:
+def _not_an_invite(text: str) -> UsageError:
     shown = text if len(text) <= 60 else f"{text[:60]}..."
     return UsageError(
         f"{shown!r} is no invite: an invite is one long word of letters and digits, which `tapestry bootstrap` and "

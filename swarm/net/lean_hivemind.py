@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec, module_from_spec
 from types import ModuleType
 
-_PUT_OFF = ("hivemind", "hivemind.dht", "hivemind.utils")
+_DEFERRED_PACKAGES = ("hivemind", "hivemind.dht", "hivemind.utils")
 _FROM_UTILS = {"get_logger": "logging", "MSGPackSerializer": "serializer", "get_dht_time": "timed_storage"}
 """The names that the DHT's modules take from the package `hivemind.utils`, and the modules that define them."""
 
@@ -24,7 +24,7 @@ def without_torch() -> Generator[None]:
         yield
         return
     try:
-        for name in _PUT_OFF:
+        for name in _DEFERRED_PACKAGES:
             spec = find_spec(name)
             if spec is None:
                 raise ModuleNotFoundError(f"No module named {name!r}", name=name)
@@ -36,7 +36,7 @@ def without_torch() -> Generator[None]:
             setattr(sys.modules["hivemind.utils"], name, getattr(import_module(f"hivemind.utils.{module}"), name))
         yield
     finally:
-        for name in _PUT_OFF:
+        for name in _DEFERRED_PACKAGES:
             sys.modules.pop(name, None)
 
 

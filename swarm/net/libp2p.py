@@ -71,7 +71,7 @@ _MAX_KNOWN = 4096
 """The most peers whose release is remembered."""
 _NO_LANE_S = 60.0
 """How long a peer that could not be dialled directly is reached over libp2p before a lane is tried again."""
-_LONGEST_CAUSE = 200
+_MAX_CAUSE_LETTERS = 200
 _GONE = (OSError, asyncio.IncompleteReadError, P2PDaemonError, RuntimeError)
 """Errors of a dead peer, stream or daemon. uvloop raises RuntimeError for a write on a closed transport."""
 
@@ -84,7 +84,7 @@ class LibP2PTransport:
         self.port = port
         self.outside: Sequence[Multiaddr] = ()
         """Addresses that lead to the port and are not the machine's own, such as a router's."""
-        self._say = say
+        self._log = say
         self.lanes = Lanes()
         self.tunnels = Tunnels(self)
         self._tickets: dict[PeerId, Ticket] = {}
@@ -104,7 +104,9 @@ class LibP2PTransport:
         try:
             p2p = await P2P.replicate(HivemindMultiaddr(f"/unix{control}"))
         except _GONE as error:
-            raise NetworkError(f"the libp2p daemon (p2pd) ended as soon as it had started: {_line(error)}") from None
+            raise NetworkError(
+                f"the libp2p daemon (p2pd) ended as soon as it had started: {_one_line(error)}"
+            ) from None
         close_failed_calls(p2p._client.control)  # pyright: ignore
         transport = cls(p2p, port, say)
         await transport.p2p.add_binary_stream_handler(TICKET_PROTOCOL, transport._give_ticket)
@@ -161,7 +163,7 @@ class LibP2PTransport:
                 # hivemind offers no public way to dial; its client has one.
                 await self.p2p._client.connect(libp2p_id(peer), plain)  # pyright: ignore
         except (*_GONE, TimeoutError, ValueError) as error:  # ValueError: a protocol hivemind does not know
-            raise StreamLostError(f"{addresses[0]} does not answer: {_line(error)}") from None
+            raise StreamLostError(f"{addresses[0]} does not answer: {_one_line(error)}") from None
 
     async def open(self, peer: PeerId) -> LibP2PStream:
         await self.tunnels.require(peer)
@@ -171,7 +173,7 @@ class LibP2PTransport:
                 libp2p_id(peer), tuple(_RELEASES)
             )
         except _GONE as error:
-            raise StreamLostError(f"{peer} cannot be reached: {_line(error)}") from None
+            raise StreamLostError(f"{peer} cannot be reached: {_one_line(error)}") from None
         self._heard(peer, info)
         return LibP2PStream(peer, reader, writer)
 
@@ -205,7 +207,7 @@ class LibP2PTransport:
                 del self._tickets[next(iter(self._tickets))]
             return lane
         if has_door:  # bootstrap nodes of earlier releases have no lanes
-            self._say(f"no direct lane to {peer}: its parts go over libp2p, at several times the processor time")
+            self._log(f"no direct lane to {peer}: its parts go over libp2p, at several times the processor time")
         now_s = monotonic_s()
         self._no_lane_until_s = {each: at_s for each, at_s in self._no_lane_until_s.items() if at_s > now_s}
         self._no_lane_until_s[peer] = now_s + _NO_LANE_S
@@ -229,7 +231,7 @@ class LibP2PTransport:
                 async with asyncio.timeout(_TICKET_LIMIT_S):
                     return wire.decode(await stream.receive(MAX_TICKET_BYTES), Ticket)
         except (*_GONE, TimeoutError, ProtocolError) as error:
-            raise StreamLostError(f"{peer} cannot be reached: {_line(error)}") from None
+            raise StreamLostError(f"{peer} cannot be reached: {_one_line(error)}") from None
 
     async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with _accepted(info, reader, writer) as stream, suppress(StreamLostError):
@@ -250,14 +252,14 @@ class LibP2PTransport:
                 found[PeerId(each.peer_id.to_base58())] = host not in own and not host.startswith("127.")
         return found | dict.fromkeys(self.tunnelled, True)  # the daemon sees tunnels on loopback
 
-    def lane_again(self, peer: PeerId) -> Stream | None:
+    def reuse_lane(self, peer: PeerId) -> Stream | None:
         return self.lanes.again(peer)
 
     async def punch(self, arrange: Arrange, host: str) -> Stream:
         """A lane to the other end of a relayed stream, through both routers. Raises StreamLostError."""
         return await open_lane(self.lanes, arrange, host)
 
-    async def be_punched(self, circuit: Circuit, host: str) -> None:
+    async def answer_punch(self, circuit: Circuit, host: str) -> None:
         """The other side of `punch`. Raises StreamLostError."""
         await give_lane(self.lanes, circuit, host)
 
@@ -276,7 +278,7 @@ class LibP2PTransport:
                     answer.check()
                     return answer
         except (*_GONE, StreamLostError, TimeoutError, ProtocolError) as error:
-            raise StreamLostError(f"{peer} does not dial back: {_line(error)}") from None
+            raise StreamLostError(f"{peer} does not dial back: {_one_line(error)}") from None
 
     def _host_of(self, peer: PeerId, info: StreamInfo) -> str:
         """The IP address of an incoming stream; empty over a relay or a tunnel, whose host is the wrong one."""
@@ -322,10 +324,10 @@ def _accepted(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.St
     return closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer))
 
 
-def _line(error: BaseException) -> str:
+def _one_line(error: BaseException) -> str:
     """The error's message in one line. p2pd's own messages have several lines, with the cause in the last one."""
     text = " ".join(str(error).split()) or type(error).__name__
-    return text if len(text) <= _LONGEST_CAUSE else f"...{text[-_LONGEST_CAUSE:]}"
+    return text if len(text) <= _MAX_CAUSE_LETTERS else f"...{text[-_MAX_CAUSE_LETTERS:]}"
 
 
 def close_failed_calls(control: Any) -> None:

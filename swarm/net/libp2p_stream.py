@@ -56,7 +56,7 @@ class LibP2PStream:
         """
         if self._lingering is not None:
             return
-        if self._has_sent_last and not (self._pipe.is_read or self._pipe.has_failed or _is_stopping()):
+        if self._has_sent_last and not (self._pipe.has_reader or self._pipe.has_failed or _is_stopping()):
             self._lingering = asyncio.create_task(self._linger())
             self._lingering.add_done_callback(lambda _: self._writer.close())
         else:

@@ -29,14 +29,14 @@ _MAX_BYTES = 2 * sum(LOADS_BYTES)
 
 
 @dataclass(frozen=True)
-class Carried:
+class LinkRates:
     """Bits per second of a newcomer's link, as measured with one node."""
 
     up_bps: float
     down_bps: float
 
 
-async def try_link(caller: Caller, peer: PeerId) -> Carried | None:
+async def try_link(caller: Caller, peer: PeerId) -> LinkRates | None:
     """Times a few loads to `peer` and back; None if it does not answer them, being busy or of an older release."""
     with (
         suppress(StreamLostError, ProtocolError),
@@ -45,7 +45,7 @@ async def try_link(caller: Caller, peer: PeerId) -> Carried | None:
         if (distance_s := await _exchange(stream, 1, 1)) is not None:
             up_bps = await _rates_bps(stream, distance_s, LOADS_BYTES, is_up=True)
             down_bps = await _rates_bps(stream, distance_s, LOADS_BYTES[: len(up_bps)], is_up=False)
-            return Carried(up_bps[-1], down_bps[-1])
+            return LinkRates(up_bps[-1], down_bps[-1])
     return None
 
 

@@ -10,7 +10,7 @@ from multiaddr.exceptions import Error as MultiaddrError
 
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.net.addresses import Reaches, reach_of, widest_first, without_peer
+from swarm.net.addresses import AddressScope, scope_of, widest_first, without_peer
 
 MAX_ANNOUNCED = 4
 """As many ports as a peer may ask others to dial back."""
@@ -19,35 +19,37 @@ _EXAMPLES = "tapestry.example.org, 203.0.113.7:31337, [2001:db8::7]:31337 or /dn
 
 
 @dataclass(frozen=True)
-class Offered:
+class OfferedAddresses:
     """The addresses for an invite, and their reach."""
 
     addresses: tuple[str, ...]
     """At least one multiaddr. The address that most machines can use is the first."""
-    reaches: Reaches
+    reaches: AddressScope
 
     @property
     def limits(self) -> str:
         """Says which machines cannot join; empty if all can."""
         match self.reaches:
-            case Reaches.WORLD:
+            case AddressScope.WORLD:
                 return ""
-            case Reaches.NETWORK | Reaches.LINK:
+            case AddressScope.NETWORK | AddressScope.LINK:
                 return "machines of other networks cannot join with this invite, since its addresses are private"
-            case Reaches.CONTAINERS | Reaches.MACHINE:
+            case AddressScope.CONTAINERS | AddressScope.MACHINE:
                 return "only this machine can join with this invite, since its addresses lead nowhere else"
 
 
-def offered(addresses: Iterable[str], bridged: Collection[str] = ()) -> Offered:
+def offer_addresses(addresses: Iterable[str], bridged: Collection[str] = ()) -> OfferedAddresses:
     """Leaves out addresses that other machines cannot use, unless there are no others.
 
     Args:
         addresses: multiaddrs of one or more nodes; at least one.
-        bridged: as for `reach_of`.
+        bridged: as for `scope_of`.
     """
-    by_reach = [(reach_of(Multiaddr(text), bridged), text) for text in widest_first(dict.fromkeys(addresses), bridged)]
+    by_reach = [(scope_of(Multiaddr(text), bridged), text) for text in widest_first(dict.fromkeys(addresses), bridged)]
     best = by_reach[0][0]
-    return Offered(tuple(text for reaches, text in by_reach if reaches <= max(best, Reaches.NETWORK)), best)
+    return OfferedAddresses(
+        tuple(text for reaches, text in by_reach if reaches <= max(best, AddressScope.NETWORK)), best
+    )
 
 
 def parse_announced(texts: Sequence[str]) -> tuple[Multiaddr, ...]:
@@ -61,7 +63,7 @@ def parse_announced(texts: Sequence[str]) -> tuple[Multiaddr, ...]:
     return tuple(map(_parse, texts))
 
 
-def announced(chosen: Sequence[Multiaddr], port: int, peer: PeerId) -> tuple[str, ...]:
+def announced_addresses(chosen: Sequence[Multiaddr], port: int, peer: PeerId) -> tuple[str, ...]:
     """The addresses that others dial for the chosen hosts. Hosts without a port get `port`, the node's own."""
     return tuple(f"{address}/p2p/{peer}" for address in with_ports(chosen, port))
 

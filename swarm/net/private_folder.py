@@ -32,7 +32,7 @@ class PrivateFolder:
         Raises:
             StateError: the system's folder for temporary files cannot be written.
         """
-        temporary = place_for_sockets()
+        temporary = socket_directory()
         for lock in temporary.glob(f"{_PREFIX}*/{_LOCK}"):
             with suppress(OSError):  # a living process's folder, another user's, or one that is just being removed
                 with os.fdopen(os.open(lock, os.O_WRONLY), "wb") as file:
@@ -50,7 +50,7 @@ class PrivateFolder:
         os.close(self._lock)
 
 
-def place_for_sockets(below: str = "") -> Path:
+def socket_directory(below: str = "") -> Path:
     """The folder for temporary files, or /tmp if the path of a socket in a private folder there would be too long.
 
     Args:

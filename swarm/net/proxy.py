@@ -59,7 +59,7 @@ class Proxy:
         return f"the proxy {self.at}"
 
     @classmethod
-    def named(cls) -> "Proxy | None":
+    def from_environment(cls) -> "Proxy | None":
         """The environment's proxy, if it names one. Raises ProxyError for one that is no HTTP proxy."""
         named = getproxies_environment()
         text = (named.get("https") or named.get("all") or "").strip()

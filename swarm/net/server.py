@@ -37,7 +37,7 @@ MAX_STREAMS_PER_PEER = 128
 _TO_A_RELAY = (wire.RelayTo, wire.ForwardTo)
 
 Dispatch = Callable[[AuditedStream, wire.Request, Passport], Awaitable[None]]
-Judge = Callable[[SignedPassport, PeerId], Admitted | Refused]
+JudgePassport = Callable[[SignedPassport, PeerId], Admitted | Refused]
 Observe = Callable[[AuditedStream, wire.Observe, bool], Awaitable[None]]
 """Its last argument says whether the observer is admitted."""
 
@@ -57,7 +57,7 @@ class WaitingRoom:
     passport are forgotten soon after the peer has stopped asking.
     """
 
-    def __init__(self, judge: Judge) -> None:
+    def __init__(self, judge: JudgePassport) -> None:
         self._judge = judge
         self._seen_s: dict[PeerId, float] = {}
         """When each peer asked last, the latest one at the end."""
@@ -109,7 +109,7 @@ class Server:
     wall_clock: WallClock
     observe: Observe | None = None
     """Answers observers; without it they are refused."""
-    judge: Judge | None = None
+    judge: JudgePassport | None = None
     """Admits by the rules in force; without it the founding charter decides."""
     documents: Callable[[], tuple[bytes, ...]] = tuple
     """Gives the known amendments and revocations."""

@@ -43,7 +43,7 @@ def spawn(tasks: set[asyncio.Task[Any]], work: Coroutine[Any, Any, T]) -> asynci
     return task
 
 
-async def to_the_end(work: Coroutine[Any, Any, None]) -> None:
+async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
     """Does work that must not stop in the middle. A caller that is cancelled meanwhile ends after the work."""
     task = asyncio.ensure_future(work)
     try:
@@ -90,6 +90,6 @@ async def set_within(event: asyncio.Event, seconds: float) -> bool:
     return True
 
 
-async def ended(future: "asyncio.Future[Any]") -> None:
+async def wait_until_done(future: "asyncio.Future[Any]") -> None:
     """Returns when `future` has ended, however; its result or error stays in it."""
     await asyncio.wait([future])

@@ -14,11 +14,11 @@ from multiaddr import Multiaddr
 
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.addresses import Reaches, host_of, peer_of, port_of, reach_of
+from swarm.net.addresses import AddressScope, host_of, peer_of, port_of, scope_of
 from swarm.net.proxy import HTTPS_PORT, ForbiddenError, Proxy, ProxyError, Target, is_exempt
 from swarm.net.tasks import cancel_all, spawn
 from swarm.net.tcp.lane import GONE
-from swarm.net.tcp.port import copy_stream, greets
+from swarm.net.tcp.port import copy_stream, is_libp2p_node
 from swarm.net.transport import StreamLostError
 
 DIRECT_FIRST_S = 2.5
@@ -38,7 +38,7 @@ T = TypeVar("T")
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Daemon(Protocol):
+class Dialler(Protocol):
     """The calls to p2pd."""
 
     async def is_connected(self, peer: PeerId) -> bool: ...
@@ -51,7 +51,7 @@ class Daemon(Protocol):
 class Tunnels:
     """One node's way out. Without a proxy in the environment it only passes calls on."""
 
-    def __init__(self, daemon: Daemon) -> None:
+    def __init__(self, daemon: Dialler) -> None:
         self._daemon = daemon
         self.warn: Callable[[str], None] = lambda text: None
         """Is told when the last tunnel ends, and when there is one again."""
@@ -60,7 +60,7 @@ class Tunnels:
         self._obstacles: dict[PeerId, tuple[bool, str]] = {}
         """For each peer without a tunnel: whether it has port 443, and the cause."""
         try:
-            self._proxy = Proxy.named()
+            self._proxy = Proxy.from_environment()
         except ProxyError as error:  # a machine that dials directly has no use for it
             self._unusable = str(error)
         self.proxy = ""
@@ -133,7 +133,7 @@ class Tunnels:
     async def _by_either_way(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> None:
         # Look-ups without DNS cannot be cancelled, and would take up the threads that find the proxy's own address.
         direct = spawn(
-            self._tasks, _answering_directly([each for each in addresses if host_of(each) or not self.proxy])
+            self._tasks, _find_direct_address([each for each in addresses if host_of(each) or not self.proxy])
         )
         try:
             await asyncio.wait([direct], timeout=0 if self.proxy else DIRECT_FIRST_S)
@@ -163,7 +163,7 @@ class Tunnels:
         except StreamLostError:  # another node has that address, as in every private network
             return False
         # A machine that has needed its proxy may still reach peers in its own institution.
-        is_telling = not self.proxy or (reach_of(answering) == Reaches.WORLD and not self.open)
+        is_telling = not self.proxy or (scope_of(answering) == AddressScope.WORLD and not self.open)
         if is_telling and not is_exempt(_target(answering)):
             self.stay_direct()
         return True
@@ -196,7 +196,7 @@ class Tunnels:
             raise
         with suppress(TimeoutError):
             async with asyncio.timeout(_GREETING_LIMIT_S):
-                if await greets(*streams):
+                if await is_libp2p_node(*streams):
                     return target
         raise ProxyError(
             f"{proxy} opens a tunnel to {target}, but no Tapestry node answers in it. The proxy may inspect TLS, or "
@@ -260,13 +260,13 @@ def _ended(proxy: Proxy, target: Target, idle_s: float) -> str:
     )
 
 
-async def _answering_directly(addresses: Sequence[Multiaddr]) -> Multiaddr | None:
+async def _find_direct_address(addresses: Sequence[Multiaddr]) -> Multiaddr | None:
     """The first address at which a libp2p node answers. Some firewalls accept every connection, so that is no proof."""
 
     async def answering(address: Multiaddr) -> Multiaddr | None:
         with suppress(*GONE, ValueError):
             target = _target(address)
-            if await greets(*await asyncio.open_connection(target.host, target.port)):
+            if await is_libp2p_node(*await asyncio.open_connection(target.host, target.port)):
                 return address
         return None
 

@@ -53,7 +53,7 @@ class Post:
     headers: Mapping[str, str] = field(default_factory=dict[str, str], repr=False)
 
     @property
-    def on_record(self) -> bytes:
+    def ledger_bytes(self) -> bytes:
         """The bytes that the ledger counts."""
         return b"POST %s\n%s" % (self.path.encode(), self.body)
 
@@ -107,7 +107,7 @@ class AuditedWeb:
 
     async def post(self, post: Post) -> bytes:
         """Posts. Raises as `Web.post`, and as `record`: then nothing was sent."""
-        content = post.on_record
+        content = post.ledger_bytes
         if len(content) > MAX_REQUEST_BYTES:
             raise WebRefusedError(f"a request of {len(content)} bytes is longer than {MAX_REQUEST_BYTES}")
         await self._record(self._web.address.origin, content)
@@ -161,7 +161,7 @@ def proxy_for(address: Address) -> str | None:
     if service.scheme == "http" or is_exempt(Target(service.hostname or "", service.port or HTTPS_PORT)):
         return None
     try:
-        proxy = Proxy.named()
+        proxy = Proxy.from_environment()
     except ProxyError as error:
         raise WebRefusedError(str(error)) from None
     if proxy is None:

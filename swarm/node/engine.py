@@ -88,7 +88,7 @@ class Engine:
         evidence: Evidence | None = None,
         observatory: Observatory | None = None,
         throttle: Throttle | None = None,
-        ends: relay.Ends | None = None,
+        ends: relay.Forwarder | None = None,
         history: History | None = None,
     ) -> None:
         """Puts the peer's parts together; nothing is sent before `start`.

@@ -116,7 +116,7 @@ class TrainerRounds:
         return self.pending.result() if self.pending.done() else None
 
     async def until_offer(self) -> None:
-        await tasks.ended(self.pending)
+        await tasks.wait_until_done(self.pending)
 
     def hurry(self) -> None:
         self.updates.hurry()

@@ -24,7 +24,7 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.net.libp2p import LibP2PTransport
-from swarm.net.nat.relayed import Relayed
+from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.transport import DHT
 from swarm.node.discovery.address_book import addresses_of
 from swarm.node.discovery.announcements import read_announcement
@@ -140,7 +140,7 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     data, charter = await ask_charter(Caller(direct), entries, invite.run_id)
     run = await governed(Run(charter), await ask_documents(Caller(direct), entries), MemoryStore())
     hello = wire.Hello(run.id, passports.encode(visitor.passport(run)))
-    relayed = Relayed(transport, Caller(direct, hello), Identity.load(visitor.key), run.id)
+    relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(visitor.key), run.id)
     network.stack.push_async_callback(relayed.close)
     dht = await network.join_dht(lambda: run, seeds, is_dialable=False)
     known: dict[PeerId, wire.Announcement] = {}

@@ -22,7 +22,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
-from swarm.net.nat.relayed import Relayed
+from swarm.net.nat.relayed import RelayedTransport
 from swarm.node.discovery.charters import ask_charter
 from swarm.node.discovery.entry import by_peer, no_way_in, reach
 from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
@@ -64,7 +64,7 @@ async def observe(
         _, charter = await ask_charter(Caller(direct), entries, run_id)
         run = Run(charter)
         hello = wire.Hello(run.id, shown)
-        relayed = Relayed(transport, Caller(direct, hello), Identity.load(key), run.id)
+        relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(key), run.id)
         network.stack.push_async_callback(relayed.close)
 
         watcher: Watcher | None = None

@@ -26,7 +26,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.tasks import cancel_all, ended, first_of, to_the_end
+from swarm.net.tasks import cancel_all, first_of, run_uninterrupted, wait_until_done
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import crossed
 from swarm.round.asking import ask_around
@@ -153,7 +153,7 @@ async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offe
                 return None
             if ctx.open.is_forming and ctx.run.rules.in_force != rules:
                 return None
-            await first_of(ended(task), ctx.news.changed.wait())
+            await first_of(wait_until_done(task), ctx.news.changed.wait())
         return task.result()
     finally:
         ctx.open.is_attempting = ctx.open.is_forming = False
@@ -188,7 +188,7 @@ async def adopt(ctx: Context, outcome: Committed) -> None:
 async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: float) -> None:
     """Makes the successor the head, and reports the round."""
     decided = outcome.decided
-    await to_the_end(adopt(ctx, outcome))
+    await run_uninterrupted(adopt(ctx, outcome))
     seconds = monotonic_s() - began_s
     if decided.value.is_empty:
         ctx.sink(events.RoundEmpty(round=ctx.head.round, attempt=attempt, peers=decided.roster.peers))

@@ -167,7 +167,7 @@ def test_an_end_that_does_not_dial_is_given_up(monkeypatch: pytest.MonkeyPatch) 
             await open_lane(lanes, arranging.again, str(host_outer(OPENER)))
 
     async def answerer(lanes: Lanes, arranging: Stream) -> None:
-        await punch._hear(arranging)
+        await punch._receive_address(arranging)
         here = Punch(str(host_outer(ANSWERER)), 40_000, lanes.ticket_for(NAMES[OPENER], ()))
         await arranging.send(growing.to_msgpack(here))
 

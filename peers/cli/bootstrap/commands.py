@@ -121,7 +121,7 @@ def bootstrap(
     from swarm.corpora.uploading import HOSTED_NAME
     from swarm.governance.draft import Draft, is_draft
     from swarm.net.addresses import parse_listen_address
-    from swarm.net.invite import ways_in
+    from swarm.net.invite import expand_invites
     from swarm.net.offered import parse_announced
     from swarm.node.discovery.charters import governed
     from swarm.node.discovery.network import open_network
@@ -136,7 +136,7 @@ def bootstrap(
     chosen = parse_announced(announce or ())
     founder = Hook(parse_hook(hook), _say) if hook else None
     budget_bytes, granted_bytes = options.checkpoint_bytes(checkpoint_disk), options.memory_limit_bytes(memory_gb)
-    ways, passport = ways_in(join or ()), None
+    ways, passport = expand_invites(join or ()), None
     config = NodeConfig(
         join=ways.addresses,
         state="",
@@ -182,7 +182,7 @@ def bootstrap(
             notices.see(event)
         _log(me, event)
 
-    joins = tuple(each for each in ways_in(join or (), run.id).addresses if not each.endswith(me))
+    joins = tuple(each for each in expand_invites(join or (), run.id).addresses if not each.endswith(me))
     start = StartingNode(
         path=charter,
         charter=run.charter,

@@ -17,8 +17,8 @@ from swarm.charter.manifest import Charter
 from swarm.compat.charters import seated_servers
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.net.addresses import Reaches
-from swarm.net.offered import Offered
+from swarm.net.addresses import AddressScope
+from swarm.net.offered import OfferedAddresses
 from swarm.node.lifecycle.paths import BOOTSTRAP_ADDRESS, BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.store import DiskStore
@@ -106,9 +106,9 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     return True
 
 
-def limits_of(offered: Offered, listen: str) -> str:
+def limits_of(offered: OfferedAddresses, listen: str) -> str:
     """For a node whose own addresses do not reach other peers: the cause and a remedy."""
-    if offered.reaches in (Reaches.CONTAINERS, Reaches.MACHINE):
+    if offered.reaches in (AddressScope.CONTAINERS, AddressScope.MACHINE):
         if listen.startswith(("/ip4/0.0.0.0/", "/ip6/::/")):
             return f"{offered.limits}: connect it to a network, or give its outside address with --announce"
         return f"{offered.limits}: --listen {BOOTSTRAP_ADDRESS} lets in others"

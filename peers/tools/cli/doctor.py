@@ -74,10 +74,10 @@ def doctor(
     from peers.tools.doctor import gateway, machine, needs, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good
     from swarm.net.addresses import parse_join_address, parse_listen_address
-    from swarm.net.invite import ways_in
+    from swarm.net.invite import expand_invites
     from swarm.node.lifecycle.config import ANY_PORT
 
-    joins = [parse_join_address(text) for text in ways_in(join or ()).addresses]
+    joins = [parse_join_address(text) for text in expand_invites(join or ()).addresses]
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
     link_bps, optimizer = None if link is None else 1e6 * link, inner_optimizer or "adamw"
     folder = state or default_state()

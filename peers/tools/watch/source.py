@@ -24,7 +24,7 @@ from swarm.errors import CharterError, LineageError, TapestryError, UsageError, 
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_join_address
-from swarm.net.invite import Invite, ways_in
+from swarm.net.invite import Invite, expand_invites
 from swarm.net.tasks import Signal, first_of
 from swarm.observer import observer
 from swarm.observer.entrance import cached_records
@@ -164,7 +164,7 @@ class Source:
         for path in (passport, identity):
             if path is not None and not path.exists():
                 raise UsageError(f"{path} does not exist")
-        ways = ways_in(() if address is None else (address,), run_id)
+        ways = expand_invites(() if address is None else (address,), run_id)
         self._joins = [parse_join_address(text) for text in ways.addresses]
         self._run_id = ways.run_id
         self._passport = passport

@@ -1,7 +1,7 @@
 """A run's Kademlia DHT: which nodes to ask, and known entries. `node.py` stores for others.
 
 A look-up asks the nearest known nodes one at a time, because hivemind's search fetches many copies of every entry.
-Silent nodes are skipped for `_LONGEST_S` at most: a longer backoff would keep peers apart for minutes after an outage.
+Silent nodes are skipped for `_MAX_BACKOFF_S` at most: a longer backoff would keep peers apart for minutes after an outage.
 """
 
 import asyncio
@@ -14,14 +14,14 @@ from typing import Generic, TypeVar
 
 from swarm.clock import monotonic_s, unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.node import COPIES, Accept, Daemon, Found, Keeper
+from swarm.net.dht.node import COPIES, Accept, Daemon, KademliaNode, NodeAnswer
 from swarm.net.tasks import spawn
-from swarm.net.transport import Some
+from swarm.net.transport import AnnouncementSample
 
 T = TypeVar("T")
 
-_SHORTEST_S = 10.0
-_LONGEST_S = 30.0
+_MIN_BACKOFF_S = 10.0
+_MAX_BACKOFF_S = 30.0
 _FORGOTTEN_S = 600.0
 """A node that has been silent for so long is forgotten."""
 _LOOKUP_LIMIT_S = 5.0
@@ -31,10 +31,10 @@ _ASKED_IN_TURN = 3
 """Nodes that a look-up asks in turn until one answers."""
 _CLOSE_LIMIT_S = 0.5
 
-_Question = Callable[[PeerId], Awaitable[Found | None]]
+_Question = Callable[[PeerId], Awaitable[NodeAnswer | None]]
 
 
-class Nearest(Generic[T]):
+class NearestNodes(Generic[T]):
     """At most `most` nodes that answer, each with a way to reach it, and as many silent nodes.
 
     Every answer names nodes near the key, so repeated look-ups need no search. Silent nodes are skipped for a short
@@ -43,38 +43,42 @@ class Nearest(Generic[T]):
 
     def __init__(self, key: int, most: int, now_s: Callable[[], float]) -> None:
         self._key = key
-        self._most = most
+        self._max_nodes = most
         self._now_s = now_s
-        self._ways: dict[int, T] = {}
+        self._contacts: dict[int, T] = {}
         """Ways to reach the nodes, by distance, nearest first."""
         self._silences: dict[int, tuple[float, float]] = {}
         """By distance, since when a node has been silent, and until when it is skipped."""
 
-    def hear(self, nodes: Iterable[tuple[int, T]]) -> None:
-        ways = self._ways | {node ^ self._key: way for node, way in nodes}
+    def add(self, nodes: Iterable[tuple[int, T]]) -> None:
+        ways = self._contacts | {node ^ self._key: way for node, way in nodes}
         near = sorted(ways)
-        heard = [distance for distance in near if not self._is_silent(distance)][: self._most]
-        silent = [distance for distance in near if self._is_silent(distance)][: self._most]
-        self._ways = {distance: ways[distance] for distance in sorted((*heard, *silent))}
-        self._silences = {distance: silence for distance, silence in self._silences.items() if distance in self._ways}
+        heard = [distance for distance in near if not self._is_silent(distance)][: self._max_nodes]
+        silent = [distance for distance in near if self._is_silent(distance)][: self._max_nodes]
+        self._contacts = {distance: ways[distance] for distance in sorted((*heard, *silent))}
+        self._silences = {
+            distance: silence for distance, silence in self._silences.items() if distance in self._contacts
+        }
 
-    def answered(self, node: int) -> None:
+    def mark_answered(self, node: int) -> None:
         self._silences.pop(node ^ self._key, None)
 
-    def lose(self, node: int) -> None:
+    def mark_silent(self, node: int) -> None:
         """Notes that a node did not answer."""
         distance, now_s = node ^ self._key, self._now_s()
-        if distance not in self._ways or self._is_silent(distance):
+        if distance not in self._contacts or self._is_silent(distance):
             return
         since_s, _ = self._silences.get(distance, (now_s, now_s))
         if now_s - since_s >= _FORGOTTEN_S:
-            del self._ways[distance], self._silences[distance]
+            del self._contacts[distance], self._silences[distance]
         else:
-            self._silences[distance] = (since_s, now_s + min(max(now_s - since_s, _SHORTEST_S), _LONGEST_S))
+            self._silences[distance] = (since_s, now_s + min(max(now_s - since_s, _MIN_BACKOFF_S), _MAX_BACKOFF_S))
 
     def nodes(self) -> list[tuple[int, T]]:
         """The nodes that are not skipped now, nearest first."""
-        return [(distance ^ self._key, way) for distance, way in self._ways.items() if not self._is_silent(distance)]
+        return [
+            (distance ^ self._key, way) for distance, way in self._contacts.items() if not self._is_silent(distance)
+        ]
 
     def _is_silent(self, distance: int) -> bool:
         return distance in self._silences and self._silences[distance][1] > self._now_s()
@@ -87,13 +91,13 @@ class KademliaDHT:
     look-up, and fetch every copy. Here each look-up asks one of them, in turn, and adds new entries.
     """
 
-    def __init__(self, keeper: Keeper) -> None:
-        self._keeper = keeper
+    def __init__(self, keeper: KademliaNode) -> None:
+        self._node = keeper
         self.may_ask: Callable[[PeerId], bool] = lambda peer: True
         """Whether this machine has a way to a node. Behind a proxy, questions to the others would only time out."""
         self._passed_on: dict[PeerId, float] = {}
         """When the entries expire that were passed on last."""
-        self._nearest = Nearest[PeerId](keeper.key, COPIES, monotonic_s)
+        self._nearest = NearestNodes[PeerId](keeper.key, COPIES, monotonic_s)
         self._entries: dict[PeerId, tuple[bytes, float]] = {}
         """By peer, its newest entry and when that expires."""
         self._turns = count(keeper.node)  # peers that look together ask different nodes
@@ -111,7 +115,7 @@ class KademliaDHT:
 
         A peer that cannot be dialled reads and announces, but keeps no records: others could not ask for them.
         """
-        dht = cls(await Keeper.start(p2p, run_id, accept, is_dialable=is_dialable))
+        dht = cls(await KademliaNode.start(p2p, run_id, accept, is_dialable=is_dialable))
         await dht.enter(entry_points)
         return dht
 
@@ -119,13 +123,13 @@ class KademliaDHT:
         """Makes this node and the entry points know each other. Skips entry points that do not answer."""
         known = {node for node, _ in self._holders()}
         entry_points = list(filter(self.may_ask, entry_points))
-        nodes = await asyncio.gather(*map(self._keeper.ping, entry_points))
+        nodes = await asyncio.gather(*map(self._node.ping, entry_points))
         found = [(node, peer) for node, peer in zip(nodes, entry_points, strict=True) if node is not None]
         for node, _ in found:
-            self._nearest.answered(node)
+            self._nearest.mark_answered(node)
         with suppress(TimeoutError):
             async with asyncio.timeout(_LOOKUP_LIMIT_S):
-                await self._ask_all(found, known, partial(self._keeper.ask, for_nodes=True))
+                await self._ask_all(found, known, partial(self._node.ask, for_nodes=True))
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
         """Stores this peer's entry at the nearest nodes. Raises TimeoutError if they take too long."""
@@ -133,11 +137,11 @@ class KademliaDHT:
         async with asyncio.timeout(_LOOKUP_LIMIT_S):
             if not self._knows_others:
                 await self._ask_all(self._others(), set(), self._reads)
-            await self._store_at_all(self._keeper.me, sealed, expires_s)
+            await self._store_at_all(self._node.me, sealed, expires_s)
 
     async def pass_on(self, authors: Collection[PeerId]) -> None:
         """Stores the new entries that these peers have left at this node at the nearest nodes."""
-        kept = {peer: entry for peer, entry in self._keeper.kept.items() if peer in authors} if authors else {}
+        kept = {peer: entry for peer, entry in self._node.kept.items() if peer in authors} if authors else {}
         new = {peer: entry for peer, entry in kept.items() if entry[1] != self._passed_on.get(peer)}
         self._passed_on = {peer: expires_s for peer, (_, expires_s) in kept.items()}
         with suppress(TimeoutError):  # the next entry follows before this one expires
@@ -146,17 +150,17 @@ class KademliaDHT:
 
     async def announcements(self) -> Sequence[bytes]:
         """All known entries that have not expired."""
-        self._reads = self._keeper.ask
+        self._reads = self._node.ask
         return await self._look(self._reads)
 
-    async def some(self, named: Collection[PeerId] = ()) -> Some:
+    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         """Like `announcements`, but asks only for the named peers' entries, or else for a sample."""
-        self._reads = partial(self._keeper.ask_some, named=())
-        entries = await self._look(partial(self._keeper.ask_some, named=named), named)
-        return Some(entries, max(*self._totals, len(entries)))
+        self._reads = partial(self._node.ask_some, named=())
+        entries = await self._look(partial(self._node.ask_some, named=named), named)
+        return AnnouncementSample(entries, max(*self._totals, len(entries)))
 
     async def _look(self, question: _Question, named: Collection[PeerId] = ()) -> Sequence[bytes]:
-        self._take(self._keeper.kept)
+        self._merge(self._node.kept)
         others = self._others()
         turn = next(self._turns)
         with suppress(TimeoutError):  # known entries stay
@@ -169,40 +173,40 @@ class KademliaDHT:
                     await self._ask_all(self._others(), set(), self._reads)
         now_s = unix_s()
         self._entries = {peer: entry for peer, entry in self._entries.items() if entry[1] > now_s}
-        if self._keeper.keeps and (self._keeper.node, self._keeper.me) not in self._holders():
+        if self._node.keeps and (self._node.node, self._node.me) not in self._holders():
             # Nobody stores at a node far from the key. Yet it may be the only one that a peer behind a proxy can ask.
-            kept = self._keeper.kept
+            kept = self._node.kept
             for peer, entry in list(self._entries.items()):
                 if entry[1] > kept.get(peer, (b"", 0.0))[1]:
-                    await self._keeper.store(self._keeper.me, peer, *entry)
+                    await self._node.store(self._node.me, peer, *entry)
         return tuple(sealed for sealed, _ in self._entries.values())
 
     @property
     def records(self) -> int:
         """Number of records that this node keeps, its own included."""
-        return len(self._keeper.kept)
+        return len(self._node.kept)
 
     async def close(self) -> None:
         for question in self._questions:
             question.cancel()
         with suppress(TimeoutError):  # the daemon is gone
             async with asyncio.timeout(_CLOSE_LIMIT_S):
-                await self._keeper.close()
+                await self._node.close()
 
     @property
     def _knows_others(self) -> bool:
         now_s = unix_s()
-        return any(expires_s > now_s for peer, (_, expires_s) in self._entries.items() if peer != self._keeper.me)
+        return any(expires_s > now_s for peer, (_, expires_s) in self._entries.items() if peer != self._node.me)
 
     def _holders(self) -> list[tuple[int, PeerId]]:
         """The nodes nearest to the key, which may include this one if it keeps records."""
-        self._nearest.hear(node for node in self._keeper.near if self.may_ask(node[1]))
-        if self._keeper.keeps:
-            self._nearest.hear([(self._keeper.node, self._keeper.me)])
-        return [node for node in self._nearest.nodes() if node[1] == self._keeper.me or self.may_ask(node[1])]
+        self._nearest.add(node for node in self._node.near if self.may_ask(node[1]))
+        if self._node.keeps:
+            self._nearest.add([(self._node.node, self._node.me)])
+        return [node for node in self._nearest.nodes() if node[1] == self._node.me or self.may_ask(node[1])]
 
     def _others(self) -> list[tuple[int, PeerId]]:
-        return [holder for holder in self._holders() if holder[1] != self._keeper.me]
+        return [holder for holder in self._holders() if holder[1] != self._node.me]
 
     async def _store_at_all(self, author: PeerId, sealed: bytes, expires_s: float) -> None:
         tried: set[int] = set()
@@ -211,10 +215,10 @@ class KademliaDHT:
             tried |= {node for node, _ in untried}
 
     async def _store(self, node: int, peer: PeerId, author: PeerId, sealed: bytes, expires_s: float) -> None:
-        if await self._keeper.store(peer, author, sealed, expires_s):
-            self._nearest.answered(node)
+        if await self._node.store(peer, author, sealed, expires_s):
+            self._nearest.mark_answered(node)
         else:
-            self._nearest.lose(node)
+            self._nearest.mark_silent(node)
 
     async def _ask_all(self, nodes: Sequence[tuple[int, PeerId]], asked: Set[int], question: _Question) -> None:
         """Asks nodes, then the nearer nodes that they name, until all are in `asked`."""
@@ -232,16 +236,16 @@ class KademliaDHT:
     async def _question(self, node: int, peer: PeerId, question: _Question) -> bool:
         found = await question(peer)
         if found is None:
-            self._nearest.lose(node)
+            self._nearest.mark_silent(node)
             return False
-        self._take(found.entries)
+        self._merge(found.entries)
         if found.total:
             self._totals.append(found.total)
-        self._nearest.hear(node for node in found.neighbours if self.may_ask(node[1]))
-        self._nearest.answered(node)
+        self._nearest.add(node for node in found.neighbours if self.may_ask(node[1]))
+        self._nearest.mark_answered(node)
         return True
 
-    def _take(self, entries: Mapping[PeerId, tuple[bytes, float]]) -> None:
+    def _merge(self, entries: Mapping[PeerId, tuple[bytes, float]]) -> None:
         for peer, entry in entries.items():
             if entry[1] > self._entries.get(peer, (b"", 0.0))[1]:
                 self._entries[peer] = entry

@@ -73,7 +73,7 @@ def _kind_of(sealed: bytes) -> int:
     return _AUXILIARY if entry.phase == "auxiliary" else _DIALABLE
 
 
-class Room:
+class EntryQuota:
     """Limits the entries at one node to as many bytes as one answer can carry, without dropping known peers.
 
     A passport costs a volunteer nothing, and an answer that is too long never arrives. So a flood of new identities is

@@ -19,7 +19,7 @@ import msgspec
 
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.listing import WHOLE_ENTRIES, Listing, Room
+from swarm.net.dht.listing import WHOLE_ENTRIES, EntryQuota, Listing
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES, MAX_PEERS
 
@@ -57,13 +57,13 @@ _MAX_REFUSED = 64
 """Bad entries checked in one answer: each check costs time."""
 _DICTIONARY = 0x50
 """hivemind's msgpack type number for dictionaries."""
-_HELD_UP_S = 5.0
+_STORE_DELAY_S = 5.0
 """An entry may outlast its announcement by this, since storing takes time."""
 _MAX_BYTES = 3_900_000
 """Entries in an answer. p2pd carries at most 4 MiB, neighbours included."""
-_BYTES_AROUND = 16
+_ENTRY_OVERHEAD_BYTES = 16
 """Additional bytes of each entry in an answer, for its expiry time and lengths."""
-_SOME = msgspec.msgpack.Decoder(
+_SAMPLE_DECODER = msgspec.msgpack.Decoder(
     tuple[
         Annotated[dict[PeerId, tuple[bytes, float]], msgspec.Meta(max_length=WHOLE_ENTRIES)],
         Annotated[int, msgspec.Meta(ge=0, le=MAX_PEERS)],
@@ -84,7 +84,7 @@ class _Validator(RecordValidatorBase):
     def __init__(self, key: DHTID, accept: Accept) -> None:
         self._key = key.to_bytes()
         self._accept = accept
-        self._room = Room(_MAX_BYTES, unix_s)
+        self._room = EntryQuota(_MAX_BYTES, unix_s)
 
     def validate(self, record: DHTRecord) -> bool:
         if record.key != self._key or len(record.subkey) > _MAX_SUBKEY_BYTES:
@@ -92,20 +92,20 @@ class _Validator(RecordValidatorBase):
         if len(record.value) > MAX_ANNOUNCEMENT_BYTES:
             return False
         try:
-            peer, sealed = _Flat.loads(record.subkey), _Flat.loads(record.value)
+            peer, sealed = _FlatSerializer.loads(record.subkey), _FlatSerializer.loads(record.value)
         except (ValueError, TypeError):
             return False
         if not (isinstance(peer, str) and isinstance(sealed, bytes)):
             return False
         # Any node can store a peer's old announcement. If that lasted longer, it would hide the peer's newer ones.
         until_s = self._accept(PeerId(peer), sealed)
-        if until_s is None or not record.expiration_time <= min(until_s + _HELD_UP_S, unix_s() + _MAX_LIFETIME_S):
+        if until_s is None or not record.expiration_time <= min(until_s + _STORE_DELAY_S, unix_s() + _MAX_LIFETIME_S):
             return False  # NaN too
-        size = len(record.subkey) + len(record.value) + _BYTES_AROUND
+        size = len(record.subkey) + len(record.value) + _ENTRY_OVERHEAD_BYTES
         return self._room.takes(PeerId(peer), size, record.expiration_time)
 
 
-class _Flat(MSGPackSerializer):
+class _FlatSerializer(MSGPackSerializer):
     """Reads the values in a DHT: plain ones, and dictionaries of them.
 
     hivemind's own reader also takes nested tuples. Two hundred of them, in 700 bytes, would end the process.
@@ -129,7 +129,7 @@ def _read_dictionary(code: int, data: bytes) -> DictionaryDHTValue:
 
 
 @dataclass(frozen=True)
-class Found:
+class NodeAnswer:
     """A node's answer."""
 
     entries: Mapping[PeerId, tuple[bytes, float]]
@@ -140,7 +140,7 @@ class Found:
     """In an answer with some of a node's entries, the number of all."""
 
 
-class Keeper:
+class KademliaNode:
     """One node. If it cannot be dialled it only asks others, because they could not ask it for records."""
 
     def __init__(self, protocol: "_Protocol", me: PeerID, key: DHTID, *, keeps: bool) -> None:
@@ -153,7 +153,7 @@ class Keeper:
         self.keeps = keeps
 
     @classmethod
-    async def start(cls, p2p: Daemon, run_id: str, accept: Accept, *, is_dialable: bool) -> "Keeper":
+    async def start(cls, p2p: Daemon, run_id: str, accept: Accept, *, is_dialable: bool) -> "KademliaNode":
         me = p2p.peer_id
         assert me is not None, "the daemon runs"
         p2p._client.control._pending_calls = _Calls()  # pyright: ignore
@@ -176,19 +176,19 @@ class Keeper:
     @property
     def near(self) -> Sequence[tuple[int, PeerId]]:
         """The nodes nearest to the key that this node knows, without itself."""
-        return _plain(self._protocol.routing_table.get_nearest_neighbors(self._key, COPIES))
+        return _genuine_nodes(self._protocol.routing_table.get_nearest_neighbors(self._key, COPIES))
 
     @property
     def kept(self) -> Mapping[PeerId, tuple[bytes, float]]:
         """The entries that this node keeps, its own included."""
-        return _read(self._protocol.storage.get(self._key))
+        return _read_entries(self._protocol.storage.get(self._key))
 
     async def ping(self, peer: PeerId) -> int | None:
         """Makes two nodes know each other. Returns the other's place, or None without an answer."""
         node = await self._protocol.call_ping(libp2p_id(peer))
         return None if node is None else int(node)
 
-    async def ask(self, peer: PeerId, *, for_nodes: bool = False) -> Found | None:
+    async def ask(self, peer: PeerId, *, for_nodes: bool = False) -> NodeAnswer | None:
         """A node's entries, and the nodes that it knows near the key; None without a readable answer.
 
         `for_nodes` asks for nodes only, with a key beside the run's that has no entries.
@@ -198,9 +198,9 @@ class Keeper:
         if not answer:
             return None
         found, neighbours = answer[key]
-        return Found(_read(found), _plain(neighbours.items()))
+        return NodeAnswer(_read_entries(found), _genuine_nodes(neighbours.items()))
 
-    async def ask_some(self, peer: PeerId, named: Collection[PeerId]) -> Found | None:
+    async def ask_some(self, peer: PeerId, named: Collection[PeerId]) -> NodeAnswer | None:
         """Like `ask`, for the entries that `Listing.some` chooses."""
         return await self._protocol.call_some(libp2p_id(peer), self._key, named)
 
@@ -219,22 +219,24 @@ class Keeper:
         await self._protocol.shutdown()
 
 
-def _plain(nodes: Iterable[tuple[DHTID, PeerID]]) -> list[tuple[int, PeerId]]:
+def _genuine_nodes(nodes: Iterable[tuple[DHTID, PeerID]]) -> list[tuple[int, PeerId]]:
     """The nodes whose id follows from their peer id. Other ids are made up, to be nearer to the key."""
     return [(int(node), PeerId(peer.to_base58())) for node, peer in nodes if node == node_id_of(peer)]
 
 
-def _read(found: ValueWithExpiration[Any] | None) -> dict[PeerId, tuple[bytes, float]]:
+def _read_entries(found: ValueWithExpiration[Any] | None) -> dict[PeerId, tuple[bytes, float]]:
     """The entries in a dictionary that has been validated."""
     if found is None or not isinstance(found.value, DictionaryDHTValue):
         return {}
     with found.value.freeze():  # else it would drop entries by the times that its sender wrote
-        entries = ((PeerId(peer), _Flat.loads(value), expires_s) for peer, (value, expires_s) in found.value.items())
+        entries = (
+            (PeerId(peer), _FlatSerializer.loads(value), expires_s) for peer, (value, expires_s) in found.value.items()
+        )
         return {peer: (sealed, expires_s) for peer, sealed, expires_s in entries if isinstance(sealed, bytes)}
 
 
 class _Protocol(DHTProtocol):
-    serializer = _Flat
+    serializer = _FlatSerializer
     beside_key: DHTID
     _rpc_handlers = None
     """hivemind collects them once for a class, and would take those of its own class if that came first."""
@@ -249,7 +251,7 @@ class _Protocol(DHTProtocol):
 
     async def rpc_find(self, request: FindRequest, context: P2PContext) -> FindResponse:
         """Raises ValueError for more than one key, because hivemind would answer a repeated key each time."""
-        _check_one(request.keys)
+        _check_single_key(request.keys)
         return await super().rpc_find(request, context)
 
     async def rpc_some(self, request: FindRequest, context: P2PContext) -> FindResponse:
@@ -264,26 +266,28 @@ class _Protocol(DHTProtocol):
         answer.results[0].value = msgspec.msgpack.encode((entries, min(total, MAX_PEERS)))
         return answer
 
-    async def call_some(self, peer: PeerID, key: DHTID, named: Collection[PeerId]) -> Found | None:
+    async def call_some(self, peer: PeerID, key: DHTID, named: Collection[PeerId]) -> NodeAnswer | None:
         """Refused entries are left out. None without a readable answer."""
         request = FindRequest(keys=[each.encode() for each in named], peer=self.node_info)
         try:
             (result,) = (await self.get_stub(peer).rpc_some(request, timeout=_ANSWER_LIMIT_S)).results
-            entries, total = _SOME.decode(result.value)
+            entries, total = _SAMPLE_DECODER.decode(result.value)
             nodes = map(DHTID.from_bytes, result.nearest_node_ids)
-            neighbours = _plain(zip(nodes, map(PeerID, result.nearest_peer_ids), strict=True))
+            neighbours = _genuine_nodes(zip(nodes, map(PeerID, result.nearest_peer_ids), strict=True))
         except Exception:  # noqa: BLE001 - like `call_find`: hivemind passes on any error of daemon or stranger
             return None
 
         def is_good(author: PeerId, sealed: bytes, expires_s: float) -> bool:
-            return self._validate_record(key.to_bytes(), _Flat.dumps(author), _Flat.dumps(sealed), expires_s)
+            return self._validate_record(
+                key.to_bytes(), _FlatSerializer.dumps(author), _FlatSerializer.dumps(sealed), expires_s
+            )
 
         good = {author: entry for author, entry in entries.items() if is_good(author, *entry)}
-        return Found(good, neighbours, total)
+        return NodeAnswer(good, neighbours, total)
 
     async def rpc_store(self, request: StoreRequest, context: P2PContext) -> StoreResponse:
         """Raises ValueError for more than one key, because a run has only one."""
-        _check_one(request.keys)
+        _check_single_key(request.keys)
         return await super().rpc_store(request, context)
 
     async def call_ping(self, peer: PeerID, validate: bool = False, strict: bool = True) -> DHTID | None:
@@ -319,7 +323,7 @@ class _Protocol(DHTProtocol):
         return DHTProtocol._get_handle_name(namespace, method_name)
 
 
-def _check_one(keys: Sequence[bytes]) -> None:
+def _check_single_key(keys: Sequence[bytes]) -> None:
     if len(keys) != 1:
         raise ValueError(f"{len(keys)} keys in one question")
 
@@ -355,7 +359,7 @@ class _Entries(DHTLocalStorage):
         held = None if kept is None else kept.value.get(subkey)
         if held is not None and held.expiration_time >= expiration_time:
             return True
-        if isinstance(sealed := _Flat.loads(value), bytes):
+        if isinstance(sealed := _FlatSerializer.loads(value), bytes):
             self.listing.put(PeerId(subkey), sealed, expiration_time)
         return super().store_subkey(key, subkey, value, expiration_time)
 

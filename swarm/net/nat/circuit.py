@@ -22,7 +22,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 
-SHAKE_LIMIT_S = 5.0
+HANDSHAKE_LIMIT_S = 5.0
 _KEY_BYTES = 32
 _PIECE_BYTES = 512 * wire.KIB
 _MORE, _LAST = b"\1", b"\0"
@@ -38,7 +38,7 @@ async def call(
         ProtocolError: the relay refuses, or another peer answers.
         StreamLostError, TimeoutError: no answer.
     """
-    async with asyncio.timeout(SHAKE_LIMIT_S):
+    async with asyncio.timeout(HANDSHAKE_LIMIT_S):
         own = X25519PrivateKey.generate()
         mine = own.public_key().public_bytes_raw()
         await _say(stream, identity, wire.RelayKey(run_id, peer, mine, b"", punches))
@@ -54,7 +54,7 @@ async def answer(
     stream: AuditedStream, identity: Identity, run_id: str, peer: PeerId, *, region: str = ""
 ) -> "Circuit":
     """Answers `peer` on a parked stream. Raises as `call`."""
-    async with asyncio.timeout(SHAKE_LIMIT_S):
+    async with asyncio.timeout(HANDSHAKE_LIMIT_S):
         said = await stream.receive(wire.RelayData, wire.MAX_REQUEST_BYTES)
         asked = _checked(said, identity, run_id, peer, b"")
         theirs = asked.key

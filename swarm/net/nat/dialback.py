@@ -17,7 +17,7 @@ import msgspec
 from swarm.errors import ProtocolError
 from swarm.net.addresses import tcp_address
 from swarm.net.tcp.lanes import Ticket
-from swarm.net.tcp.port import greets
+from swarm.net.tcp.port import is_libp2p_node
 
 MAX_PORTS = 4
 MAX_QUESTION_BYTES = 8192
@@ -62,7 +62,7 @@ class DialledBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class DialBackVerdict:
     """A peer's conclusion about its own reachability."""
 
     is_dialable: bool
@@ -71,7 +71,7 @@ class Verdict:
     asked: int
 
 
-def verdict(answers: Sequence[DialledBack], missing: int = 0) -> Verdict | None:
+def judge_reachability(answers: Sequence[DialledBack], missing: int = 0) -> DialBackVerdict | None:
     """The majority of the most telling answers; None without any. A tie means no: an undialable peer owns no chunks.
 
     Answers from the internet overrule those from a private network. IPv4 overrules IPv6, which many peers lack.
@@ -85,7 +85,7 @@ def verdict(answers: Sequence[DialledBack], missing: int = 0) -> Verdict | None:
     if not answers and not missing:
         return None
     hosts, asked = [answer.host for answer in answers], len(answers) + missing
-    return Verdict(
+    return DialBackVerdict(
         # A libp2p node without the ticket is another one, to which the router forwards this port.
         is_dialable=2 * sum(answer.has_lane for answer in answers) > asked,
         host=max(sorted(set(hosts)), key=hosts.count, default=""),
@@ -97,6 +97,6 @@ async def answers_libp2p(host: str, port: int) -> bool:
     """Whether any libp2p node answers at this host and port."""
     try:
         async with asyncio.timeout(DIAL_LIMIT_S):
-            return await greets(*await asyncio.open_connection(host, port))
+            return await is_libp2p_node(*await asyncio.open_connection(host, port))
     except (TimeoutError, OSError):
         return False

@@ -20,7 +20,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.tcp.lane import Lane
-from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Ends, Lanes, Ticket
+from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, StreamPair, Ticket
 from swarm.net.transport import Stream, StreamLostError, closed_on_error
 
 PUNCH_LIMIT_S = 3.0
@@ -44,7 +44,7 @@ async def open_lane(lanes: Lanes, arrange: Arrange, host: str) -> Lane:
     """A lane to the other end of relayed streams, for a peer that others see at `host`. Raises StreamLostError."""
     in_turn = asyncio.Lock()  # the other end parks one stream at a time
 
-    async def stripe() -> Ends:
+    async def stripe() -> StreamPair:
         async with in_turn:
             arranging = await arrange()
         return await asyncio.open_connection(sock=(await _connect(arranging, host))[0])
@@ -55,10 +55,10 @@ async def open_lane(lanes: Lanes, arrange: Arrange, host: str) -> Lane:
 
 async def _connect(arranging: Stream, host: str) -> tuple[socket.socket, Ticket]:
     try:
-        taken = take_port(host)
+        taken = reserve_port(host)
         with closed_on_error(taken.close):
             await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], None)))
-            there = await _hear(arranging)
+            there = await _receive_address(arranging)
             if there.ticket is None:
                 raise ProtocolError("an answer without a ticket")
         return await punch(taken, there), there.ticket
@@ -71,8 +71,8 @@ async def _connect(arranging: Stream, host: str) -> tuple[socket.socket, Ticket]
 async def give_lane(lanes: Lanes, arranging: Stream, host: str) -> None:
     """The other end of `open_lane`. Raises StreamLostError."""
     try:
-        there = await _hear(arranging)
-        taken = take_port(host)
+        there = await _receive_address(arranging)
+        taken = reserve_port(host)
         with closed_on_error(taken.close):
             ticket = lanes.ticket_for(arranging.remote, ())
             await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], ticket)))
@@ -81,7 +81,7 @@ async def give_lane(lanes: Lanes, arranging: Stream, host: str) -> None:
         raise StreamLostError(f"no direct connection to {arranging.remote}: {error}") from None
 
 
-def take_port(host: str) -> socket.socket:
+def reserve_port(host: str) -> socket.socket:
     """A socket bound to a free port, for a peer that others see at `host`. Raises OSError."""
     return _bound(socket.AF_INET6 if ":" in host else socket.AF_INET, 0)
 
@@ -108,7 +108,7 @@ async def punch(taken: socket.socket, there: Punch) -> socket.socket:
         taken = _bound(family, port)
 
 
-async def _hear(arranging: Stream) -> Punch:
+async def _receive_address(arranging: Stream) -> Punch:
     """The other end's message. Raises ProtocolError if no peer can be seen at its address."""
     async with asyncio.timeout(PUNCH_LIMIT_S):
         there = wire.decode(await arranging.receive(MAX_TICKET_BYTES), Punch)

@@ -41,7 +41,7 @@ FORWARDED_PATIENCE_S = 1800.0
 Request = wire.Park | wire.RelayTo | wire.ForwardTo | wire.ForwardFrom
 
 
-class Ends(Protocol):
+class Forwarder(Protocol):
     """A peer's own streams, as far as forwarding needs them."""
 
     async def forward(self, asker: PeerId, request: wire.ForwardTo) -> AuditedStream:
@@ -70,16 +70,16 @@ class _Forwarded:
 class Relay:
     """One node's relay."""
 
-    def __init__(self, ends: Ends | None = None) -> None:
+    def __init__(self, ends: Forwarder | None = None) -> None:
         """Without `ends` the node forwards nothing."""
-        self._ends = ends
+        self._forwarder = ends
         self._forwarded: list[_Forwarded] = []
         self._parked: dict[PeerId, list[_Parked]] = defaultdict(list)
         self._joined: Counter[PeerId] = Counter()
         """Number of relayed streams, by the peer that asked for them."""
-        self._here: Counter[PeerId] = Counter()
+        self._present: Counter[PeerId] = Counter()
         """Number of parked or joined streams of each peer."""
-        self._came = Signal()
+        self._parked_signal = Signal()
         self._observing = 0
         """Number of relayed streams that observers asked for."""
 
@@ -90,17 +90,19 @@ class Relay:
                 await self._park(stream)
             case wire.RelayTo(peer):
                 await self._join(stream, peer, is_observer)
-            case _ if self._ends is None:
+            case _ if self._forwarder is None:
                 await stream.send(wire.Refusal("not_here", "this node is no peer, and forwards nothing"))
             case _ if stream.is_relayed:  # the ends would not know the first relay's region
                 raise ProtocolError("a forwarded stream inside a relayed one")
             case wire.ForwardTo():
-                await self._forward(stream, request, self._ends, is_observer)
+                await self._forward(stream, request, self._forwarder, is_observer)
             case wire.ForwardFrom(peer):
                 stream.patience_s = FORWARDED_PATIENCE_S
-                await self._ends.answer(stream, peer)
+                await self._forwarder.answer(stream, peer)
 
-    async def _forward(self, stream: AuditedStream, request: wire.ForwardTo, ends: Ends, is_observer: bool) -> None:
+    async def _forward(
+        self, stream: AuditedStream, request: wire.ForwardTo, ends: Forwarder, is_observer: bool
+    ) -> None:
         this = _Forwarded(stream.remote, request.peer, is_observer)
         if (
             len(self._forwarded) >= MAX_FORWARDED
@@ -130,8 +132,8 @@ class Relay:
             raise ProtocolError(f"more than {MAX_PARKED} parked streams")
         parked = _Parked(stream)
         mine.append(parked)
-        self._here[stream.remote] += 1
-        self._came.fire()
+        self._present[stream.remote] += 1
+        self._parked_signal.fire()
         try:
             while True:
                 data = await stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
@@ -139,9 +141,9 @@ class Relay:
                     raise ProtocolError("words for nobody on a parked stream")
                 await parked.other.send(data)
         finally:
-            self._here[stream.remote] -= 1
-            if not self._here[stream.remote]:
-                del self._here[stream.remote]
+            self._present[stream.remote] -= 1
+            if not self._present[stream.remote]:
+                del self._present[stream.remote]
             if parked in mine:
                 mine.remove(parked)
             if not mine and self._parked.get(stream.remote) is mine:
@@ -166,8 +168,8 @@ class Relay:
 
     async def _pass_to_parked(self, stream: AuditedStream, peer: PeerId, wait_s: float) -> None:
         until_s = monotonic_s() + wait_s
-        while self._here[peer] and not self._parked.get(peer) and (left_s := until_s - monotonic_s()) > 0:
-            await self._came.wait_within(left_s)
+        while self._present[peer] and not self._parked.get(peer) and (left_s := until_s - monotonic_s()) > 0:
+            await self._parked_signal.wait_within(left_s)
         while self._parked.get(peer):
             parked = self._parked[peer].pop()
             parked.other = stream

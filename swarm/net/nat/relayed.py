@@ -39,7 +39,7 @@ _NO_PUNCH_S = 600.0
 """How long a peer is reached only through relays after a direct connection to it has failed."""
 
 
-class Below(Transport, Protocol):
+class DirectTransport(Transport, Protocol):
     """The transport below, which can also connect through two routers."""
 
     @property
@@ -56,7 +56,7 @@ class Below(Transport, Protocol):
         """Whether streams to a peer need no dialling."""
         ...
 
-    def lane_again(self, peer: PeerId) -> Stream | None:
+    def reuse_lane(self, peer: PeerId) -> Stream | None:
         """A stream on an existing direct connection; None if there is none."""
         ...
 
@@ -64,7 +64,7 @@ class Below(Transport, Protocol):
         """Makes a direct connection with the other end; `host` is where others see this one. Raises StreamLostError."""
         ...
 
-    async def be_punched(self, circuit: Circuit, host: str) -> None:
+    async def answer_punch(self, circuit: Circuit, host: str) -> None:
         """The other side of `punch`. Raises StreamLostError."""
         ...
 
@@ -73,10 +73,10 @@ async def _knows_no_addresses(peer: PeerId) -> bool:
     return False
 
 
-class Relayed:
-    """A transport over `Below` and relays."""
+class RelayedTransport:
+    """A transport over `DirectTransport` and relays."""
 
-    def __init__(self, below: Below, caller: Caller, identity: Identity, run_id: str) -> None:
+    def __init__(self, below: DirectTransport, caller: Caller, identity: Identity, run_id: str) -> None:
         """`caller` opens streams by `below` alone."""
         self.announced: Callable[[], Mapping[PeerId, wire.Announcement]] = dict
         """Gives the announcements in which peers say whether they can be dialled, and name their relays."""
@@ -86,7 +86,7 @@ class Relayed:
         """Connects to a peer that the transport below does not find, and returns whether that worked."""
         self.host = ""
         self._no_punch_until_s: dict[PeerId, float] = {}
-        self._below = below
+        self._direct_transport = below
         self.peer_id, self.reads, self.measure = below.peer_id, below.reads, below.measure
         self._caller = caller
         self._identity = identity
@@ -97,19 +97,19 @@ class Relayed:
 
     @property
     def rates_bps(self) -> tuple[int, int]:
-        return self._below.rates_bps
+        return self._direct_transport.rates_bps
 
     async def serve(self, handler: StreamHandler) -> None:
         self._handler = handler
-        await self._below.serve(handler)
+        await self._direct_transport.serve(handler)
 
     async def open(self, peer: PeerId) -> Stream:
         if await self._is_beyond_proxy(peer):
             return await self._forwarded(peer, is_bulk=False)
         relays = self._relays_of(peer)
-        if relays and not await self._below.is_connected(peer):
-            return await self._through(relays, wire.RelayTo(peer))
-        return await self._dialling(self._below.open, peer)
+        if relays and not await self._direct_transport.is_connected(peer):
+            return await self._open_through(relays, wire.RelayTo(peer))
+        return await self._dialling(self._direct_transport.open, peer)
 
     async def _dialling(self, opening: Callable[[PeerId], Awaitable[Stream]], peer: PeerId) -> Stream:
         try:
@@ -124,13 +124,13 @@ class Relayed:
             return await self._forwarded(peer, is_bulk=True)
         relays = self._relays_of(peer)
         if not relays:
-            return await self._dialling(self._below.open_bulk, peer)
+            return await self._dialling(self._direct_transport.open_bulk, peer)
         if self.announced()[peer].is_proxied:
             return await self.open(peer)
         return await self._direct(relays, peer) or await self.open(peer)
 
     async def _is_beyond_proxy(self, peer: PeerId) -> bool:
-        below = self._below
+        below = self._direct_transport
         return bool(below.proxy) and peer not in below.forwarders and not await below.is_connected(peer)
 
     async def _forwarded(self, peer: PeerId, *, is_bulk: bool) -> Circuit:
@@ -144,9 +144,9 @@ class Relayed:
             entry = known.get(relay)
             return entry is None, self._region_of(relay) != region, entry is None or entry.phase != "auxiliary"
 
-        relays = sorted(self._below.forwarders, key=rank)[: wire.MAX_RELAYS]
+        relays = sorted(self._direct_transport.forwarders, key=rank)[: wire.MAX_RELAYS]
         try:
-            return await self._through(relays, wire.ForwardTo(peer, is_bulk))
+            return await self._open_through(relays, wire.ForwardTo(peer, is_bulk))
         except StreamLostError as error:
             if any(relay in known for relay in relays):
                 raise
@@ -154,11 +154,13 @@ class Relayed:
 
     async def _direct(self, relays: Sequence[PeerId], peer: PeerId) -> Stream | None:
         """A stream on a direct connection, if there is one or one can be made."""
-        lane = self._below.lane_again(peer)
+        lane = self._direct_transport.reuse_lane(peer)
         if lane is not None or not self.host or monotonic_s() < self._no_punch_until_s.get(peer, 0.0):
             return lane
         try:
-            return await self._below.punch(lambda: self._through(relays, wire.RelayTo(peer), punches=True), self.host)
+            return await self._direct_transport.punch(
+                lambda: self._open_through(relays, wire.RelayTo(peer), punches=True), self.host
+            )
         except (StreamLostError, ProtocolError, TimeoutError):
             now_s = monotonic_s()
             self._no_punch_until_s = {each: at_s for each, at_s in self._no_punch_until_s.items() if at_s > now_s}
@@ -179,7 +181,7 @@ class Relayed:
         entry = self.announced().get(relay)
         return "" if entry is None else entry.region
 
-    async def _through(
+    async def _open_through(
         self, relays: Sequence[PeerId], request: wire.RelayTo | wire.ForwardTo, *, punches: bool = False
     ) -> Circuit:
         """A stream through the first relay that can reach the peer. Raises StreamLostError."""
@@ -207,7 +209,7 @@ class Relayed:
     async def forward(self, asker: PeerId, request: wire.ForwardTo) -> AuditedStream:
         """The second stream of a relay, to a connected peer. Raises StreamLostError."""
         peer = request.peer
-        if not await self._below.is_connected(peer):
+        if not await self._direct_transport.is_connected(peer):
             raise StreamLostError(f"{peer} is not connected")
         has_lanes = request.is_bulk and peer in self.announced() and self.announced()[peer].dialable
         opening = self._caller.open_bulk if has_lanes else self._caller.open
@@ -257,7 +259,7 @@ class Relayed:
             accepted = await circuit.answer(stream, self._identity, self._run_id, peer, region=region)
             if accepted.punches:
                 # Only a peer behind a router dials an address on another peer's word.
-                if stream.remote in self._parked and not self._below.proxy:
-                    await self._below.be_punched(accepted, self.host)
+                if stream.remote in self._parked and not self._direct_transport.proxy:
+                    await self._direct_transport.answer_punch(accepted, self.host)
             elif self._handler is not None:
                 await self._handler(accepted)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn, Self
 
-from swarm.net.router.gateway import Gateway, Mapping, NatPmp, RouterError
+from swarm.net.router.gateway import Gateway, NatPmp, PortMapping, RouterError
 from swarm.net.router.upnp import Upnp
 from swarm.net.tasks import cancel_all
 
@@ -27,17 +27,17 @@ class Forwarding:
     """As a context manager: adds the mapping, renews it, and removes it. A refusal is said, and is no error."""
 
     def __init__(self, port: int, find_gateway: Callable[[], Gateway], say: Callable[[str], None]) -> None:
-        self.mapping: Mapping | None = None
+        self.mapping: PortMapping | None = None
         """The router's latest grant. It stays after a failed renewal, since its lease may go on."""
         self._port = port
         self._find_gateway = find_gateway
-        self._say = say
+        self._log = say
         self._client: NatPmp | Upnp | None = None
 
     async def __aenter__(self) -> Self:
-        self._say(f"asking the router to forward TCP port {self._port}")
+        self._log(f"asking the router to forward TCP port {self._port}")
         said = await self._add()
-        self._say(said)
+        self._log(said)
         self._renewing = asyncio.create_task(self._renew(said))
         return self
 
@@ -53,16 +53,16 @@ class Forwarding:
             lease_s = LEASE_S if self.mapping is None else self.mapping.lease_s
             await asyncio.sleep(max(_MIN_RENEW_S, min(_RENEW_S, lease_s / 2)))
             if (outcome := await self._add()) != said:
-                self._say(said := outcome)
+                self._log(said := outcome)
 
     async def _add(self) -> str:
         """Asks for the mapping. Returns a sentence for the user."""
         try:
-            gateway = self._find_gateway()  # a laptop changes networks
+            router = self._find_gateway()  # a laptop changes networks
         except RouterError as error:
             return f"no port is forwarded: {error}"
         causes: list[str] = []
-        for client in (NatPmp(gateway, self._port), Upnp(gateway, self._port)):
+        for client in (NatPmp(router, self._port), Upnp(router, self._port)):
             try:
                 async with asyncio.timeout(_ADD_LIMIT_S):
                     self.mapping = await client.add(self.mapping.port if self.mapping else self._port, LEASE_S)
@@ -72,6 +72,6 @@ class Forwarding:
             self._client = client
             return f"the router forwards {self.mapping.host}:{self.mapping.port} to this machine ({client.name})"
         return (
-            f"the router {gateway.host} forwards no port ({'; '.join(causes)}): allow UPnP in its settings, or "
+            f"the router {router.host} forwards no port ({'; '.join(causes)}): allow UPnP in its settings, or "
             f"forward TCP port {self._port} there"
         )

@@ -33,7 +33,7 @@ class Gateway:
 
 
 @dataclass(frozen=True)
-class Mapping:
+class PortMapping:
     """A port of the router that leads to this machine."""
 
     host: str
@@ -41,7 +41,7 @@ class Mapping:
     lease_s: int
 
 
-def default_gateway(routes: Path = Path("/proc/net/route")) -> Gateway:
+def default_router(routes: Path = Path("/proc/net/route")) -> Gateway:
     """The router of the best IPv4 default route. Raises RouterError."""
     if sys.platform == "darwin":
         with suppress(OSError, subprocess.SubprocessError, IndexError):
@@ -56,24 +56,24 @@ def default_gateway(routes: Path = Path("/proc/net/route")) -> Gateway:
     return Gateway(socket.inet_ntoa(struct.pack("=I", min(found)[1])))
 
 
-def own_host(gateway: Gateway) -> str:
+def own_host(router: Gateway) -> str:
     """This machine's address in the router's network. Raises OSError."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect((gateway.host, gateway.nat_pmp_port))  # chooses a route, and sends nothing
+        probe.connect((router.host, router.nat_pmp_port))  # chooses a route, and sends nothing
         return probe.getsockname()[0]
 
 
-async def exchange(gateway: Gateway, request: bytes, targets: Sequence[tuple[str, int]]) -> bytes:
+async def exchange(router: Gateway, request: bytes, targets: Sequence[tuple[str, int]]) -> bytes:
     """The router's first answer. Other machines' answers are ignored. Raises RouterError or OSError."""
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[bytes] = loop.create_future()
 
     class Listener(asyncio.DatagramProtocol):
         def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-            if addr[0] == gateway.host and not answer.done():
+            if addr[0] == router.host and not answer.done():
                 answer.set_result(data[:_MAX_DATAGRAM_BYTES])
 
-    transport, _ = await loop.create_datagram_endpoint(Listener, local_addr=(own_host(gateway), 0))
+    transport, _ = await loop.create_datagram_endpoint(Listener, local_addr=(own_host(router), 0))
     with closing(transport):
         for wait_s in _WAITS_S:
             for target in targets:
@@ -89,17 +89,17 @@ class NatPmp:
 
     name = "NAT-PMP"
 
-    def __init__(self, gateway: Gateway, port: int) -> None:
-        self._gateway = gateway
+    def __init__(self, router: Gateway, port: int) -> None:
+        self._router = router
         self._port = port
 
-    async def add(self, outer_port: int, lease_s: int) -> Mapping:
+    async def add(self, outer_port: int, lease_s: int) -> PortMapping:
         """Adds or renews the mapping; the router may choose another port and lease. Raises RouterError or OSError."""
         host = socket.inet_ntoa(await self._ask(_ADDRESS, b"", 4))
         inner, outer, given_s = struct.unpack("!HHI", await self._map(outer_port, lease_s))
         if inner != self._port or not outer or not given_s:
             raise RouterError("an answer without a mapping for this port")
-        return Mapping(host, outer, given_s)
+        return PortMapping(host, outer, given_s)
 
     async def remove(self, outer_port: int) -> None:
         """Raises RouterError or OSError."""
@@ -109,8 +109,8 @@ class NatPmp:
         return await self._ask(_MAP_TCP, struct.pack("!2xHHI", self._port, outer_port, lease_s), 8)
 
     async def _ask(self, operation: int, body: bytes, answer_bytes: int) -> bytes:
-        gateway = self._gateway
-        answer = await exchange(gateway, bytes((0, operation)) + body, [(gateway.host, gateway.nat_pmp_port)])
+        router = self._router
+        answer = await exchange(router, bytes((0, operation)) + body, [(router.host, router.nat_pmp_port)])
         if result := int.from_bytes(answer[2:4]):
             raise RouterError(_REFUSALS.get(result, f"error {result}"))
         if answer[:2] != bytes((0, _ANSWER + operation)) or len(answer) != _HEAD_BYTES + answer_bytes:

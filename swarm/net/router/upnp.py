@@ -9,7 +9,7 @@ from ipaddress import IPv4Address
 from urllib.parse import urljoin
 from xml.etree import ElementTree
 
-from swarm.net.router.gateway import Gateway, Mapping, RouterError, exchange, own_host
+from swarm.net.router.gateway import Gateway, PortMapping, RouterError, exchange, own_host
 
 MAX_ANSWER_BYTES = 256 * 1024
 _SEARCH = (
@@ -29,18 +29,18 @@ _REFUSALS = {"606": "not allowed for this machine", "718": "the port leads to an
 class Upnp:
     name = "UPnP"
 
-    def __init__(self, gateway: Gateway, port: int) -> None:
-        self._gateway = gateway
+    def __init__(self, router: Gateway, port: int) -> None:
+        self._router = router
         self._port = port
         self._service = self._control_url = ""
 
-    async def add(self, outer_port: int, lease_s: int) -> Mapping:
+    async def add(self, outer_port: int, lease_s: int) -> PortMapping:
         """Adds or renews the mapping. Raises RouterError or OSError."""
         host = await self._find_service()
         fields = {
             **_mapping_key(outer_port),
             "NewInternalPort": self._port,
-            "NewInternalClient": own_host(self._gateway),
+            "NewInternalClient": own_host(self._router),
             "NewEnabled": 1,
             "NewPortMappingDescription": "tapestry",
         }
@@ -50,7 +50,7 @@ class Upnp:
             if str(error) != _NO_LEASES:
                 raise
             await self._call("AddPortMapping", {**fields, "NewLeaseDuration": 0})
-        return Mapping(host, outer_port, lease_s)
+        return PortMapping(host, outer_port, lease_s)
 
     async def remove(self, outer_port: int) -> None:
         """Raises RouterError."""
@@ -58,9 +58,9 @@ class Upnp:
 
     async def _find_service(self) -> str:
         """Chooses the service that is online, and returns its outer address. Routers list unused services too."""
-        gateway = self._gateway
+        router = self._router
         # A firewall on this machine drops answers to multicast, and old routers ignore unicast.
-        answer = await exchange(gateway, _SEARCH, [gateway.ssdp, (gateway.host, gateway.ssdp[1])])
+        answer = await exchange(router, _SEARCH, [router.ssdp, (router.host, router.ssdp[1])])
         location = re.search(r"(?im)^location:[ \t]*(\S+)", answer.decode(errors="replace"))
         if location is None:
             raise RouterError("a malformed answer")
@@ -88,7 +88,7 @@ class Upnp:
         data = b""
         try:
             target = httpx2.URL(url)
-            if (target.scheme, target.host) != ("http", self._gateway.host) or not 0 < (target.port or 80) < 2**16:
+            if (target.scheme, target.host) != ("http", self._router.host) or not 0 < (target.port or 80) < 2**16:
                 raise RouterError("an address that is not the router's")
             async with (
                 httpx2.AsyncClient(trust_env=False, headers={"Accept-Encoding": "identity"}) as client,

@@ -66,7 +66,7 @@ class Connection:
         has_failed = self._pipe.has_failed or (self.stripes is not None and self.stripes.have_failed)
         return not (self._is_torn or self._unwritten or has_failed)
 
-    async def begins(self, limit_s: float) -> bool:
+    async def wait_for_stream(self, limit_s: float) -> bool:
         """Whether the other end begins a stream within the limit."""
         try:
             async with asyncio.timeout(limit_s):
@@ -80,7 +80,7 @@ class Connection:
         self._unwritten += 1
         try:
             async with self._sending:
-                if self.stripes is not None and not self._has_bbr and self.stripes.suit(len(frame)):
+                if self.stripes is not None and not self._has_bbr and self.stripes.should_stripe(len(frame)):
                     sealed = await compute(len(frame), self._seal, frame, _STRIPED)
                     await self._pipe.write(sealed[: _LENGTH.size])
                     await self.stripes.write(self._pipe, sealed[_LENGTH.size :])
@@ -126,7 +126,7 @@ class Connection:
         """Reads the rest of a stream until the other end has ended it too. If that fails, closes the connection."""
         left = _MAX_DRAINED_BYTES
         await asyncio.sleep(0)  # a reader that was cancelled with its stream lets go first
-        if self._pipe.is_read:
+        if self._pipe.has_reader:
             self.close()
             return
         try:

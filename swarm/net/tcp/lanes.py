@@ -32,7 +32,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import spawn
 from swarm.net.tcp.lane import GONE, Connection, Lane
-from swarm.net.tcp.rates import Meter
+from swarm.net.tcp.rates import LinkMeter
 from swarm.net.tcp.stripes import OPEN_LIMIT_S, Stripes
 from swarm.net.transport import StreamHandler, StreamLostError, closed_on_error
 
@@ -51,11 +51,11 @@ _MAX_IDLE = 4
 """The most idle connections to one peer."""
 _MAX_OPEN = 32
 """Connections that one peer may hold to this one."""
-_STRIPES_MARK = b"strp"
+_STRIPES_MARKER = b"strp"
 _MAX_DIALLED_STRIPES, _MAX_ACCEPTED_STRIPES = 128, 2048
 """Of all lanes together. A home router has to remember each connection."""
-Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-Connect = Callable[[], Awaitable[Ends]]
+StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Connect = Callable[[], Awaitable[StreamPair]]
 """Makes a further connection to the same peer, for a stripe."""
 
 
@@ -69,7 +69,7 @@ class Ticket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @dataclass(frozen=True)
-class _Given:
+class _IssuedTicket:
     peer: PeerId
     ticket: Ticket
     until_s: float
@@ -79,8 +79,8 @@ class Lanes:
     """This peer's lanes: from peers to which it gave tickets, and to peers that gave it one."""
 
     def __init__(self) -> None:
-        self.meter = Meter()
-        self._given: dict[bytes, _Given] = {}
+        self.meter = LinkMeter()
+        self._issued: dict[bytes, _IssuedTicket] = {}
         self._greeting = 0
         self._dropped_bytes = 0
         self._handler: StreamHandler | None = None
@@ -101,11 +101,11 @@ class Lanes:
     def ticket_for(self, peer: PeerId, addresses: Sequence[tuple[str, int]]) -> Ticket:
         """A fresh ticket for an authenticated peer. The peer's older tickets stay valid until they expire."""
         now_s = monotonic_s()
-        self._given = {key: given for key, given in self._given.items() if given.until_s > now_s}
-        while len(self._given) >= _MAX_TICKETS:
-            del self._given[next(iter(self._given))]
+        self._issued = {key: given for key, given in self._issued.items() if given.until_s > now_s}
+        while len(self._issued) >= _MAX_TICKETS:
+            del self._issued[next(iter(self._issued))]
         ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), tuple(dict.fromkeys(addresses)))
-        self._given[ticket.id] = _Given(peer, ticket, now_s + TICKET_LIFETIME_S)
+        self._issued[ticket.id] = _IssuedTicket(peer, ticket, now_s + TICKET_LIFETIME_S)
         return ticket
 
     async def dial(self, peer: PeerId, ticket: Ticket) -> Lane:
@@ -144,7 +144,9 @@ class Lanes:
             self._drop(connection)
         return None
 
-    async def dial_by(self, made: Awaitable[Ends], peer: PeerId, ticket: Ticket, more: Connect | None = None) -> Lane:
+    async def dial_by(
+        self, made: Awaitable[StreamPair], peer: PeerId, ticket: Ticket, more: Connect | None = None
+    ) -> Lane:
         """A lane on a connection made in another way, to the peer that gave this ticket. Raises StreamLostError."""
         try:
             async with asyncio.timeout(_GREETING_LIMIT_S):
@@ -235,14 +237,14 @@ class Lanes:
             raise ProtocolError("a stripe too many, or one without its lane's key")
         stripes.add(proof[0], reader, writer).write_soon(proof[:1])
 
-    async def _introduce(self, peer: PeerId, ticket: Ticket, ends: Ends, more: Connect | None) -> Connection:
+    async def _introduce(self, peer: PeerId, ticket: Ticket, ends: StreamPair, more: Connect | None) -> Connection:
         """The dialler's side of the opening."""
-        (reader, writer), mark = ends, _STRIPES_MARK if more else b""
+        (reader, writer), mark = ends, _STRIPES_MARKER if more else b""
         with closed_on_error(writer.close):
             nonce = mark + os.urandom(ID_BYTES - len(mark))
             writer.write(ticket.id + nonce)
             answer = await reader.readexactly(ID_BYTES)
-            outward, inward, key = _keys(ticket.secret, nonce + answer)
+            outward, inward, key = _derive_keys(ticket.secret, nonce + answer)
             connection = Connection(peer, reader, writer, outward, inward)
             if more and answer.startswith(mark):
                 dial = partial(self._dial_stripe, more, answer)
@@ -261,17 +263,17 @@ class Lanes:
                 self._accept_stripe(opening, reader, writer)
                 return
             given, nonce = self._admit(opening[:ID_BYTES]), opening[ID_BYTES:]
-            writer.write(answer := _STRIPES_MARK + os.urandom(ID_BYTES - len(_STRIPES_MARK)))
+            writer.write(answer := _STRIPES_MARKER + os.urandom(ID_BYTES - len(_STRIPES_MARKER)))
         except (TimeoutError, *GONE, ProtocolError):
             writer.close()
             return
-        inward, outward, key = _keys(given.ticket.secret, nonce + answer)
+        inward, outward, key = _derive_keys(given.ticket.secret, nonce + answer)
         connection = self._track(Connection(given.peer, reader, writer, outward, inward))
-        if nonce.startswith(_STRIPES_MARK):
+        if nonce.startswith(_STRIPES_MARKER):
             connection.stripes = self._accepted[answer] = Stripes(connection.socket, key, self.meter)
         try:
             # Longer than the dialler keeps the connection, so that it is not closed under a stream that begins.
-            while connection.is_usable and await connection.begins(2 * _IDLE_LIMIT_S):
+            while connection.is_usable and await connection.wait_for_stream(2 * _IDLE_LIMIT_S):
                 lane = Lane(connection)
                 # The handler has its own task, so that cancelling it does not end the connection.
                 serving = asyncio.ensure_future(self._handle(lane))
@@ -297,9 +299,9 @@ class Lanes:
         finally:
             self._greeting -= 1
 
-    def _admit(self, ticket_id: bytes) -> _Given:
+    def _admit(self, ticket_id: bytes) -> _IssuedTicket:
         """Raises ProtocolError for an unknown ticket or too many connections."""
-        given = self._given.get(ticket_id)
+        given = self._issued.get(ticket_id)
         if given is None or given.until_s <= monotonic_s():
             raise ProtocolError("a lane without a ticket")
         if sum(connection.remote == given.peer for connection in self._open) >= _MAX_OPEN:
@@ -312,7 +314,7 @@ class Lanes:
         return connection
 
 
-def _keys(secret: bytes, nonces: bytes) -> tuple[bytes, bytes, bytes]:
+def _derive_keys(secret: bytes, nonces: bytes) -> tuple[bytes, bytes, bytes]:
     """The dialler's and the listener's sending keys, and the key that opens stripes."""
     keys = HKDF(SHA256(), 3 * KEY_BYTES, salt=nonces, info=b"tapestry lane 1").derive(secret)
     return keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]

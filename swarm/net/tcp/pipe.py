@@ -24,7 +24,7 @@ from typing import cast
 from swarm.clock import monotonic_s
 from swarm.vector.turns import THREADED_FROM_BYTES
 
-_EVERY_S = 8.0
+_RESTART_EVERY_S = 8.0
 _NAME_BYTES = 16
 """Linux's TCP_CA_NAME_MAX."""
 _AHEAD_BYTES = 64 * 1024
@@ -40,18 +40,18 @@ _SO_MAX_PACING_RATE = 47
 """Linux's numbers; the socket module of Python 3.11 has neither name."""
 _CAN_BE_PACED = sys.platform == "linux"
 _MAX_PACED_BYTES_PER_S = 2**31 - 1
-_REST_BYTES = 32 * 1024
-_MIN_REST_S, _LONGEST_REST_S = 0.008, 0.035
-"""On a slow link a long read pauses until the kernel has received `_REST_BYTES`, or for `_LONGEST_REST_S` at most.
+_PAUSE_BYTES = 32 * 1024
+_MIN_PAUSE_S, _MAX_PAUSE_S = 0.008, 0.035
+"""On a slow link a long read pauses until the kernel has received `_PAUSE_BYTES`, or for `_MAX_PAUSE_S` at most.
 Without pauses, acknowledgements take 2 % of a link that is busy both ways, and waking this process for every packet
-costs more. After 40 ms the kernel acknowledges by its own clock. `_REST_BYTES` fits into any receive window. A pause
+costs more. After 40 ms the kernel acknowledges by its own clock. `_PAUSE_BYTES` fits into any receive window. A pause
 that filled the window would make a fast link slow, and the slow link would then seem to need pauses."""
-_MOVERS = ThreadPoolExecutor(2**16, "frames")
+_TRANSFER_THREADS = ThreadPoolExecutor(2**16, "frames")
 """Grows to two threads a connection at most. With fewer, frames that wait for their peers would hold up the others."""
-_LOOK_EVERY_MS = 100
+_POLL_EVERY_MS = 100
 
 
-class Restarts:
+class BbrRestarter:
     """Restarts the congestion control of one connection, so that bbr does not pause all lanes of a round at once.
 
     Every ten seconds bbr sends almost nothing on a connection for 0.2 seconds, to measure the round trip without a
@@ -68,7 +68,7 @@ class Restarts:
     def restart_if_due(self) -> None:
         """Call this before a connection with a limited rate sends."""
         now_s = monotonic_s()
-        if now_s - self._began_s >= _EVERY_S:
+        if now_s - self._began_s >= _RESTART_EVERY_S:
             self._began_s = now_s
             with suppress(OSError):  # the connection is gone, and the next write reports it
                 if _congestion_control(self._tcp) == b"bbr" and _can_return_to_bbr():
@@ -122,7 +122,7 @@ class Pipe(asyncio.BufferedProtocol):
         self._start, self._stop = 0, len(received)
         self._target: memoryview | None = None
         """Memory that the current long read still has to fill."""
-        self._least = 0
+        self._awaited_bytes = 0
         """Number of buffered bytes that the current short read waits for."""
         self._reading: asyncio.Future[None] | None = None
         self._writing: list[asyncio.Future[None]] = []
@@ -131,12 +131,12 @@ class Pipe(asyncio.BufferedProtocol):
         found: socket.socket | None = transport.get_extra_info("socket")
         self._tcp = found if found is not None and found.family in (socket.AF_INET, socket.AF_INET6) else None
         self._began_s = 0.0
-        self._came_bytes = 0
+        self._arrived_bytes = 0
         self._s_per_byte = 0.0
         """Seconds per byte of the last long read."""
-        self._rest: asyncio.TimerHandle | None = None
+        self._pause: asyncio.TimerHandle | None = None
         self._paced_at, self._unsent_bytes = _MAX_PACED_BYTES_PER_S, 0
-        self._restarts = Restarts(self._tcp) if self._tcp is not None and _CAN_BE_PACED else None
+        self._restarts = BbrRestarter(self._tcp) if self._tcp is not None and _CAN_BE_PACED else None
         if has_ended or transport.is_closing():
             self._error = ConnectionResetError("the other end has left")
             return
@@ -157,8 +157,8 @@ class Pipe(asyncio.BufferedProtocol):
         if have < count:
             self._ahead[:have] = self._ahead[self._start : self._stop]
             self._start, self._stop = 0, have
-            self._least = count
-            await self._received()
+            self._awaited_bytes = count
+            await self._wait_for_data()
         self._start += count
         return bytes(self._ahead[self._start - count : self._start])
 
@@ -169,12 +169,12 @@ class Pipe(asyncio.BufferedProtocol):
         self._start += have
         if have < len(target):
             self._start = self._stop = 0
-            if self._is_long(target) and _REST_BYTES * self._s_per_byte < _MIN_REST_S:
+            if self._is_long(target) and _PAUSE_BYTES * self._s_per_byte < _MIN_PAUSE_S:
                 await self._read_in_thread(target[have:])
                 return
             self._target = target[have:]
-            self._came_bytes = 0
-            await self._received()
+            self._arrived_bytes = 0
+            await self._wait_for_data()
 
     async def write(self, *parts: bytes | bytearray | memoryview) -> None:
         """Hands the parts to the transport and waits while it is full. Raises OSError when the other end is gone."""
@@ -212,8 +212,8 @@ class Pipe(asyncio.BufferedProtocol):
         """Returns once there is something to read. Raises OSError when the other end is gone."""
         if self._start == self._stop:
             self._start = self._stop = 0
-            self._least = 1
-            await self._received()
+            self._awaited_bytes = 1
+            await self._wait_for_data()
 
     def write_soon(self, *parts: bytes | bytearray | memoryview) -> None:
         """As `write`, but without waiting and without errors: for the last frame of a stream."""
@@ -221,7 +221,7 @@ class Pipe(asyncio.BufferedProtocol):
             self._transport.writelines(parts)
 
     @property
-    def is_read(self) -> bool:
+    def has_reader(self) -> bool:
         """Whether a reader waits."""
         return self._reading is not None
 
@@ -230,7 +230,7 @@ class Pipe(asyncio.BufferedProtocol):
         """Whether the other end, or this one, has closed the connection."""
         return self._error is not None or self._transport.is_closing()
 
-    async def _received(self) -> None:
+    async def _wait_for_data(self) -> None:
         if self._error is not None:
             raise self._error
         assert self._reading is None, "two reads at once"
@@ -240,10 +240,10 @@ class Pipe(asyncio.BufferedProtocol):
             await self._reading
         finally:
             self._reading = self._target = None
-            self._least = 0
-            if self._rest is not None:  # the read was cancelled
-                self._rest.cancel()
-                self._rest = None
+            self._awaited_bytes = 0
+            if self._pause is not None:  # the read was cancelled
+                self._pause.cancel()
+                self._pause = None
 
     def _is_long(self, data: memoryview) -> bool:
         return len(data) >= THREADED_FROM_BYTES and self._tcp is not None and not self.has_failed
@@ -267,13 +267,13 @@ class Pipe(asyncio.BufferedProtocol):
             while left and not is_over.is_set():
                 if self._transport.is_closing():
                     raise ConnectionResetError("the connection is closed")
-                if ready.poll(_LOOK_EVERY_MS):
+                if ready.poll(_POLL_EVERY_MS):
                     with suppress(BlockingIOError):
                         if not (count := (os.readv if direction == select.POLLIN else os.writev)(fd, [left])):
                             raise ConnectionResetError("the other end has left")
                         left = left[count:]
 
-        (moving := _MOVERS.submit(move, data)).add_done_callback(lambda _: os.close(fd))
+        (moving := _TRANSFER_THREADS.submit(move, data)).add_done_callback(lambda _: os.close(fd))
         try:
             await asyncio.wrap_future(moving)
         finally:
@@ -286,22 +286,22 @@ class Pipe(asyncio.BufferedProtocol):
             self._tcp.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, limit)
             self._paced_at = limit
 
-    def _count(self, count: int) -> None:
+    def _pause_if_slow(self, count: int) -> None:
         """Measures how fast the bytes of a long read come, and pauses reading if the link is slow."""
         assert self._target is not None
         now_s = monotonic_s()
-        if self._came_bytes == 0:
+        if self._arrived_bytes == 0:
             self._began_s = now_s
-        self._came_bytes += count
+        self._arrived_bytes += count
         if now_s > self._began_s:
-            self._s_per_byte = (now_s - self._began_s) / self._came_bytes
-        rest_s = min(_LONGEST_REST_S, min(_REST_BYTES, len(self._target)) * self._s_per_byte)
-        if self._target and rest_s >= _MIN_REST_S:
+            self._s_per_byte = (now_s - self._began_s) / self._arrived_bytes
+        rest_s = min(_MAX_PAUSE_S, min(_PAUSE_BYTES, len(self._target)) * self._s_per_byte)
+        if self._target and rest_s >= _MIN_PAUSE_S:
             self._transport.pause_reading()
-            self._rest = asyncio.get_running_loop().call_later(rest_s, self._wake)
+            self._pause = asyncio.get_running_loop().call_later(rest_s, self._wake)
 
     def _wake(self) -> None:
-        self._rest = None
+        self._pause = None
         if not self._transport.is_closing():
             self._transport.resume_reading()
 
@@ -315,12 +315,12 @@ class Pipe(asyncio.BufferedProtocol):
             self._target = self._target[nbytes:]
             is_whole = not self._target
             if self._tcp is not None:
-                self._count(nbytes)
+                self._pause_if_slow(nbytes)
             if is_whole:
                 self._target = None
         else:
             self._stop += nbytes
-            is_whole = self._stop - self._start >= self._least
+            is_whole = self._stop - self._start >= self._awaited_bytes
         if self._target is None and self._stop == len(self._ahead):
             self._transport.pause_reading()
         if is_whole and self._reading is not None and not self._reading.done():

@@ -202,7 +202,7 @@ def _family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-async def greets(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+async def is_libp2p_node(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
     """Whether a libp2p node is at the other end. Closes the connection."""
     try:
         writer.write(LIBP2P_GREETING)

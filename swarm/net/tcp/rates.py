@@ -50,7 +50,7 @@ class Sample(NamedTuple):
     down: int
 
 
-class Meter:
+class LinkMeter:
     """Rates of one peer over all its lanes."""
 
     def __init__(self) -> None:

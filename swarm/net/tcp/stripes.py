@@ -20,7 +20,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net.tasks import Signal
 from swarm.net.tcp.pipe import Pipe, take_over
-from swarm.net.tcp.rates import Meter, is_loss_limited, is_window_small
+from swarm.net.tcp.rates import LinkMeter, is_loss_limited, is_window_small
 
 MAX_STRIPES = 24
 """Of one lane. So many fill 20 Mbit/s at 150 ms and 1 % loss."""
@@ -29,7 +29,7 @@ _FIRST_STRIPES = 6
 _DOUBLE_EVERY_S = 1.0
 _PIECE_BYTES = 8 * 1024
 _MAIN, _MORE = 0, 255
-_LOOK_EVERY_S = 0.01
+_POLL_EVERY_S = 0.01
 
 
 class _Stripe(NamedTuple):
@@ -42,7 +42,7 @@ class Stripes:
     """The stripes of one connection; at first there are none."""
 
     def __init__(
-        self, tcp: socket.socket, key: bytes, meter: Meter, dial: "Callable[[Stripes, int], bool] | None" = None
+        self, tcp: socket.socket, key: bytes, meter: LinkMeter, dial: "Callable[[Stripes, int], bool] | None" = None
     ) -> None:
         """`tcp` is the main connection. `dial` begins to open a stripe, unless the peer has too many."""
         self._tcp, self._key, self._meter, self._dial = tcp, key, meter, dial
@@ -72,7 +72,7 @@ class Stripes:
     def have_failed(self) -> bool:
         return self._is_closed or any(stripe.pipe.has_failed for stripe in self.open.values())
 
-    def suit(self, size_bytes: int) -> bool:
+    def should_stripe(self, size_bytes: int) -> bool:
         """Whether a frame should go in pieces. Stripes that open meanwhile can then take the rest of it."""
         has_asked = self._doubles_s > 0
         return size_bytes > _PIECE_BYTES and (has_asked or is_window_small(self._tcp))
@@ -82,7 +82,7 @@ class Stripes:
         for start in range(0, len(data), _PIECE_BYTES):
             piece = data[start : start + _PIECE_BYTES]
             if self.open and self.limit_bytes_per_s:  # the kernel can limit only single connections
-                self._sends_s = max(self._sends_s, monotonic_s() - _LOOK_EVERY_S) + len(piece) / self.limit_bytes_per_s
+                self._sends_s = max(self._sends_s, monotonic_s() - _POLL_EVERY_S) + len(piece) / self.limit_bytes_per_s
                 await asyncio.sleep(self._sends_s - monotonic_s())
             number = await self._next_ready(main)
             await main.write(bytes([number]))
@@ -122,7 +122,7 @@ class Stripes:
                 may_ask, self._doubles_s = False, monotonic_s() + _DOUBLE_EVERY_S
                 main.write_soon(bytes([_MORE]))
                 self._double()
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_EVERY_S)
         return self._ready.pop()
 
     def _double(self) -> None:

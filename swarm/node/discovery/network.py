@@ -19,7 +19,7 @@ from swarm.clock import monotonic_s, unix_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.addresses import Reaches, host_of, parse_listen_address, port_of, reach_of, tcp_address
+from swarm.net.addresses import AddressScope, host_of, parse_listen_address, port_of, scope_of, tcp_address
 from swarm.net.audited import AuditedTransport
 from swarm.net.daemon import Daemon
 from swarm.net.dht.kademlia import KademliaDHT
@@ -28,7 +28,7 @@ from swarm.net.offered import parse_announced, with_ports
 from swarm.net.private_folder import PrivateFolder
 from swarm.net.proxy import HTTPS_PORT
 from swarm.net.router.forwarding import Forwarding
-from swarm.net.router.gateway import default_gateway
+from swarm.net.router.gateway import default_router
 from swarm.net.tasks import cancel_all
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Transport
@@ -111,7 +111,7 @@ async def open_network(
             say(f"another program has this peer's usual port {usual_port}: listening on {port.number} this time")
         forwarding = None
         if forward_port:
-            forwarding = await stack.enter_async_context(Forwarding(port.number, default_gateway, say))
+            forwarding = await stack.enter_async_context(Forwarding(port.number, default_router, say))
         if forwarding is not None and (mapping := forwarding.mapping) is not None:
             outside = with_ports(outside or [tcp_address(mapping.host, mapping.port)], mapping.port)
         outside = with_ports(outside, port.number)
@@ -148,7 +148,7 @@ def _for_daemons(addresses: Sequence[Multiaddr]) -> Sequence[Multiaddr]:
     """
     addresses = [address for address in addresses if host_of(address) or port_of([address]) != HTTPS_PORT]
     ipv4 = [address for address in addresses if not str(address).startswith("/ip6/")]
-    return ipv4 if any(reach_of(address) != Reaches.MACHINE for address in ipv4) else addresses
+    return ipv4 if any(scope_of(address) != AddressScope.MACHINE for address in ipv4) else addresses
 
 
 async def report_traffic(network: Network, round_s: float, sink: events.Sink) -> NoReturn:

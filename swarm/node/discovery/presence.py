@@ -18,7 +18,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedDHT
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.net.tasks import set_within, spawn
-from swarm.net.transport import Some, Stream, StreamHandler, Transport
+from swarm.net.transport import AnnouncementSample, Stream, StreamHandler, Transport
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
 from swarm.round.local_peer import OwnPassport
 from swarm.sovereignty.privacy import Spent
@@ -160,7 +160,9 @@ class Presence:
         """Refreshes the view of other peers, or only of `named`. Entries that do not verify or are old are ignored."""
         reads_all = self.needs_all()
         try:
-            found, total = Some(await self.dht.announcements(), 0) if reads_all else await self.dht.some(named)
+            found, total = (
+                AnnouncementSample(await self.dht.announcements(), 0) if reads_all else await self.dht.some(named)
+            )
         except (TimeoutError, OSError):
             return  # the last view stays
         self.total, self.is_sampled = max(total, len(found)), total > WHOLE_ENTRIES

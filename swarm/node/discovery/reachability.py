@@ -22,10 +22,10 @@ from swarm import events
 from swarm.chain.voter_set import few_of
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.addresses import Reaches, host_of, port_of, reach_of, tcp_address, widest_first
+from swarm.net.addresses import AddressScope, host_of, port_of, scope_of, tcp_address, widest_first
 from swarm.net.interfaces import bridged_hosts
-from swarm.net.nat.dialback import DialledBack, Verdict, verdict
-from swarm.net.offered import announced
+from swarm.net.nat.dialback import DialBackVerdict, DialledBack, judge_reachability
+from swarm.net.offered import announced_addresses
 from swarm.net.tasks import set_within
 from swarm.net.transport import StreamLostError
 
@@ -106,8 +106,8 @@ class Reaching:
     def __post_init__(self) -> None:
         self._arrival_s = ARRIVAL_LIMIT_S + 2 * self.rest_s
         self._said: events.Reachable | None = None
-        self._verdict: Verdict | None = None
-        self._near_verdict: Verdict | None = None
+        self._verdict: DialBackVerdict | None = None
+        self._near_verdict: DialBackVerdict | None = None
         self._answered: list[PeerId] = []
         self._has_public_answer = False
         self._has_heard_nat = False
@@ -150,7 +150,7 @@ class Reaching:
     def _behind_proxy(self) -> Reach:
         tunnelled = sorted(self.transport.tunnelled, key=lambda peer: peer not in self.reach.relays)
         self._answered = tunnelled[: wire.MAX_RELAYS]
-        self._verdict = Verdict(is_dialable=False, host="", asked=0)
+        self._verdict = DialBackVerdict(is_dialable=False, host="", asked=0)
         self.reach = Reach(False, (), tuple(self._answered) or self.reach.relays, is_proxied=True)
         proxy = self.transport.proxy
         self._say(events.Reachable(how="through a proxy", host="", relays=self.reach.relays, asked=0, proxy=proxy))
@@ -207,7 +207,7 @@ class Reaching:
         late = {peer: False for peer, at in self._expected_at.items() if undialable[peer] >= at}
         return late | {peer: True for peer in undialable if is_far.get(peer)}
 
-    async def _judge(self, peers: Sequence[PeerId]) -> Verdict | None:
+    async def _judge(self, peers: Sequence[PeerId]) -> DialBackVerdict | None:
         answers = await self._answers(peers)
         self._answered = list(answers)
         is_far = await self.transport.connected()
@@ -221,12 +221,12 @@ class Reaching:
         far += (await self._answers(arrived)).values()
         if far or behind:
             self._has_heard_nat = bool(behind)
-        return verdict(far, len(behind) - len(arrived)) or await self._judge_near(near)
+        return judge_reachability(far, len(behind) - len(arrived)) or await self._judge_near(near)
 
-    async def _judge_near(self, answers: Sequence[DialledBack]) -> Verdict | None:
+    async def _judge_near(self, answers: Sequence[DialledBack]) -> DialBackVerdict | None:
         """Answers from this machine count if they failed, as through a tunnel, or if this peer is on loopback only."""
-        is_local = all(reach_of(address) == Reaches.MACHINE for address in await self.transport.addresses())
-        found = verdict(answers)
+        is_local = all(scope_of(address) == AddressScope.MACHINE for address in await self.transport.addresses())
+        found = judge_reachability(answers)
         if found is not None and found.is_dialable and not is_local:
             if self._verdict is self._near_verdict:
                 self._verdict = None  # a success takes back a failure from this machine, and no other
@@ -248,9 +248,9 @@ class Reaching:
     def _reach(self, own: Sequence[Multiaddr]) -> Reach:
         found, me = self._verdict, self.transport.peer_id
         host, port = "" if found is None else found.host, self.router_port() or port_of(own)
-        chosen = announced(self.chosen, port, me)
+        chosen = announced_addresses(self.chosen, port, me)
         # Behind a router that forwards the port, only other peers know the host.
-        outside = chosen or announced([tcp_address(host, port)] if host else [], port, me)
+        outside = chosen or announced_addresses([tcp_address(host, port)] if host else [], port, me)
         self.transport.outside = [Multiaddr(text) for text in outside]
         addresses = tuple(dict.fromkeys((*outside, *map(str, own))))
         if found is None or found.is_dialable:

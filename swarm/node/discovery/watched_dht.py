@@ -12,7 +12,7 @@ from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.transport import DHT, Some
+from swarm.net.transport import DHT, AnnouncementSample
 
 _REMEMBERED = 1024
 """Entries of this process that are remembered: more than it writes before the oldest one expires."""
@@ -43,7 +43,7 @@ class WatchedDHT:
         self._check(found)
         return found
 
-    async def some(self, named: Collection[PeerId] = ()) -> Some:
+    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         found = await self.dht.some(named)
         self._check(found.entries)
         return found

@@ -30,7 +30,7 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
-from swarm.net.link_trial import LOADS_BYTES, Carried, try_link
+from swarm.net.link_trial import LOADS_BYTES, LinkRates, try_link
 from swarm.net.offered import parse_announced
 from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
@@ -118,7 +118,7 @@ class Preflight:
         await Reaching(network.transport, heard.append, chosen, router_port=network.router_port).ask(peers)
         cap = DataCap(self._state, self._config.monthly_bytes)
         can_afford = not cap.monthly_bytes or cap.used_bytes() + _TRIALS_BYTES < cap.monthly_bytes
-        carried = await _link(caller, peers) if can_afford else Carried(0.0, 0.0)
+        carried = await _link(caller, peers) if can_afford else LinkRates(0.0, 0.0)
         if not (newest := max((each.round for each in present), default=0)):  # then a node's newest record tells
             seen = await caller.try_ask(peers[0], wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
             newest = seen.head + 1 if seen is not None and 0 < seen.head < wire.MAX_ROUND else 0
@@ -179,9 +179,9 @@ async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.
         return None
 
 
-async def _link(caller: Caller, peers: Sequence[PeerId]) -> Carried:
+async def _link(caller: Caller, peers: Sequence[PeerId]) -> LinkRates:
     """The best rates that this machine's link has reached each way; zeros if no peer could try it."""
-    best = Carried(0.0, 0.0)
+    best = LinkRates(0.0, 0.0)
     tried = list(peers[:_MAX_TRIED])
     for number, peer in enumerate(tried * 2):
         # One stall of either machine looks like a link that is too slow for the run, and would turn the peer away.
@@ -189,7 +189,7 @@ async def _link(caller: Caller, peers: Sequence[PeerId]) -> Carried:
             break
         found = await try_link(caller, peer)
         if found is not None:
-            best = Carried(max(best.up_bps, found.up_bps), max(best.down_bps, found.down_bps))
+            best = LinkRates(max(best.up_bps, found.up_bps), max(best.down_bps, found.down_bps))
         if min(best.up_bps, best.down_bps) >= _ENOUGH_BPS:
             break
     return best

@@ -37,7 +37,7 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport, Throttle
 from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
-from swarm.net.nat.relayed import Relayed
+from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.offered import parse_announced
 from swarm.node import proposals, provided
 from swarm.node.discovery.address_book import AddressBook
@@ -211,7 +211,7 @@ class Node:
         self._stack.push_async_callback(self._services.close)
         door = AuditedTransport(transport, self._ledger, gate.protocol_permit, least_release(run.charter))
         caller = Caller(door, lambda: wire.Hello(run.id, engine.passport.encoded()))
-        relayed = Relayed(transport, caller, self._identity, run.id)
+        relayed = RelayedTransport(transport, caller, self._identity, run.id)
         relayed.lost = reaching.doubt
         self._stack.push_async_callback(relayed.close)
         self._portrait = PeerStatus(run, self._identity)

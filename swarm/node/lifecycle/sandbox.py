@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.net.private_folder import place_for_sockets
+from swarm.net.private_folder import socket_directory
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox import landlock, places
 
@@ -32,7 +32,7 @@ _HIVEMIND_SOCKETS = "/tmp"
 def temporary_folder() -> Path:
     """This user's own folder for the nodes' temporary files, so that the rest of /tmp stays closed to them."""
     own = f"tapestry-{os.getuid()}"
-    folder = place_for_sockets(own) / own
+    folder = socket_directory(own) / own
     with suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
     mine = folder.is_dir() and not folder.is_symlink() and folder.stat().st_uid == os.getuid()

@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm.net.tcp import pipe
-from swarm.net.tcp.pipe import Restarts
+from swarm.net.tcp.pipe import BbrRestarter
 
 
 class FakeSocket:
@@ -29,7 +29,7 @@ def after_a_long_round(name: bytes) -> list[bytes]:
 
     async def main() -> list[bytes]:
         tcp = FakeSocket(name)
-        restarts = Restarts(tcp)  # pyright: ignore[reportArgumentType]
+        restarts = BbrRestarter(tcp)  # pyright: ignore[reportArgumentType]
         for _ in range(200):
             await asyncio.sleep(0.1)
             restarts.restart_if_due()
@@ -54,7 +54,7 @@ def test_a_real_connection_keeps_its_congestion_control() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as tcp:
             before = pipe._congestion_control(tcp)
-            restarts = Restarts(tcp)
+            restarts = BbrRestarter(tcp)
             restarts._began_s -= 60
             restarts.restart_if_due()
             assert pipe._congestion_control(tcp) == before

@@ -15,7 +15,7 @@ from swarm.errors import NetworkError
 from swarm.identity.key import Identity
 from swarm.net import daemon
 from swarm.net.daemon import Daemon
-from swarm.net.libp2p import LibP2PTransport, _line
+from swarm.net.libp2p import LibP2PTransport, _one_line
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery.network import open_network
@@ -185,5 +185,5 @@ def test_a_daemon_relays_nothing_for_strangers(tmp_path: Path) -> None:
 
 
 def test_a_long_complaint_ends_with_its_cause() -> None:
-    told = _line(OSError("failed to dial: " + "address and error\n" * 50 + "connection refused"))
+    told = _one_line(OSError("failed to dial: " + "address and error\n" * 50 + "connection refused"))
     assert told.startswith("...") and told.endswith("connection refused") and len(told) < 250

@@ -1,12 +1,12 @@
 """A flood of identities takes no more of a directory node's memory than a run can need, and no peer is pushed out."""
 
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.listing import Room
+from swarm.net.dht.listing import EntryQuota
 
 
 def test_who_is_known_stays_and_renews_while_a_flood_is_refused() -> None:
     now_s = [1000.0]
-    room = Room(3 * 256, lambda: now_s[0])
+    room = EntryQuota(3 * 256, lambda: now_s[0])
     for name in ("ada", "bo", "cy"):
         assert room.takes(PeerId(name), 100, 1030.0)
     assert not any(room.takes(PeerId(f"minted {number}"), 100, 1600.0) for number in range(1000))
@@ -21,7 +21,7 @@ def test_who_is_known_stays_and_renews_while_a_flood_is_refused() -> None:
 
 
 def test_a_known_entry_may_grow_a_little_and_a_new_one_must_fit() -> None:
-    room = Room(1024, lambda: 1000.0)
+    room = EntryQuota(1024, lambda: 1000.0)
     assert room.takes(PeerId("ada"), 128, 1030.0) and room.takes(PeerId("bo"), 600, 1030.0)
     assert not room.takes(PeerId("cy"), 1, 1030.0), "full"
     assert room.takes(PeerId("ada"), 192, 1030.0)

@@ -11,7 +11,14 @@ from hypothesis import strategies as st
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import tcp_address
-from swarm.net.nat.dialback import MAX_PORTS, AskDialBack, DialledBack, Verdict, answers_libp2p, verdict
+from swarm.net.nat.dialback import (
+    MAX_PORTS,
+    AskDialBack,
+    DialBackVerdict,
+    DialledBack,
+    answers_libp2p,
+    judge_reachability,
+)
 from swarm.net.tcp.lanes import Lanes, Ticket
 from swarm.net.tcp.port import LIBP2P_GREETING, Port
 
@@ -21,26 +28,28 @@ NEAR, FAR = "192.168.1.2", "198.51.100.7"
 
 
 def test_nobody_asked_is_no_verdict() -> None:
-    assert verdict([]) is None
+    assert judge_reachability([]) is None
 
 
 def test_a_peer_in_the_same_network_alone_does_not_make_one_dialable() -> None:
     answers = [DialledBack(NEAR, True, True), DialledBack(FAR, False, False)]
-    assert verdict(answers) == Verdict(False, NEAR, 2)
-    assert verdict([*answers, DialledBack(FAR, False, False)]) == Verdict(False, FAR, 3)
+    assert judge_reachability(answers) == DialBackVerdict(False, NEAR, 2)
+    assert judge_reachability([*answers, DialledBack(FAR, False, False)]) == DialBackVerdict(False, FAR, 3)
 
 
 def test_another_node_at_the_same_port_does_not_make_one_dialable() -> None:
-    assert verdict([DialledBack(FAR, True, False)]) == Verdict(False, FAR, 1)
-    assert verdict([DialledBack(FAR, True, True)]) == Verdict(True, FAR, 1)
+    assert judge_reachability([DialledBack(FAR, True, False)]) == DialBackVerdict(False, FAR, 1)
+    assert judge_reachability([DialledBack(FAR, True, True)]) == DialBackVerdict(True, FAR, 1)
 
 
 def test_the_internet_overrules_neighbours_and_ipv4_overrules_ipv6() -> None:
     public, ipv6 = "11.0.0.1", DialledBack("2a00::1", True, True)
     for others in (DialledBack(NEAR, True, True), ipv6):
-        assert verdict([others, others, DialledBack(public, False, False)]) == Verdict(False, public, 1)
-    assert verdict([ipv6], missing=3) == Verdict(True, ipv6.host, 1)
-    assert verdict([DialledBack(NEAR, True, True)], missing=1) == Verdict(False, NEAR, 2)
+        assert judge_reachability([others, others, DialledBack(public, False, False)]) == DialBackVerdict(
+            False, public, 1
+        )
+    assert judge_reachability([ipv6], missing=3) == DialBackVerdict(True, ipv6.host, 1)
+    assert judge_reachability([DialledBack(NEAR, True, True)], missing=1) == DialBackVerdict(False, NEAR, 2)
 
 
 @pytest.mark.parametrize("host", ["", "example.org", "1.2.3.4/tcp/1", "fe80::1%eth0"])
@@ -52,8 +61,8 @@ def test_an_answer_must_name_an_ip_address(host: str) -> None:
 @given(st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=9))
 def test_most_of_those_asked_decide_in_any_order(found: list[tuple[bool, bool]]) -> None:
     answers = [DialledBack(FAR, libp2p, lane) for libp2p, lane in found]
-    told = verdict(answers)
-    assert told is not None and told == verdict(answers[::-1])
+    told = judge_reachability(answers)
+    assert told is not None and told == judge_reachability(answers[::-1])
     assert told.is_dialable == (sum(lane for _, lane in found) > len(found) / 2)
 
 

@@ -153,7 +153,7 @@ def test_a_forwarded_stream_is_good_for_no_other_name_no_second_relay_and_no_dia
             assert dee.server.refused == 1
 
             request = wire.ForwardTo(DEE.peer_id, is_bulk=False)
-            punching = await fleet.bo.relayed._through([HUB.peer_id], request, punches=True)
+            punching = await fleet.bo.relayed._open_through([HUB.peer_id], request, punches=True)
             with pytest.raises(StreamLostError):
                 await punching.receive(PLENTY)
             assert not dee.served and not hasattr(dee.below, "arranged")

@@ -28,8 +28,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.dht import kademlia
 from swarm.net.dht import node as keeper
-from swarm.net.dht.kademlia import KademliaDHT, Nearest
-from swarm.net.dht.node import COPIES, Accept, Keeper
+from swarm.net.dht.kademlia import KademliaDHT, NearestNodes
+from swarm.net.dht.node import COPIES, Accept, KademliaNode
 from tests.long import LONG
 
 NODES = 6
@@ -107,19 +107,19 @@ def test_a_node_keeps_a_thousand_entries_and_gives_a_sample_or_named_ones_like_t
         entries, simulated = dict(map(entry, range(1000))), MemoryDHT()
         async with directories(2, lambda peer, _: math.inf if peer in entries else None) as ((_, node), (_, reader)):
             for peer, sealed in entries.items():
-                await node._keeper.store(node._keeper.me, peer, sealed, unix_s() + LIFETIME_S)
+                await node._node.store(node._node.me, peer, sealed, unix_s() + LIFETIME_S)
                 simulated.put(peer, sealed, LIFETIME_S)
-            view, wanted = simulated.of(reader._keeper.me), [PeerId("peer 777"), PeerId("peer 150")]
+            view, wanted = simulated.of(reader._node.me), [PeerId("peer 777"), PeerId("peer 150")]
             sample = await reader.some()
             assert sample == await view.some() and (len(sample.entries), sample.total) == (14, 1000)
             assert {entries[PeerId(f"peer {number}")] for number in range(6)} < set(sample.entries)
             named = await reader.some(wanted)
             assert named == await view.some(wanted)
             assert set(named.entries) - set(sample.entries) == {entries[peer] for peer in wanted}
-            assert await reader._keeper.ask_some(node._keeper.me, list(entries)[:65]) is None, "too many names"
+            assert await reader._node.ask_some(node._node.me, list(entries)[:65]) is None, "too many names"
             assert set(await reader.announcements()) == set(entries.values())
             del entries[wanted[0]]
-            found = await reader._keeper.ask_some(node._keeper.me, wanted)
+            found = await reader._node.ask_some(node._node.me, wanted)
             assert found is not None and list(found.entries) == wanted[1:], "the reader checks each entry itself"
 
     asyncio.run(look())
@@ -131,17 +131,17 @@ def test_a_node_that_reaches_one_far_node_sees_all_and_is_seen_by_all(monkeypatc
     async def look() -> None:
         async with directories(4) as nodes:
             *others, proxied = (dht for _, dht in nodes)
-            near, next_near, far = sorted(others, key=lambda dht: dht._keeper.node ^ dht._keeper.key)
+            near, next_near, far = sorted(others, key=lambda dht: dht._node.node ^ dht._node.key)
             for dht in (*others, proxied):
-                await dht.enter([each._keeper.me for each in others if each is not dht])
-            proxied.may_ask = lambda peer: peer == far._keeper.me
-            proxied._nearest = Nearest(proxied._keeper.key, 2, time.monotonic)  # it has heard of no other node
+                await dht.enter([each._node.me for each in others if each is not dht])
+            proxied.may_ask = lambda peer: peer == far._node.me
+            proxied._nearest = NearestNodes(proxied._node.key, 2, time.monotonic)  # it has heard of no other node
             await near.announce(b"near", LIFETIME_S)
             await proxied.announce(b"proxied", LIFETIME_S)
             await next_near.announce(b"next", LIFETIME_S)
             assert set(await near.announcements()) == {b"near", b"next"}
             await far.announcements()
-            await far.pass_on([proxied._keeper.me])
+            await far.pass_on([proxied._node.me])
             for dht in (near, next_near, proxied):
                 assert set(await dht.announcements()) == {b"near", b"next", b"proxied"}
 
@@ -423,7 +423,9 @@ def test_a_node_whose_process_stood_still_goes_on_asking(monkeypatch: pytest.Mon
             other = asyncio.create_task(asyncio.to_thread(asyncio.run, answer(await daemon.get_visible_maddrs())))
             try:
                 peer = PeerId((await asyncio.wrap_future(told)).peer_id.to_base58())
-                asking = await Keeper.start(daemon, "another run", lambda _peer, _sealed: math.inf, is_dialable=False)
+                asking = await KademliaNode.start(
+                    daemon, "another run", lambda _peer, _sealed: math.inf, is_dialable=False
+                )
                 assert await asking.ping(peer)
                 question = asyncio.create_task(asking.ping(peer))
                 await asyncio.sleep(0.05)

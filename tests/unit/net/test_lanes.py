@@ -188,7 +188,7 @@ def test_an_expired_ticket_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(StreamLostError, match="cannot be dialled"):
             await outside.dial(THERE, ticket)
         await outside.dial(THERE, door.ticket())  # a fresh one is good, and clears the old ones away
-        assert len(door.lanes._given) == 1
+        assert len(door.lanes._issued) == 1
 
     run(scenario)
 
@@ -198,7 +198,7 @@ def test_only_so_many_tickets_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def scenario(door: Door, outside: Lanes) -> None:
         first, *_, last = [door.ticket() for _ in range(9)]
-        assert len(door.lanes._given) == 4
+        assert len(door.lanes._issued) == 4
         await outside.dial(THERE, last)
         with pytest.raises(StreamLostError):
             await Lanes().dial(THERE, first)

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from multiaddr import Multiaddr
 
 from swarm.errors import UsageError
-from swarm.net.addresses import Reaches, parse_join_address
-from swarm.net.offered import announced, offered, parse_announced
+from swarm.net.addresses import AddressScope, parse_join_address
+from swarm.net.offered import announced_addresses, offer_addresses, parse_announced
 from tests.long import example_count
 from tests.simulation import peer_identity
 
@@ -26,19 +26,19 @@ LOOPBACK, LINK, BRIDGE, PRIVATE, PUBLIC, NAME = at(
 @pytest.mark.parametrize(
     ("known", "given_out", "reaches", "said"),
     [
-        ([LOOPBACK, LINK, BRIDGE, PRIVATE, PUBLIC], [PUBLIC, PRIVATE], Reaches.WORLD, ""),
-        ([LOOPBACK, PRIVATE, NAME], [NAME, PRIVATE], Reaches.WORLD, ""),
-        ([LOOPBACK, BRIDGE, PRIVATE], [PRIVATE], Reaches.NETWORK, "other networks cannot join"),
-        ([LOOPBACK, LINK], [LINK], Reaches.LINK, "other networks cannot join"),
-        ([LOOPBACK, BRIDGE], [BRIDGE], Reaches.CONTAINERS, "only this machine"),
-        ([LOOPBACK, *at("ip6/::1")], [LOOPBACK, *at("ip6/::1")], Reaches.MACHINE, "only this machine"),
-        (at("dns4/localhost"), at("dns4/localhost"), Reaches.MACHINE, "only this machine"),
+        ([LOOPBACK, LINK, BRIDGE, PRIVATE, PUBLIC], [PUBLIC, PRIVATE], AddressScope.WORLD, ""),
+        ([LOOPBACK, PRIVATE, NAME], [NAME, PRIVATE], AddressScope.WORLD, ""),
+        ([LOOPBACK, BRIDGE, PRIVATE], [PRIVATE], AddressScope.NETWORK, "other networks cannot join"),
+        ([LOOPBACK, LINK], [LINK], AddressScope.LINK, "other networks cannot join"),
+        ([LOOPBACK, BRIDGE], [BRIDGE], AddressScope.CONTAINERS, "only this machine"),
+        ([LOOPBACK, *at("ip6/::1")], [LOOPBACK, *at("ip6/::1")], AddressScope.MACHINE, "only this machine"),
+        (at("dns4/localhost"), at("dns4/localhost"), AddressScope.MACHINE, "only this machine"),
     ],
 )
 def test_an_address_that_leads_others_nowhere_stays_out_while_there_is_a_better_one(
-    known: list[str], given_out: list[str], reaches: Reaches, said: str
+    known: list[str], given_out: list[str], reaches: AddressScope, said: str
 ) -> None:
-    found = offered(known, bridged={"172.17.0.1"})
+    found = offer_addresses(known, bridged={"172.17.0.1"})
     assert (found.addresses, found.reaches) == (tuple(given_out), reaches)
     assert said in found.limits and bool(said) == bool(found.limits)
 
@@ -59,14 +59,14 @@ def test_an_address_that_leads_others_nowhere_stays_out_while_there_is_a_better_
     ],
 )
 def test_a_host_of_ones_choice_becomes_an_address_to_join(typed: str, dialled: str) -> None:
-    (address,) = announced(parse_announced([typed]), 31337, PEER)
+    (address,) = announced_addresses(parse_announced([typed]), 31337, PEER)
     assert address == f"{dialled}/p2p/{PEER}"
     assert str(parse_join_address(address)) == address
 
 
 def test_the_same_host_twice_is_one_address() -> None:
     chosen = parse_announced(["203.0.113.7", "203.0.113.7:31337"])
-    assert len(announced(chosen, 31337, PEER)) == 1
+    assert len(announced_addresses(chosen, 31337, PEER)) == 1
 
 
 @pytest.mark.parametrize(
@@ -101,4 +101,4 @@ def test_whatever_is_typed_is_a_host_or_a_usage_error(text: str) -> None:
         (found,) = parse_announced([text])
     except UsageError:
         return
-    assert isinstance(found, Multiaddr) and parse_join_address(announced([found], 1, PEER)[0])
+    assert isinstance(found, Multiaddr) and parse_join_address(announced_addresses([found], 1, PEER)[0])

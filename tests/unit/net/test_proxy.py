@@ -27,14 +27,14 @@ LOGIN = "ada:s3cret%2F"
 def test_which_proxy(variables: dict[str, str], expected: Proxy | None, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert Proxy.named() == expected and "ada" not in f"{expected} {expected!r}"
+    assert Proxy.from_environment() == expected and "ada" not in f"{expected} {expected!r}"
 
 
 @pytest.mark.parametrize("form", ["socks5://{}@a:1080", "https://{}@a", "{}@a:0", "{}@a:99999", "{}@", "{}", "{}@[a"])
 def test_a_proxy_of_another_form_is_refused_unquoted(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTPS_PROXY", form.format(LOGIN))
     with pytest.raises(ProxyError, match="HTTPS_PROXY is not of the form") as error:
-        Proxy.named()
+        Proxy.from_environment()
     assert "s3cret" not in str(error.value)
 
 

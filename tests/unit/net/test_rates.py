@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.net.tcp.rates import Meter
+from swarm.net.tcp.rates import LinkMeter
 
 
 class FakeSocket:
@@ -28,14 +28,14 @@ class FakeSocket:
         return bytes(info)
 
 
-def watched(meter: Meter) -> FakeSocket:
+def watched(meter: LinkMeter) -> FakeSocket:
     made = FakeSocket()
     meter.watch(made)  # pyright: ignore[reportArgumentType]
     return made
 
 
 async def measure(
-    meter: Meter, flow: list[tuple[int, int]], *sockets: FakeSocket, busy: float = 0.3, busy_for_s: float = 1e9
+    meter: LinkMeter, flow: list[tuple[int, int]], *sockets: FakeSocket, busy: float = 0.3, busy_for_s: float = 1e9
 ) -> None:
     """Lets bytes flow over all sockets, a pair (up, down) for each tenth of a second, while the meter measures.
 
@@ -56,12 +56,12 @@ async def measure(
 
 
 def test_nothing_measured_is_no_rate() -> None:
-    assert Meter().rates_bps == (0, 0)
+    assert LinkMeter().rates_bps == (0, 0)
 
 
 def test_the_rate_is_that_of_the_best_half_second() -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         connection = watched(meter)
         await measure(meter, [(100_000, 200_000)] * 5 + [(5_000_000, 2_000_000)] * 5 + [(0, 0)] * 5, connection)
         assert meter.rates_bps == pytest.approx((8 * 50_000_000, 8 * 20_000_000), rel=0.01)
@@ -75,7 +75,7 @@ def test_the_window_of_a_slow_link_is_longer_so_that_a_batch_weighs_no_more_ther
     async def main() -> None:
         rates = []
         for size in (600_000, 360_000):
-            meter = Meter()
+            meter = LinkMeter()
             connection = watched(meter)
             flow = [(size, size)] * 30
             flow[14:16] = [(size - 60_000, size - 60_000), (size + 60_000, size + 60_000)]
@@ -88,7 +88,7 @@ def test_the_window_of_a_slow_link_is_longer_so_that_a_batch_weighs_no_more_ther
 
 def test_all_connections_count_together_and_what_they_carried_before_does_not() -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         first = FakeSocket()
         first.acked = first.received = 10**12
         meter.watch(first)  # pyright: ignore[reportArgumentType]
@@ -100,7 +100,7 @@ def test_all_connections_count_together_and_what_they_carried_before_does_not() 
 
 def test_a_round_shorter_than_half_a_second_measures_nothing() -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         await measure(meter, [(10**6, 10**6)] * 3, watched(meter))
         assert meter.rates_bps == (0, 0)
 
@@ -111,7 +111,7 @@ def test_a_round_of_few_bytes_measures_nothing_however_long_it_takes() -> None:
     """The rate in such a window says more about distances and waiting than about the link."""
 
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         await measure(meter, [(250_000, 250_000)] * 15 + [(0, 0)] * 100, watched(meter))
         assert meter.rates_bps == (0, 0)
 
@@ -120,7 +120,7 @@ def test_a_round_of_few_bytes_measures_nothing_however_long_it_takes() -> None:
 
 def test_a_slow_link_is_measured_in_a_long_window() -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         await measure(meter, [(25_000, 25_000)] * 200, watched(meter))
         assert meter.rates_bps == pytest.approx((2_000_000, 2_000_000), rel=0.02)
 
@@ -129,7 +129,7 @@ def test_a_slow_link_is_measured_in_a_long_window() -> None:
 
 def test_a_round_in_which_one_direction_was_still_is_not_counted() -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         await measure(meter, [(1_000_000, 0)] * 8, watched(meter))
         assert meter.rates_bps == (0, 0)
 
@@ -138,7 +138,7 @@ def test_a_round_in_which_one_direction_was_still_is_not_counted() -> None:
 
 def test_the_best_of_the_last_three_rounds_counts() -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         connection = watched(meter)
         seen = []
         for size in (5_000_000, 1_000_000, 1_000_000, 1_000_000):
@@ -152,7 +152,7 @@ def test_the_best_of_the_last_three_rounds_counts() -> None:
 @pytest.mark.parametrize(("per_tenth", "is_counted"), [(5_000_000, False), (1_250_000, True)])
 def test_what_a_busy_processor_carried_is_a_rate_only_where_it_is_slow(per_tenth: int, is_counted: bool) -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         connection = watched(meter)
         await measure(meter, [(per_tenth, per_tenth)] * 8, connection, busy=0.9)
         assert meter.rates_bps == (pytest.approx((80 * per_tenth,) * 2, rel=0.01) if is_counted else (0, 0))
@@ -164,7 +164,7 @@ def test_what_a_busy_processor_carried_is_a_rate_only_where_it_is_slow(per_tenth
 
 def test_a_quiet_moment_in_a_busy_round_is_no_rate() -> None:
     async def main() -> None:
-        meter, flow = Meter(), [(5_000_000, 5_000_000)] * 15 + [(1_500_000, 1_500_000)] * 6
+        meter, flow = LinkMeter(), [(5_000_000, 5_000_000)] * 15 + [(1_500_000, 1_500_000)] * 6
         await measure(meter, flow, watched(meter), busy=1.0, busy_for_s=1.5)
         assert meter.rates_bps == (0, 0)
 
@@ -174,7 +174,7 @@ def test_a_quiet_moment_in_a_busy_round_is_no_rate() -> None:
 @pytest.mark.parametrize(("per_tenth", "rate_bps"), [(2_100_000, 160e6), (5_000_000, 0)])
 def test_a_rate_is_forgotten_when_a_busy_round_has_carried_more(per_tenth: int, rate_bps: float) -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         connection = watched(meter)
         await measure(meter, [(2_000_000, 2_000_000)] * 8, connection)
         await measure(meter, [(per_tenth, per_tenth)] * 8, connection, busy=0.9)
@@ -186,7 +186,7 @@ def test_a_rate_is_forgotten_when_a_busy_round_has_carried_more(per_tenth: int, 
 @pytest.mark.parametrize("how", ["closed", "left"])
 def test_a_connection_that_is_gone_neither_counts_nor_takes_away(how: str) -> None:
     async def main() -> None:
-        meter = Meter()
+        meter = LinkMeter()
         gone, there = watched(meter), watched(meter)
         gone.acked = gone.received = 10**9
         if how == "closed":
@@ -200,7 +200,7 @@ def test_a_connection_that_is_gone_neither_counts_nor_takes_away(how: str) -> No
 
 
 def test_bytes_of_closed_connections_are_told_once() -> None:
-    meter = Meter()
+    meter = LinkMeter()
     first, second = watched(meter), watched(meter)
     first.sent, second.sent = 700, 50
     meter.leave(first)  # pyright: ignore[reportArgumentType]
@@ -229,7 +229,7 @@ def test_real_sockets_are_read() -> None:
 
         server = await asyncio.start_server(serve, "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
-        meter = Meter()
+        meter = LinkMeter()
         meter.watch(writer.get_extra_info("socket"))
         for _ in range(megabytes):
             writer.write(bytes(2**20))

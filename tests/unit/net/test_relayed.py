@@ -23,7 +23,7 @@ from swarm.net.calls import Caller
 from swarm.net.nat.circuit import Circuit
 from swarm.net.nat.punch import Arrange
 from swarm.net.nat.relay import MAX_JOINED_OBSERVERS, MAX_JOINED_PER_PEER, MAX_PARKED, Relay, Request
-from swarm.net.nat.relayed import Relayed
+from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.server import Server
 from swarm.net.transport import Stream, StreamLostError
 from swarm.sovereignty.gate import Gate
@@ -85,7 +85,7 @@ class Node:
         self.caller = Caller(
             AuditedTransport(below, self.ledger, standing), wire.Hello(RUN.id, passports.encode(signed))
         )
-        self.relayed = Relayed(below, self.caller, identity, RUN.id)
+        self.relayed = RelayedTransport(below, self.caller, identity, RUN.id)
         self.relayed.announced = lambda: ENTRIES
         self.transport = AuditedTransport(self.relayed, self.ledger, standing)
         self.relay = relay or Relay(self.relayed)
@@ -378,7 +378,9 @@ def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_
             below = Below(fleet.network, MALLORY.peer_id)
             standing = Gate(region="", label=Label.PRIVATE, min_contributors=99).protocol_permit
             ledger = Ledger(None, lambda: 0.0)
-            watching = Relayed(below, Caller(AuditedTransport(below, ledger, standing), hello), MALLORY, RUN.id)
+            watching = RelayedTransport(
+                below, Caller(AuditedTransport(below, ledger, standing), hello), MALLORY, RUN.id
+            )
             watching.announced = lambda: ENTRIES
             caller = Caller(AuditedTransport(watching, ledger, standing), hello)
             answer = await caller.ask(CY.peer_id, wire.GetCharter(), wire.CharterIs, PLENTY, 5.0)
@@ -405,7 +407,7 @@ def test_who_takes_part_waits_for_a_stream_that_somebody_else_has_just_taken() -
             assert fleet.cy.served == [BO.peer_id] * 4
             for stream in streams:
                 stream.close()
-            assert not fleet.hub.relay._here[BO.peer_id]
+            assert not fleet.hub.relay._present[BO.peer_id]
 
     run(scenario)
 

@@ -8,7 +8,7 @@ import pytest
 
 from swarm.net.router import forwarding
 from swarm.net.router.forwarding import LEASE_S, Forwarding
-from swarm.net.router.gateway import Mapping, RouterError, default_gateway
+from swarm.net.router.gateway import PortMapping, RouterError, default_router
 from swarm.net.router.upnp import MAX_ANSWER_BYTES
 from tests.stand_in_router import SWITCHED_OFF, Router
 
@@ -27,7 +27,7 @@ def router() -> Iterator[Router]:
 def test_a_mapping_lasts_as_long_as_the_node(router: Router, name: str, upnp_error: int, outer: int) -> None:
     async def scenario() -> None:
         async with Forwarding(PORT, lambda: router.gateway, said.append) as kept:
-            assert kept.mapping == Mapping(OUTER, outer, LEASE_S)
+            assert kept.mapping == PortMapping(OUTER, outer, LEASE_S)
             assert router.mappings == {outer: ("127.0.0.1", PORT)}
 
     said: list[str] = []
@@ -75,23 +75,23 @@ def test_requests_go_to_the_routers_address_only(router: Router) -> None:
 def test_the_router_is_that_of_the_best_default_route(tmp_path: Path) -> None:
     routes = tmp_path / "route"
     with pytest.raises(RouterError, match="no IPv4 router"):
-        default_gateway(routes)
+        default_router(routes)
     routes.write_text(
         "Iface Destination Gateway Flags RefCnt Use Metric Mask\n"
         "wlan0 00000000 0100000A 0003 0 0 600 00000000\n"
         "eth0 00000000 0101A8C0 0003 0 0 100 00000000\n"
         "eth0 0001A8C0 00000000 0001 0 0 0 00FFFFFF\n"
     )
-    assert default_gateway(routes).host == "192.168.1.1"
+    assert default_router(routes).host == "192.168.1.1"
 
 
 def test_a_mac_asks_its_route_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter(["   route to: default\n    gateway: 192.168.1.1\n  interface: en0\n", "  interface: utun3\n"])
     monkeypatch.setattr("sys.platform", "darwin")
     monkeypatch.setattr("subprocess.check_output", lambda *_, **__: next(answers))
-    assert default_gateway(tmp_path / "none").host == "192.168.1.1"
+    assert default_router(tmp_path / "none").host == "192.168.1.1"
     with pytest.raises(RouterError, match="no IPv4 router"):
-        default_gateway(tmp_path / "none")
+        default_router(tmp_path / "none")
 
 
 async def _refused(router: Router) -> str:

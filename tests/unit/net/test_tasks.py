@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.net.tasks import Signal, all_of, first_of, to_the_end
+from swarm.net.tasks import Signal, all_of, first_of, run_uninterrupted
 
 
 def test_a_signal_that_fires_before_the_waiting_task_has_run_is_not_missed() -> None:
@@ -95,7 +95,7 @@ def test_work_that_must_not_stop_in_the_middle_is_done_before_a_cancelled_task_e
             await asyncio.sleep(3)
             done.append("work")
 
-        task = asyncio.create_task(to_the_end(work()))
+        task = asyncio.create_task(run_uninterrupted(work()))
         await asyncio.sleep(1)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

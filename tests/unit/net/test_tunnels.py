@@ -67,7 +67,7 @@ async def walled_in(folder: Path, patch: pytest.MonkeyPatch) -> AsyncGenerator[t
     async def nothing_answers(addresses: Sequence[Multiaddr]) -> None:
         """In place of a look-up of the name."""
 
-    patch.setattr(tunnels, "_answering_directly", nothing_answers)
+    patch.setattr(tunnels, "_find_direct_address", nothing_answers)
     deaf = socket.socket()
     deaf.bind((LOOPBACK, 0))
     patch.setattr(network, "_for_daemons", lambda _: [tcp_address(*deaf.getsockname())])  # or they find a direct way
@@ -150,7 +150,7 @@ def test_the_daemon_dials_where_no_proxy_is_needed(
             await way.connect([address])
         assert daemon.dialled == addresses and not way.proxy and bool(way.obstacle([NOBODY])) == ("socks" in named)
 
-    monkeypatch.setattr(tunnels, "_answering_directly", answering)
+    monkeypatch.setattr(tunnels, "_find_direct_address", answering)
     monkeypatch.setattr(tunnels.Proxy, "tunnel", None)
     monkeypatch.setenv("HTTPS_PROXY", named)
     monkeypatch.setenv("NO_PROXY", "uni.test")

@@ -169,6 +169,6 @@ def test_only_a_trusted_server_hears_a_request_and_it_hears_what_is_on_record(
 
     assert asyncio.run(serving(talk, ask, tls)) == b"ok"
     first, *headers, _, body = bytes(heard).split(b"\r\n")
-    assert first.removesuffix(b" HTTP/1.1") + b"\n" + body == post.on_record
+    assert first.removesuffix(b" HTTP/1.1") + b"\n" + body == post.ledger_bytes
     names = {line.split(b":")[0].decode() for line in headers}
     assert names == {"Host", "Connection", "User-Agent", "Content-Type", "Content-Length"}

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from swarm.net.link_trial import Carried
+from swarm.net.link_trial import LinkRates
 from swarm.node.lifecycle import preflight
 
 
@@ -17,8 +17,8 @@ def test_a_stall_is_no_slow_link(
 ) -> None:
     left = list(mbits)
 
-    async def try_link(*_: Any) -> Carried:
-        return Carried(1e6 * left.pop(0), 1e9)
+    async def try_link(*_: Any) -> LinkRates:
+        return LinkRates(1e6 * left.pop(0), 1e9)
 
     monkeypatch.setattr(preflight, "try_link", try_link)
     assert asyncio.run(preflight._link(None, ["node"])).up_bps == 1e6 * believed

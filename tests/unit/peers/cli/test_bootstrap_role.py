@@ -10,7 +10,7 @@ from peers.cli.bootstrap import role
 from peers.cli.bootstrap.role import StartingNode, is_auxiliary
 from peers.machine.resources import Room
 from swarm.errors import DeviceError, StateError, UsageError
-from swarm.net.offered import offered
+from swarm.net.offered import offer_addresses
 from tests.simulation import make_charter
 
 
@@ -63,4 +63,4 @@ def test_a_missing_file_is_named(start: StartingNode, name: str) -> None:
 
 @pytest.mark.parametrize(("host", "remedy"), [("127.0.0.1", "--listen"), ("0.0.0.0", "--announce")])
 def test_an_invite_for_this_machine_alone_names_the_option_that_helps(host: str, remedy: str) -> None:
-    assert remedy in role.limits_of(offered(["/ip4/127.0.0.1/tcp/31337"]), f"/ip4/{host}/tcp/31337")
+    assert remedy in role.limits_of(offer_addresses(["/ip4/127.0.0.1/tcp/31337"]), f"/ip4/{host}/tcp/31337")

@@ -12,7 +12,7 @@ from peers.tools.watch.source import Source
 from swarm.diloco import library
 from swarm.errors import UsageError
 from swarm.net.addresses import parse_listen_address
-from swarm.net.invite import Invite, decode, encode, ways_in
+from swarm.net.invite import Invite, decode, encode, expand_invites
 from tests.processes.processes import in_process
 from tests.unit.charter import samples
 
@@ -71,7 +71,7 @@ def test_an_invite_gives_its_addresses_and_pins_its_run() -> None:
     source = Source(INVITE, None, run_id=None, passport=None, identity=None)
     assert (tuple(map(str, source._joins)), source._run_id) == (ADDRESSES, RUN)
     with pytest.raises(UsageError, match=f"leads to run {RUN}, not to run cd"):
-        ways_in([encode(Invite("cd" * 32, ADDRESSES)), INVITE])
+        expand_invites([encode(Invite("cd" * 32, ADDRESSES)), INVITE])
 
 
 @pytest.mark.parametrize("bootstrap", [INVITE, [INVITE]])
