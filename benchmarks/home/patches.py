@@ -22,7 +22,7 @@ from swarm.net import audited
 from swarm.node.discovery import announcements
 from swarm.node.spot_checks import examiner
 from swarm.reduce import cohorts
-from swarm.reduce.flow import Silence
+from swarm.reduce.pacing import Silence
 from swarm.round import spreading
 from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor

@@ -18,9 +18,9 @@ from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.net.wire import ChunkResult
 from swarm.reduce.delivery import Delivery
-from swarm.reduce.flow import Pace, Stragglers
 from swarm.reduce.inspector import PRODUCT_BYTES, Inspector, WrongMeanError
 from swarm.reduce.open_sums import OpenSums
+from swarm.reduce.pacing import Pace, Stragglers
 from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit

@@ -19,9 +19,9 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.attempt import Attempt, Speakers
 from swarm.reduce.delivery import Rounding
-from swarm.reduce.flow import ChunkQueue
 from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
+from swarm.reduce.pacing import ChunkQueue
 from swarm.reduce.plan import Group
 from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.turns import Turns, on_loop

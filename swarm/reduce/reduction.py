@@ -33,10 +33,10 @@ from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Arrivals, Attempt, ChunkResults, check_asked
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.exchange import exchange
-from swarm.reduce.flow import Pace, Silence
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.owner import Given, Owner
+from swarm.reduce.pacing import Pace, Silence
 from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied

@@ -25,9 +25,9 @@ from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
 from swarm.reduce.plan import Owning, ReducePlan
 from swarm.reduce.reduction import Reduction, Sums
-from swarm.reduce.secure.circles import Circles, circles_of, members_in
-from swarm.reduce.secure.stage import Stage
-from swarm.reduce.secure.standing import Standing
+from swarm.reduce.secure.driver import Stage
+from swarm.reduce.secure.masking_groups import Circles, circles_of, members_in
+from swarm.reduce.secure.peer_state import Standing
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.deadlines import DeadlineBook, Phase
 from swarm.round.local_peer import LocalPeer

@@ -21,7 +21,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.reduce.flow import Silence
+from swarm.reduce.pacing import Silence
 from swarm.round import spreading
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase

@@ -32,7 +32,7 @@ _AHEAD_BYTES = 64 * 1024
 _WRITE_BUFFER_BYTES = 128 * 1024
 _UNSENT_BYTES = 64 * 1024
 """The most unsent bytes that the kernel holds for a connection. With more, lanes would end at different times while the
-kernel empties its buffers, where `swarm.reduce.flow` cannot even them out. It does so by whole frames, so a lane with
+kernel empties its buffers, where `swarm.reduce.pacing` cannot even them out. It does so by whole frames, so a lane with
 large frames may leave `_UNSENT_OF_LARGE` of one. That saves dozens of wake-ups a frame."""
 _UNSENT_OF_LARGE, _LARGE_BYTES = 0.5, 2**20
 _TCP_NOTSENT_LOWAT = 25

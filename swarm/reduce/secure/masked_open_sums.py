@@ -14,9 +14,9 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
+from swarm.reduce.secure.driver import Stage
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
-from swarm.reduce.secure.stage import Stage
 from swarm.vector import masks
 from swarm.vector.grid import Buffer, Vector, check_size
 from swarm.vector.secure_codes import WORD, Words

@@ -9,7 +9,7 @@ from contextlib import suppress
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.reduce.delivery import Contribution, Delivery
-from swarm.reduce.secure.stage import Stage
+from swarm.reduce.secure.driver import Stage
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector

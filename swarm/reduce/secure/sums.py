@@ -15,11 +15,11 @@ from swarm.reduce.attempt import Attempt
 from swarm.reduce.delivery import Contribution
 from swarm.reduce.owner import Given, Owner
 from swarm.reduce.reduction import Sums
-from swarm.reduce.secure.circles import members_in
+from swarm.reduce.secure.driver import Stage, Statement
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
+from swarm.reduce.secure.masking_groups import members_in
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
-from swarm.reduce.secure.stage import Stage, Statement
 from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.turns import compute

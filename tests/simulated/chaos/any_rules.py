@@ -27,8 +27,8 @@ from swarm.compat.charters import without_older_peers
 from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.secure.stage import Stage
-from swarm.reduce.secure.standing import Standing
+from swarm.reduce.secure.driver import Stage
+from swarm.reduce.secure.peer_state import Standing
 from swarm.round.aggregation import Masking
 from swarm.round.outcome import Offer
 from tests.simulated.chaos import checks

@@ -22,7 +22,7 @@ from swarm.charter.manifest import QualityVotes, SecureSum, Training
 from swarm.charter.needs import stated
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
-from swarm.reduce.secure.stage import Stage
+from swarm.reduce.secure.driver import Stage
 from swarm.round.aggregation import Masking
 from swarm.round.outcome import Offer
 from swarm.storage.head import Head

@@ -16,9 +16,9 @@ from swarm import events
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.reduce.secure.driver import Stage
 from swarm.reduce.secure.parts import MaskedParts
-from swarm.reduce.secure.stage import Stage
-from swarm.reduce.secure.standing import Standing
+from swarm.reduce.secure.peer_state import Standing
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.aggregation import Masking
 from swarm.round.context import Context

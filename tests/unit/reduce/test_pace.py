@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm.clock import monotonic_s
-from swarm.reduce.flow import Pace, PacedLane
+from swarm.reduce.pacing import Pace, PacedLane
 
 
 @dataclass

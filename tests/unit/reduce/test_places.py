@@ -3,7 +3,7 @@
 import random
 import time
 
-from swarm.reduce.flow import ChunkQueue
+from swarm.reduce.pacing import ChunkQueue
 
 CHUNKS = 66_757
 """The chunks of 7 billion parameters."""

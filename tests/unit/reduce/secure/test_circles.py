@@ -16,7 +16,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.secure.circles import circles_of
+from swarm.reduce.secure.masking_groups import circles_of
 from swarm.vector.secure_codes import SecureCodes
 from tests.simulation import Simulation, make_charter
 

@@ -20,7 +20,7 @@ from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import phases
-from swarm.reduce.secure.circles import Circles
+from swarm.reduce.secure.masking_groups import Circles
 from swarm.reduce.secure.phases import Code
 from swarm.vector.grid import Vector
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret

@@ -10,7 +10,7 @@ import numpy as np
 
 from swarm.chain.run import Run
 from swarm.net import wire
-from swarm.reduce.secure.stage import Random, Secrets
+from swarm.reduce.secure.driver import Random, Secrets
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 from swarm.vector.grid import Vector
