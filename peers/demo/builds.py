@@ -111,7 +111,7 @@ def _build(settings: Settings, peer: Peer, state0: Path, commands: Commands, bef
     if record.result is not None:
         if record.stages != record.accepted:  # a refusal ends the command before it signs
             commands.run("lineage", "sign", build, *typed(signing))
-        chain = {"--state": peer.state, "--state0": state0, "--run-id": record.base.run_id}
+        chain = {"--state": peer.state, "--initial-weights": state0, "--run-id": record.base.run_id}
         verified = commands.run("lineage", "verify", build, *typed(chain))
         lineage = lineage_of(commands.run("lineage", "show", build), verified)
     return Model(

@@ -48,7 +48,9 @@ def doctor(
     ] = None,
     link: Annotated[
         float | None,
-        typer.Option(metavar="MBIT/S", min=0.1, help="What this machine's link carries, for a run's needs."),
+        typer.Option(
+            "--link-mbit", metavar="MBIT/S", min=0.1, help="What this machine's link carries, for a run's needs."
+        ),
     ] = None,
     device: Annotated[Literal["auto", "cpu", "cuda", "mps", "xpu"], typer.Option(help="The peer's device.")] = "auto",
     checkpoints: Annotated[int, typer.Option(min=1, help="With --charter: checkpoints that the peer keeps.")] = 2,

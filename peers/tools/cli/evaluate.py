@@ -52,7 +52,11 @@ def evaluate(
     ] = None,
     round0: Annotated[
         str | None,
-        typer.Option(metavar="SOURCE_OR_MODEL", help="Where round 0 is, if it is not found; also a state 0 file."),
+        typer.Option(
+            "--initial-weights",
+            metavar="SOURCE_OR_MODEL",
+            help="Where round 0 is, if it is not found; also a state 0 file.",
+        ),
     ] = None,
     round_number: Round = None,
     identity: MemberKey = None,

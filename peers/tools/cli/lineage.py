@@ -97,7 +97,10 @@ def verify(
     state: State = None,
     run_id: Annotated[str | None, typer.Option(help="Refuse a model of any other run.")] = None,
     state0: Annotated[
-        Path | None, typer.Option(help="The charter's CHARTER.state0.safetensors, to replay means from the beginning.")
+        Path | None,
+        typer.Option(
+            "--initial-weights", help="The charter's CHARTER.state0.safetensors, to replay means from the beginning."
+        ),
     ] = None,
     json: JsonFlag = False,
 ) -> None:
@@ -107,7 +110,7 @@ def verify(
     """
     from peers.tools.lineage.verify import verify as check
 
-    for option, path in (("--state", state), ("--state0", state0)):
+    for option, path in (("--state", state), ("--initial-weights", state0)):
         if path is not None:
             arguments.existing_file(path, option)
     found = check(model, state, run_id, state0)

@@ -46,7 +46,7 @@ from swarm.vector.grid import Readable
 
 _STATE0_NAME = f"{Path(CHARTER_NAME).stem}.state0.safetensors"
 """In the folder that `tapestry found` makes."""
-REMEDY = f"give --round0 with the run's invite, the adopted model, or the founder's {_STATE0_NAME}"
+REMEDY = f"give --initial-weights with the run's invite, the adopted model, or the founder's {_STATE0_NAME}"
 
 
 @dataclass
@@ -180,14 +180,17 @@ def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Ba
     zero_N = np.zeros(model.parameters, np.float32)
     if hasattr(opened.model, "peft_config"):
         if given is not None:
-            raise UsageError("round 0 of an adapter run is its frozen model, which is here: leave --round0 out")
+            raise UsageError(
+                "round 0 of an adapter run is its frozen model, which is here: leave --initial-weights out"
+            )
         return partial(_load_base, opened, zero_N)
     fetcher.say("looking for the frozen model, which is round 0")
     if given is None:
         try:
             frozen = frozen_of(None, model)
         except TapestryError as error:
-            return f"round 0 is not scored ({error}): give --round0 with the frozen model, a state folder or an invite"
+            remedy = "give --initial-weights with the frozen model, a state folder or an invite"
+            return f"round 0 is not scored ({error}): {remedy}"
     elif (source := read_source(given)) is None:
         frozen = require_frozen(locate.resolve(given).folder, model)
     else:
@@ -229,7 +232,7 @@ def _given(run: Run, text: str, fetcher: BaseFetcher) -> Readable:
         base_N = fetcher.base(source, 0).base_N
     else:
         base_N = _adopted(run, locate.resolve(text).folder, fetcher)
-    return _verified(run, base_N, f"--round0 {text}")
+    return _verified(run, base_N, f"--initial-weights {text}")
 
 
 def _places(

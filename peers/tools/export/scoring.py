@@ -235,7 +235,7 @@ def score_with_round_zero(
         return only, only
     if opened.run is None:
         if round0 is not None:
-            raise UsageError("this model is no export of a run, so it has no round 0: leave --round0 out")
+            raise UsageError("this model is no export of a run, so it has no round 0: leave --initial-weights out")
         go_back = "round 0 is not scored, since this model is no export of a run: score other models one by one"
     else:
         go_back = find_round_zero_loader(opened, opened.run, round0, fetcher)

@@ -155,9 +155,9 @@ def test_missing_or_other_frozen_weights_are_named_with_a_remedy(
 ) -> None:
     assert "through the run's invite" in tapestry("export", bare, "--out", tmp_path / "out", code=1)
     assert "as base_model_name_or_path" in tapestry("sample", adapter, "the", code=1)
-    assert "give --round0 with the frozen model" in told("eval", merged, "--text", text)["warnings"][0]
-    assert told("eval", merged, "--text", text, "--round0", state)["round0"]
-    assert "other frozen weights" in tapestry("eval", merged, "--text", text, "--round0", merged, code=1)
+    assert "give --initial-weights with the frozen model" in told("eval", merged, "--text", text)["warnings"][0]
+    assert told("eval", merged, "--text", text, "--initial-weights", state)["round0"]
+    assert "other frozen weights" in tapestry("eval", merged, "--text", text, "--initial-weights", merged, code=1)
     config = shutil.copytree(adapter, tmp_path / "moved") / "adapter_config.json"
     config.write_text(config.read_text().replace("acme/loom", str(merged)))
     assert "other frozen weights" in tapestry("sample", config.parent, "the", code=1)

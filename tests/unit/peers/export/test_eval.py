@@ -73,11 +73,13 @@ def test_a_missing_round_0_is_explained_and_can_be_given(
 
     words = ("eval", exported, "--text", text)
     for place in (checkpoint, adopted, adopted.with_name("charter.state0.safetensors")):
-        assert told(*words, "--round0", place)["round0"]["loss"] == pytest.approx(plain_loss(checkpoint), abs=1e-5)
-    assert "gives other weights" in tapestry(*words, "--round0", exported, code=1)
+        assert told(*words, "--initial-weights", place)["round0"]["loss"] == pytest.approx(
+            plain_loss(checkpoint), abs=1e-5
+        )
+    assert "gives other weights" in tapestry(*words, "--initial-weights", exported, code=1)
     monkeypatch.setattr(locate, "resolve", offline)
     found = told(*words)
-    assert found["round0"] is None and "out of reach): give --round0" in found["warnings"][0]
+    assert found["round0"] is None and "out of reach): give --initial-weights" in found["warnings"][0]
 
 
 @pytest.mark.parametrize(("origin", "kept"), [("folder", [3, 2, 0]), (ORIGIN, [3, 2]), ("", [3, 2])])

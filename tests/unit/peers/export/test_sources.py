@@ -93,7 +93,7 @@ def test_a_bootstrap_node_alone_leads_to_round_0_of_an_adapter_run(
     state = make_adopted(tmp_path / "state", checkpoint, Lora(2))
     tapestry("export", state, "--out", tmp_path / "merged")
     (tmp_path / "text.txt").write_text("the river holds the old thread. " * 20)
-    words = ("eval", tmp_path / "merged", "--text", tmp_path / "text.txt", "--round0")
+    words = ("eval", tmp_path / "merged", "--text", tmp_path / "text.txt", "--initial-weights")
     let_visits_reach(state, 0, monkeypatch)
     found = told(*words, invite_to(state))
     assert found["round0"] == told(*words, state)["round0"]
