@@ -21,7 +21,7 @@ from peers.demo.own_text import recipe
 from peers.demo.peer import Peer
 from peers.demo.result import LineageStage, Model, OwnLineage, OwnScore, OwnStage
 from peers.demo.settings import Settings
-from peers.tools.build.record import BuildRecord, Stage
+from peers.tools.build.manifest import BuildRecord, Stage
 from swarm.errors import TapestryError
 from swarm.sovereignty.labels import strictest
 

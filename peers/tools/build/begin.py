@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from peers.models.vision_tower import loads_without_tower
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError, new_folder
-from peers.tools.build.limits import missing_held_out
-from peers.tools.build.record import Base, BuildRecord, write_manifest
+from peers.tools.build.manifest import Base, BuildRecord, write_manifest
+from peers.tools.build.quality_check import missing_held_out
 from peers.tools.build.sources import LabelledFolder, decide, held_out_files, own_languages, read_labelled_folder
 from peers.tools.lineage.base import VerifiedBase, verify_base, write_base
 from swarm.clock import unix_s

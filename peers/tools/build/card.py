@@ -6,8 +6,8 @@ The card leaves out the names of data sets that are not open, so that publishing
 from collections.abc import Sequence
 
 from peers.models.card import origin_line, origin_matter
-from peers.tools.build.limits import worst_retention
-from peers.tools.build.record import BuildRecord, Stage, TaskScore, format_trained
+from peers.tools.build.manifest import BuildRecord, Stage, TaskScore, format_trained
+from peers.tools.build.quality_check import worst_retention
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of

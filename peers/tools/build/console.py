@@ -22,10 +22,7 @@ from peers.running.options import sandbox_level
 from peers.terminal.wrapping import print_line
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import Answered, Confined, Doing, FromWorker, Step
-from peers.tools.build.limits import worst_retention
-from peers.tools.build.rebase import CheckResult
-from peers.tools.build.recipe import StageRequest
-from peers.tools.build.record import (
+from peers.tools.build.manifest import (
     BuildRecord,
     Evaluation,
     LanguageScore,
@@ -34,6 +31,9 @@ from peers.tools.build.record import (
     format_trained,
     read_manifest,
 )
+from peers.tools.build.quality_check import worst_retention
+from peers.tools.build.rebase import CheckResult
+from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sources import accounting_for
 from peers.tools.build.stages import run_stage
 from swarm.errors import UsageError

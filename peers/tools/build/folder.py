@@ -17,7 +17,7 @@ from peers.data.digests import matches_digest, weights_digest
 from peers.provenance.mark import MODEL_FOLDER
 from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
-from peers.tools.build.record import BuildRecord, Method, Result, Stage, read_manifest, write_manifest
+from peers.tools.build.manifest import BuildRecord, Method, Result, Stage, read_manifest, write_manifest
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME

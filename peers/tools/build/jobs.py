@@ -11,7 +11,7 @@ import msgspec
 from peers.data.gather import DataFile
 from peers.machine.accelerator import Kind, Precision
 from peers.privacy.extraction import Canary
-from peers.tools.build.record import Evaluation, Method, Settings, StageName, TaskLimits
+from peers.tools.build.manifest import Evaluation, Method, Settings, StageName, TaskLimits
 from swarm.sovereignty.policy import Quoting
 
 STOP = b"stop\n"

@@ -14,9 +14,9 @@ from peers.data.digests import require_digest
 from peers.provenance import statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.folder import lock_build
-from peers.tools.build.record import Base as BaseRecord
-from peers.tools.build.record import BuildRecord, format_trained, read_manifest
-from peers.tools.build.record import Stage as StageRecord
+from peers.tools.build.manifest import Base as BaseRecord
+from peers.tools.build.manifest import BuildRecord, format_trained, read_manifest
+from peers.tools.build.manifest import Stage as StageRecord
 from peers.tools.build.sources import LabelledFolder, require_allowed
 from peers.tools.lineage.history import base_at, check_parents, find_round, read_run, spans_of
 from peers.tools.lineage.replay import replay

@@ -26,8 +26,7 @@ from peers.tools.build.folder import (
     work_folder,
 )
 from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
-from peers.tools.build.limits import refusal_reasons
-from peers.tools.build.record import (
+from peers.tools.build.manifest import (
     DECISIONS_NAME,
     WORK_FOLDER,
     Base,
@@ -38,6 +37,7 @@ from peers.tools.build.record import (
     Result,
     write_manifest,
 )
+from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.sources import LabelledFolder, plan_scoring, read_labelled_folder, require_allowed, scoring_files
 from peers.tools.lineage.base import VerifiedBase, verify_base

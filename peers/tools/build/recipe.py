@@ -6,11 +6,11 @@ version = 1
 stage = "cpt"                   # cpt | sft | dpo
 data = ["parliament debates"]   # data sets of the policy file, by name
 method = "lora"                 # lora | full
-steps = 200                     # ... and the other settings of peers.tools.build.record.Settings
+steps = 200                     # ... and the other settings of peers.tools.build.manifest.Settings
 
-[gate]                          # peers.tools.build.record.Limits
-[[gate.tasks]]                  # peers.tools.build.record.TaskLimits
-[canaries]                      # peers.tools.build.record.Canaries
+[gate]                          # peers.tools.build.manifest.Limits
+[[gate.tasks]]                  # peers.tools.build.manifest.TaskLimits
+[canaries]                      # peers.tools.build.manifest.Canaries
 """
 
 import math
@@ -20,7 +20,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from peers.tools.build.record import Canaries, Limits, Method, Settings, StageName, TaskLimits
+from peers.tools.build.manifest import Canaries, Limits, Method, Settings, StageName, TaskLimits
 from swarm.errors import DataError, UsageError
 from swarm.storage.disk import read_file
 from swarm.toml_lines import explained

@@ -19,8 +19,8 @@ from peers.privacy.extraction import Canary, read_canaries
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import CheckTask, Scoring
-from peers.tools.build.limits import missing_held_out
-from peers.tools.build.record import DECISIONS_NAME, BuildRecord, Stage, StageName, TaskLimits, read_manifest
+from peers.tools.build.manifest import DECISIONS_NAME, BuildRecord, Stage, StageName, TaskLimits, read_manifest
+from peers.tools.build.quality_check import missing_held_out
 from peers.tools.eval_tasks.task_files import require_harness, tasks_at
 from peers.tools.lineage.base import read_context_length
 from swarm.clock import unix_s

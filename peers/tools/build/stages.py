@@ -31,9 +31,7 @@ from peers.tools.build.folder import (
     work_folder,
 )
 from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, TrainStage
-from peers.tools.build.limits import refusal_reasons
-from peers.tools.build.recipe import StageRequest
-from peers.tools.build.record import (
+from peers.tools.build.manifest import (
     WORK_FOLDER,
     BuildRecord,
     Canaries,
@@ -43,6 +41,8 @@ from peers.tools.build.record import (
     StageName,
     write_manifest,
 )
+from peers.tools.build.quality_check import refusal_reasons
+from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.lineage.base import read_context_length
 from swarm.clock import unix_s

@@ -7,7 +7,7 @@ from typing import Any
 
 from peers.models.pretrained import load_tokenizer
 from peers.tools.build.jobs import Answered, CheckTask, FromWorker
-from peers.tools.build.record import TaskScore
+from peers.tools.build.manifest import TaskScore
 from peers.tools.eval_tasks.confined import CodeError
 from peers.tools.eval_tasks.loading import LoadedTasks, load_own
 from peers.tools.eval_tasks.scoring import PromptSettings, TaskResult, prepare, score_tasks

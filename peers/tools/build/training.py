@@ -33,7 +33,7 @@ from peers.privacy.extraction import Canary
 from peers.tools.build import checkpoints
 from peers.tools.build.examples import ExampleRequest, make_dpo_examples, make_sft_examples
 from peers.tools.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, Doing, FromWorker, Step, TrainStage
-from peers.tools.build.record import Settings
+from peers.tools.build.manifest import Settings
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DataError
 

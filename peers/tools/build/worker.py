@@ -42,7 +42,7 @@ from peers.tools.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.tools.build.record import CanaryScore, Evaluation, LanguageScore
+from peers.tools.build.manifest import CanaryScore, Evaluation, LanguageScore
 from swarm.errors import DataError, ModelError, TapestryError, first_line
 from swarm.hub_code import forbid_hub_kernels
 from swarm.net.lifeline import ignore_stop_signals

@@ -20,7 +20,7 @@ from swarm.printable import shell_word
 from swarm.sovereignty.policy import find_policy, read_policy
 
 if TYPE_CHECKING:
-    from peers.tools.build.record import StageName
+    from peers.tools.build.manifest import StageName
 
 app = typer.Typer(help="Fine-tune the Shared Base into your own model (CPT, SFT, DPO); nothing of it leaves.")
 
@@ -125,8 +125,8 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         as_json: JsonFlag = False,
     ) -> None:
         from peers.tools.build import console
+        from peers.tools.build.manifest import Canaries, Limits, Settings, read_manifest
         from peers.tools.build.recipe import StageRequest, check_request
-        from peers.tools.build.record import Canaries, Limits, Settings, read_manifest
 
         settings = Settings(
             steps=steps, batch_size=batch_size, learning_rate=learning_rate, sequence_length=sequence_length, seed=seed
@@ -192,7 +192,7 @@ def rebase(
 def show_build(build: Build, as_json: JsonFlag = False) -> None:
     """Print what a build was made from, and how far it is."""
     from peers.tools.build import console
-    from peers.tools.build.record import read_manifest
+    from peers.tools.build.manifest import read_manifest
 
     record = read_manifest(build)
     show(msgspec.to_builtins(record), "\n".join(console.manifest_lines(record)), as_json=as_json)

@@ -47,7 +47,7 @@ def sign(
     """
     from peers.models.card import read_place
     from peers.tools.build.lineage import sign_build
-    from peers.tools.lineage.measured import find_held_out_files, score_held_out
+    from peers.tools.lineage.measures import find_held_out_files, score_held_out
     from peers.tools.lineage.sign import sign_export, sign_state
 
     shown_to = arguments.shown_to(tier)
@@ -140,7 +140,7 @@ def show_graph(
 ) -> None:
     """Print what a model was made from, as its signed statement says; `verify` checks it further."""
     from peers.provenance.dsse import read_statement
-    from peers.tools.lineage.describing import as_dot, as_text
+    from peers.tools.lineage.describe import as_dot, as_text
     from peers.tools.lineage.verify import find_statement
 
     signer, found = read_statement(find_statement(model)[0])

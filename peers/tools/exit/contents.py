@@ -25,7 +25,7 @@ from peers.models.files import files_of as model_files_of
 from peers.privacy.account import ACCOUNT
 from peers.provenance.mark import MODEL_FOLDER
 from peers.provenance.subjects import STATEMENT_NAME, digests, files_of
-from peers.tools.build.record import WORK_FOLDER
+from peers.tools.build.manifest import WORK_FOLDER
 from peers.tools.exit.manifest import BUILDS_FOLDER, STATE_FOLDER
 from swarm.charter.model import Model
 from swarm.errors import LineageError

@@ -22,7 +22,7 @@ from peers.tools.exit import contents, tarball
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit.check import BundleReport, check_bundle, keys_of
 from peers.tools.exit.manifest import Leaving, Manifest
-from peers.tools.lineage.describing import NOT_KNOWN
+from peers.tools.lineage.describe import NOT_KNOWN
 from peers.tools.lineage.history import base_at, read_run
 from peers.tools.lineage.sign import sign_state
 from peers.tools.lineage.verify import verify

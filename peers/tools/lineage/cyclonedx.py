@@ -11,8 +11,8 @@ from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
 from peers.provenance.statement import FROZEN_DIGEST, DataSource, Lineage, Measure, Statement
-from peers.tools.lineage import describing
-from peers.tools.lineage.describing import spdx_expression
+from peers.tools.lineage import describe
+from peers.tools.lineage.describe import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 from swarm.version import DISTRIBUTION
@@ -31,7 +31,7 @@ def document(statement: Statement, signer: PeerId) -> bytes:
     try:
         bom = _bom(statement, signer)
     except ModuleNotFoundError:
-        raise describing.missing_package("cyclonedx-python-lib") from None
+        raise describe.missing_package("cyclonedx-python-lib") from None
     data = json.dumps(bom, indent=2, ensure_ascii=False)
     validate(data)
     return data.encode() + b"\n"
@@ -44,18 +44,18 @@ def validate(data: str) -> None:
         from cyclonedx.schema import SchemaVersion
         from cyclonedx.validation.json import JsonStrictValidator, JsonValidationError
     except ModuleNotFoundError:
-        raise describing.missing_package("cyclonedx-python-lib") from None
+        raise describe.missing_package("cyclonedx-python-lib") from None
     try:
         fault = JsonStrictValidator(SchemaVersion.V1_6).validate_str(data)
     except MissingOptionalDependencyException:
-        raise describing.missing_package("cyclonedx-python-lib[json-validation]") from None
+        raise describe.missing_package("cyclonedx-python-lib[json-validation]") from None
     if isinstance(fault, JsonValidationError):
         raise LineageError(f"the CycloneDX document does not hold: {fault.data.message}")
 
 
 def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
     lineage = statement.predicate
-    place = f"urn:tapestry-swarm:model:{describing.fingerprint(statement)}"
+    place = f"urn:tapestry-swarm:model:{describe.fingerprint(statement)}"
     components = list(_components(lineage))
     return {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
@@ -64,7 +64,7 @@ def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
         "serialNumber": f"urn:uuid:{uuid5(NAMESPACE_URL, place)}",
         "version": 1,
         "metadata": {
-            "timestamp": describing.made_at(lineage).isoformat().replace("+00:00", "Z"),
+            "timestamp": describe.made_at(lineage).isoformat().replace("+00:00", "Z"),
             "tools": {
                 "components": [{"type": "application", "name": DISTRIBUTION, "version": lineage.code.version}],
             },
@@ -88,15 +88,15 @@ def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
         ("code", lineage.code.digest),
     ]
     if base.origin:
-        facts += [("origin", base.origin), ("origin_licence", base.licence or describing.NOT_KNOWN)]
+        facts += [("origin", base.origin), ("origin_licence", base.licence or describe.NOT_KNOWN)]
     if lineage.privacy is not None:
         facts += [("epsilon", f"{lineage.privacy.epsilon:.9g}"), ("delta", f"{lineage.privacy.delta:g}")]
     return {
         "type": "machine-learning-model",
         "bom-ref": place,
-        "name": describing.model_name(lineage),
-        "version": describing.model_version(lineage),
-        "description": describing.describe_training(lineage),
+        "name": describe.model_name(lineage),
+        "version": describe.model_version(lineage),
+        "description": describe.describe_training(lineage),
         "components": [
             {
                 "type": "file",
@@ -133,7 +133,7 @@ def _components(lineage: Lineage) -> Iterator[dict[str, Any]]:
         properties = _properties(("relation", lineage.frozen_relation), (FROZEN_DIGEST, base.frozen))
         yield {**model, "bom-ref": "frozen", "name": base.origin, "licenses": licences, "properties": properties}
     for n, source in enumerate(lineage.data):
-        name, licences = describing.source_name(source), _licences(source.rights)
+        name, licences = describe.source_name(source), _licences(source.rights)
         yield {"type": "data", "bom-ref": _data_ref(n), "name": name, "data": [_data(source)], "licenses": licences}
 
 
@@ -159,7 +159,7 @@ def _data(source: DataSource) -> dict[str, Any]:
     shown += [("language", source.language)] if source.language else []
     data: dict[str, Any] = {
         "type": "dataset",
-        "name": describing.source_name(source),
+        "name": describe.source_name(source),
         "classification": source.visibility,
         "contents": {"properties": _properties(*shown)},
     }

@@ -9,8 +9,8 @@ import json
 from collections import Counter
 
 from peers.provenance.statement import DataSource, Lineage, Statement
-from peers.tools.lineage import describing
-from peers.tools.lineage.describing import NOT_KNOWN
+from peers.tools.lineage import describe
+from peers.tools.lineage.describe import NOT_KNOWN
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import Tier
 
@@ -98,15 +98,15 @@ def _general(statement: Statement, signer: PeerId) -> Answers:
         "of data sets are not shown in statements"
     )
     return [
-        ("version of this summary", f"1, of the statement on {describing.fingerprint(statement)}"),
-        ("date of the latest change of this summary", describing.made_at(lineage).date().isoformat()),
+        ("version of this summary", f"1, of the statement on {describe.fingerprint(statement)}"),
+        ("date of the latest change of this summary", describe.made_at(lineage).date().isoformat()),
         ("links to earlier versions of this summary", NOT_KNOWN),
         ("provider name and contact details", f"{NOT_KNOWN}; the statement is signed by peer {signer}"),
         ("authorised representative in the Union", NOT_KNOWN),
-        ("versioned model name", f"{describing.model_name(lineage)} ({describing.fingerprint(statement)})"),
-        ("model dependencies", "; ".join([*parents, *describing.describe_origin(lineage)])),
+        ("versioned model name", f"{describe.model_name(lineage)} ({describe.fingerprint(statement)})"),
+        ("model dependencies", "; ".join([*parents, *describe.describe_origin(lineage)])),
         ("date of placing on the Union market", NOT_KNOWN),
-        ("date of this statement", describing.made_at(lineage).isoformat()),
+        ("date of this statement", describe.made_at(lineage).isoformat()),
         ("modality", "text"),
         ("training data size", size),
         ("training data size, as a range of the template", _range(lineage, tokens)),
@@ -173,7 +173,7 @@ def _processing(lineage: Lineage) -> Answers:
         ("removal of illegal content", NOT_KNOWN),
         ("other information: protection of records", dp),
         ("where data was processed", "on each peer's own machines; updates left them, data only as a shared corpus"),
-        ("how it was trained", describing.describe_training(lineage)),
+        ("how it was trained", describe.describe_training(lineage)),
     ]
 
 

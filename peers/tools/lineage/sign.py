@@ -30,7 +30,7 @@ from peers.provenance.statement import (
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
 from peers.tools.lineage.base import prove_base, put_byte_tokenizer
 from peers.tools.lineage.history import base_at, read_run, spans_of
-from peers.tools.lineage.measured import vote_measures
+from peers.tools.lineage.measures import vote_measures
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
 from swarm.chain.run import Run

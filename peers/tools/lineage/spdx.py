@@ -15,8 +15,8 @@ from io import BytesIO
 from typing import Any
 
 from peers.provenance.statement import FROZEN_DIGEST, DataSource, Statement
-from peers.tools.lineage import describing
-from peers.tools.lineage.describing import spdx_expression
+from peers.tools.lineage import describe
+from peers.tools.lineage.describe import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 from swarm.version import DISTRIBUTION
@@ -38,7 +38,7 @@ def document(statement: Statement, signer: PeerId) -> bytes:
     try:
         from spdx_python_model import v3_0_1 as spdx
     except ModuleNotFoundError:
-        raise describing.missing_package("spdx-python-model") from None
+        raise describe.missing_package("spdx-python-model") from None
     data = BytesIO()
     try:
         objects = _Document(spdx, statement, signer).objects()
@@ -74,8 +74,8 @@ class _Document:
         self._spdx = spdx
         self._statement = statement
         self._lineage = statement.predicate
-        self._place = f"urn:tapestry-swarm:spdx:{describing.fingerprint(statement)}"
-        self._created = describing.made_at(self._lineage)
+        self._place = f"urn:tapestry-swarm:spdx:{describe.fingerprint(statement)}"
+        self._created = describe.made_at(self._lineage)
         self._info = spdx.CreationInfo(specVersion=SPEC_VERSION, created=self._created)
         self._elements: list[Any] = []
         self._signer = self._keep(spdx.Agent, "signer", name=signer)
@@ -88,15 +88,15 @@ class _Document:
         model = self._keep(
             spdx.ai_AIPackage,
             "model",
-            name=describing.model_name(lineage),
-            description=describing.describe_training(lineage),
+            name=describe.model_name(lineage),
+            description=describe.describe_training(lineage),
             suppliedBy=self._signer,
             originatedBy=[self._signer],
             releaseTime=self._created,
-            software_packageVersion=describing.model_version(lineage),
-            software_downloadLocation=f"urn:tapestry-swarm:model:{describing.fingerprint(self._statement)}",
+            software_packageVersion=describe.model_version(lineage),
+            software_downloadLocation=f"urn:tapestry-swarm:model:{describe.fingerprint(self._statement)}",
             software_primaryPurpose=spdx.software_SoftwarePurpose.model,
-            ai_informationAboutTraining=describing.describe_training(lineage),
+            ai_informationAboutTraining=describe.describe_training(lineage),
             ai_typeOfModel=["causal language model"],
             ai_metric=[spdx.DictionaryEntry(key=each.name, value=f"{each.value:.9g}") for each in lineage.evaluation],
         )
@@ -113,7 +113,7 @@ class _Document:
         self._keep(
             spdx.SpdxDocument,
             "document",
-            name=describing.model_name(lineage),
+            name=describe.model_name(lineage),
             rootElement=[bom],
             element=list(self._elements),
             profileConformance=claimed,
@@ -154,7 +154,7 @@ class _Document:
             package = self._keep(
                 spdx.dataset_DatasetPackage,
                 f"data-{n}",
-                name=describing.source_name(source),
+                name=describe.source_name(source),
                 comment=f"known by the salted commitment {source.artifact_id}; label {source.visibility}; built "
                 "and released no later than the dates here, which are the statement's",
                 builtTime=self._created,

@@ -22,9 +22,9 @@ from peers.provenance.dsse import read_statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.provenance.statement import Lineage, Statement
 from peers.provenance.subjects import STATEMENT_NAME, check_folder
-from peers.tools.lineage import describing
+from peers.tools.lineage import describe
 from peers.tools.lineage.history import base_at, check_parents, read_run, spans_of
-from peers.tools.lineage.measured import check_vote_measures
+from peers.tools.lineage.measures import check_vote_measures
 from peers.tools.lineage.replay import Replayed, replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
 from swarm.chain.run import Run
@@ -81,7 +81,7 @@ class Verdict:
         return (
             f"verified: {what} of round {lineage.base.round}, run {lineage.base.run_id}\n"
             f"signed by {self.signer} ({self.signer_is})\n{self.coverage.text}; {weights}"
-            + "".join(f"\n{each}" for each in describing.describe_origin(lineage))
+            + "".join(f"\n{each}" for each in describe.describe_origin(lineage))
             + "".join(f"\nby the signer's word alone: {parent.name}" for parent in gone)
         )
 

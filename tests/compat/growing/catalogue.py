@@ -19,7 +19,7 @@ PACKAGES = (
     "swarm.round.acceptor",
     "swarm.node.discovery.address_book",
     "swarm.node.training.spending",
-    "peers.tools.build.record",
+    "peers.tools.build.manifest",
     "peers.data.fingerprint",
     "peers.tools.exit.manifest",
     "peers.tools.lineage",

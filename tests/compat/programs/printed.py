@@ -120,8 +120,8 @@ def _evidence(typed: Typed) -> None:
 
 
 def _builds(typed: Typed) -> None:
+    from peers.tools.build.manifest import read_manifest
     from peers.tools.build.rebase import CheckResult
-    from peers.tools.build.record import read_manifest
 
     record = read_manifest(Path("build"))
     with mock.patch("peers.tools.build.begin.begin_build", lambda *_: record):

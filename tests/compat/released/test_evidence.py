@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.data.digests import require_digest
 from peers.provenance.mark import BASE_FOLDER, RECORD_NAME
-from peers.tools.build.record import read_manifest
+from peers.tools.build.manifest import read_manifest
 from tests.compat.released.stored import Stored
 
 STAYS = {

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from peers.tools.build.record import (
+from peers.tools.build.manifest import (
     Base,
     BuildRecord,
     Canaries,

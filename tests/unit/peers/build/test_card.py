@@ -8,7 +8,7 @@ from rich.console import Console
 from peers.tools.build.card import model_card
 from peers.tools.build.console import Progress, manifest_lines, score_table
 from peers.tools.build.jobs import Confined, Doing, Step
-from peers.tools.build.record import Rebased
+from peers.tools.build.manifest import Rebased
 from swarm.sovereignty.labels import Label
 from tests.unit.peers.build.records import GOOD, record, score, stage, used
 

@@ -15,7 +15,7 @@ from peers.machine.drivers import AcceleratorError
 from peers.machine.sandbox_level import SandboxChoice
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import TrainStage
-from peers.tools.build.record import read_manifest, write_manifest
+from peers.tools.build.manifest import read_manifest, write_manifest
 from peers.tools.build.sources import policy_digests
 from swarm.errors import StateError
 from swarm.storage.policies import kept_policies, policy_path

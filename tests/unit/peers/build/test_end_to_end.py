@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.provenance.dsse import read_envelope
 from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
-from peers.tools.build.record import read_manifest
+from peers.tools.build.manifest import read_manifest
 from swarm.sandbox.levels import NONE
 from tests.long import LONG
 from tests.unit.peers.build.ground import OWN, Member, text

@@ -5,8 +5,8 @@ import math
 import msgspec
 import pytest
 
-from peers.tools.build.limits import missing_held_out, refusal_reasons, worst_retention
-from peers.tools.build.record import Evaluation, Limits
+from peers.tools.build.manifest import Evaluation, Limits
+from peers.tools.build.quality_check import missing_held_out, refusal_reasons, worst_retention
 from tests.unit.peers.build.records import GOOD, exposed, score
 
 LANGUAGES, CANARIES = ("de", "fr"), 2

@@ -16,8 +16,8 @@ from peers.tools.build.folder import (
     recover_manifest,
     with_stage,
 )
+from peers.tools.build.manifest import BuildRecord, Canaries, Limits, Settings, read_manifest, write_manifest
 from peers.tools.build.recipe import StageRequest
-from peers.tools.build.record import BuildRecord, Canaries, Limits, Settings, read_manifest, write_manifest
 from peers.tools.build.stages import begin_or_resume, plan_of
 from swarm.errors import StateError, UsageError
 from tests.unit.peers.build.disk import Disk

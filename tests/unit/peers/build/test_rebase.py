@@ -10,9 +10,7 @@ from peers.data.digests import weights_digest
 from peers.privacy.extraction import new_canaries, write_canaries
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
-from peers.tools.build.rebase import rebase
-from peers.tools.build.recipe import StageRequest
-from peers.tools.build.record import (
+from peers.tools.build.manifest import (
     Canaries,
     Evaluation,
     Limits,
@@ -22,6 +20,8 @@ from peers.tools.build.record import (
     read_manifest,
     write_manifest,
 )
+from peers.tools.build.rebase import rebase
+from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import WorkerOutcome
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError

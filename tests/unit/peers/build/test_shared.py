@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.provenance.mark import DOMAIN_KEY, RECORD_NAME, SOVEREIGN, is_sovereign, mark_weights
-from peers.tools.build.record import write_manifest
+from peers.tools.build.manifest import write_manifest
 from swarm.errors import ModelError, UnlabelledDataError
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from peers.data.fingerprint import data_used
-from peers.tools.build.record import BuildRecord
+from peers.tools.build.manifest import BuildRecord
 from peers.tools.build.sources import (
     LabelledFolder,
     decide,

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.tools.build.card import model_card
-from peers.tools.build.limits import refusal_reasons
+from peers.tools.build.manifest import Evaluation, Limits, TaskLimits, TaskScore, read_manifest
+from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.recipe import read_recipe
-from peers.tools.build.record import Evaluation, Limits, TaskLimits, TaskScore, read_manifest
 from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB

@@ -31,7 +31,7 @@ from peers.tools.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.tools.build.record import Settings
+from peers.tools.build.manifest import Settings
 from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.training import on_one_device
 from peers.tools.build.worker import load, run_job

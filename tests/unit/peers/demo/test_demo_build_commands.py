@@ -13,7 +13,7 @@ from peers.demo.builds import make_models
 from peers.demo.result import Model
 from peers.demo.settings import Settings as PilotSettings
 from peers.tools.build.console import require_libraries
-from peers.tools.build.record import (
+from peers.tools.build.manifest import (
     Base,
     BuildRecord,
     Canaries,

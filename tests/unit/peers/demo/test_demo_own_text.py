@@ -12,8 +12,8 @@ from peers.demo.ground import Ground, lay_out
 from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, recipe, scored_text
 from peers.demo.settings import HELD_OUT_BYTES, Settings
 from peers.tools.build.examples import read_preferences
+from peers.tools.build.manifest import Base, BuildRecord
 from peers.tools.build.recipe import read_recipe
-from peers.tools.build.record import Base, BuildRecord
 from peers.tools.build.sources import decide, held_out_files, own_languages, read_labelled_folder
 from swarm.errors import PolicyError
 from swarm.sovereignty.files.labelling import files_for, label_folder

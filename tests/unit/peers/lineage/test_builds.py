@@ -13,7 +13,7 @@ from peers.data.digests import weights_digest
 from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import STATE_DIGEST
-from peers.tools.build.record import (
+from peers.tools.build.manifest import (
     Base,
     BuildRecord,
     Canaries,

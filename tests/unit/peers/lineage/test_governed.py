@@ -15,7 +15,7 @@ from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import Lineage, Measure
 from peers.tools.exit.write import Extras, write_bundle
-from peers.tools.lineage.measured import ACCEPTING, CHANGE, REJECTING
+from peers.tools.lineage.measures import ACCEPTING, CHANGE, REJECTING
 from swarm.chain.position import last_mark
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import QualityVotes

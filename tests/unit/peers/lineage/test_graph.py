@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from peers.provenance.statement import Base, Code, Counted, Lineage, Parent, Span, Stage, Statement
-from peers.tools.lineage.describing import as_dot, as_text
+from peers.tools.lineage.describe import as_dot, as_text
 from swarm.sovereignty.entry import Tier
 from tests.unit.peers.lineage.folders import ME
 

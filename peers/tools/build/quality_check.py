@@ -6,7 +6,7 @@ A missing result blocks like a bad one. Missing held-out text is reported before
 import math
 from collections.abc import Collection, Sequence
 
-from peers.tools.build.record import Evaluation, Limits, TaskLimits, TaskScore
+from peers.tools.build.manifest import Evaluation, Limits, TaskLimits, TaskScore
 
 
 def missing_held_out(own: Collection[str], held_out: Collection[str], before: Collection[str]) -> tuple[str, ...]:
