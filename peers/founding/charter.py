@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import msgspec
 from msgspec.structs import replace
 
-from peers.data.places import save_locations
+from peers.data.locations import save_locations
 from peers.founding import first_model
 from peers.founding.corpora import with_shares
 from peers.founding.options import RunOptions

@@ -303,7 +303,7 @@ def _read_corpora(
     named: Sequence[Corpus], charter: Path, typed: list[Path], hosted: Path
 ) -> "dict[Path, CorpusFolder]":
     """The typed corpora, and the others that `found` has noted, by their folders. The node gives `hosted` itself."""
-    from peers.data.places import find_location
+    from peers.data.locations import find_location
     from peers.data.progress import show_reading
     from peers.data.shards.sharing import open_for_serving
 

@@ -16,8 +16,8 @@ from peers.data.shards.chat_files import local_file
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import Corpus, read_manifest
-from peers.data.shards.mark import PackPosition
 from peers.data.shards.pieces import OnProgress
+from peers.data.shards.position import PackPosition
 from peers.data.shards.writing import Packing, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.machine.scratch import empty, hidden_beside
 from peers.terminal.figures import in_bytes

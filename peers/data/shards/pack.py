@@ -25,8 +25,8 @@ from peers.data.shards.chat_files import ChatFile, ConversationsError, local_fil
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.layout import can_resume, files_of, mark_copied
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus, shard_digest
-from peers.data.shards.mark import PackPosition, PackTally
 from peers.data.shards.pieces import TextFile
+from peers.data.shards.position import PackPosition, PackTally
 from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
 from peers.data.shards.writing import Packing, open_shard_name, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of

@@ -31,8 +31,8 @@ from peers.data.shards.encoding import Encoding
 from peers.data.shards.held_out import find_duplicated
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType, mark_copied
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encode_manifest, shard_digest
-from peers.data.shards.mark import PackPosition, PackTally
 from peers.data.shards.pieces import DocumentPart, OnProgress, TextFile, pieces_of
+from peers.data.shards.position import PackPosition, PackTally
 from swarm import growing
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX

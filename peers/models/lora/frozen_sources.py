@@ -19,7 +19,7 @@ from pathlib import Path
 
 from platformdirs.unix import Unix
 
-from peers.data.places import find_location
+from peers.data.locations import find_location
 from peers.data.progress import show_reading
 from peers.models import hub, resolver
 from peers.models.locate import resolve

@@ -9,7 +9,7 @@ import pytest
 
 from peers.data.chat import ChatTemplate
 from peers.data.chat.source import read_source
-from peers.data.places import find_location
+from peers.data.locations import find_location
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_documents
 from peers.data.tokenizer import tokenizer_digest_of
