@@ -63,7 +63,7 @@ def faulty_owners(fault: Fault | None = None) -> Generator[Fault]:
 
     def wrong(self: Owner, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
         attempt = self._attempt
-        factor = fault.factor_of(peer := attempt.roster.peers[attempt.participant])
+        factor = fault.factor_of(peer := attempt.roster.peers[attempt.index])
         if factor != 1 and ("results" if self._scope(chunk)[1] is attempt.plan.root else "sums") in fault.spoils:
             fault.struck.add(peer)
             with np.errstate(invalid="ignore"):

@@ -16,7 +16,7 @@ from swarm.charter.needs import stated
 from swarm.compat.charters import seated_servers, without_older_peers
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
-from swarm.reduce.cohorts import auxiliary_peers
+from swarm.reduce.cohorts import auxiliary_peers_needed
 
 CREATED_S = 1_750_000_000
 JURISDICTION = "DE"
@@ -32,7 +32,7 @@ _VALID_S = 91 * 86_400
 
 def servers(charter: Charter, peers: int) -> int:
     """The auxiliary peers that `tapestry found` asks for."""
-    return auxiliary_peers(Run(charter), peers) if charter.training.round_seconds else 1
+    return auxiliary_peers_needed(Run(charter), peers) if charter.training.round_seconds else 1
 
 
 def identity(host: int, seed: int) -> Identity:

@@ -22,7 +22,7 @@ from swarm.net import audited
 from swarm.node.discovery import announcements
 from swarm.node.spot_checks import examiner
 from swarm.reduce import cohorts
-from swarm.reduce.pacing import Silence
+from swarm.reduce.pacing import SilenceDetector
 from swarm.round import spreading
 from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor
@@ -40,9 +40,9 @@ _KEPT_STEPS, _KEPT_ANNOUNCEMENTS = 16, 4096
 @contextmanager
 def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     """While this lasts, a long frame on its way counts as a sign of life, and limits in bytes are shrunk."""
-    ask, scale = Silence._ask, network.scale
+    ask, scale = SilenceDetector._ask, network.scale
 
-    async def ask_if_still(silence: Silence, peer: PeerId) -> None:
+    async def ask_if_still(silence: SilenceDetector, peer: PeerId) -> None:
         if network.is_moving(silence._caller.peer_id, peer):
             silence._is_there(peer)
         else:
@@ -60,7 +60,7 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         patch.object(examiner, "audit_bytes", return_value=audit_bytes),
         patch.object(Donor, "_record_turn", record_turn),
         patch.object(spreading, "is_long", is_really_long),
-        patch.object(Silence, "_ask", ask_if_still),
+        patch.object(SilenceDetector, "_ask", ask_if_still),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
         patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.finer),

@@ -155,10 +155,10 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
 
 def auxiliary_document(charter: Charter) -> list[dict[str, int]]:
     """The auxiliary peers that a small and a large swarm need, for `--json`; unknown without `round_seconds`."""
-    from swarm.reduce.cohorts import auxiliary_peers  # numpy
+    from swarm.reduce.cohorts import auxiliary_peers_needed  # numpy
 
     swarms = _SWARMS if charter.training.round_seconds else ()
-    return [{"trainers": pcs, "needed": auxiliary_peers(Run(charter), pcs)} for pcs in swarms]
+    return [{"trainers": pcs, "needed": auxiliary_peers_needed(Run(charter), pcs)} for pcs in swarms]
 
 
 def auxiliary_line(charter: Charter) -> str:

@@ -24,7 +24,7 @@ from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
 from swarm.node.reporting.evidence import MAX_SHOWN
 from swarm.reduce import cohorts
-from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Owning, shares
+from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, OwnerLimits, owner_shares
 from swarm.round.due import usual_pause_s
 from swarm.round.followers import HEARTBEAT_S
 from swarm.storage import write_budget
@@ -161,12 +161,14 @@ class PeerInRun:
         if not self.charter.training.round_seconds:
             return [1 / max(dialable, participants // MAX_GROUP_PEERS)] * dialable
         if participants > MAX_GROUP_PEERS:
-            loads = cohorts.owners(dict(enumerate(rates_bps)), {}, participants, run.peer_bps)
+            loads = cohorts.choose_owners(dict(enumerate(rates_bps)), {}, participants, run.peer_bps)
             weights = [loads.get(number, 0) for number in range(dialable)]
         else:
             if min(self._reduced(1 / dialable)) < _MEASURED_BYTES:
                 rates_bps = [0] * dialable
-            weights = Owning.of(run, frozenset()).halved(shares(rates_bps, participants), rates_bps, participants)
+            weights = OwnerLimits.of(run, frozenset()).cap_at_half(
+                owner_shares(rates_bps, participants), rates_bps, participants
+            )
         return [weight / sum(weights) for weight in weights]
 
     def _reduced(self, owned: float) -> tuple[float, float]:

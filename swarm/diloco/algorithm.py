@@ -26,7 +26,7 @@ from swarm.chain.run import Run
 from swarm.chain.schedule import next_step
 from swarm.charter.manifest import Training
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.delivery import share_in
+from swarm.reduce.delivery import scale_error
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.vector.codec_base import Codec
@@ -227,7 +227,7 @@ def all_reduce(
         # All-gather: the mean is quantised one time, so all peers decode the same bits.
         lost_n = residuals_MF[owner][bounds]
         of_results.decode_into(of_results.encode(sum_n, lost_n), mean_F[bounds])
-        share_in(lost_n, share)
+        scale_error(lost_n, share)
     return Reduced(mean_F, residuals_MF, tuple(in_means))
 
 

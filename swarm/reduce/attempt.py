@@ -20,7 +20,7 @@ from swarm.net.wire import ChunkResult
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.inspector import PRODUCT_BYTES, Inspector, WrongMeanError
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.pacing import Pace, Stragglers
+from swarm.reduce.pacing import LanePacer, Stragglers
 from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
@@ -112,11 +112,11 @@ class ChunkResults:
         self._results.clear()
 
 
-def denial(round_number: int, denied: Denied) -> events.UpdateDenied:
+def denial_event(round_number: int, denied: Denied) -> events.UpdateDenied:
     return events.UpdateDenied(round=round_number, code=denied.code, reason=denied.reason, policy=denied.policy)
 
 
-def check_asked(result: ChunkResult, allowed: set[int]) -> None:
+def check_requested(result: ChunkResult, allowed: set[int]) -> None:
     """Raises ProtocolError for a result that this peer did not ask for."""
     if result.chunk not in allowed:
         raise ProtocolError(f"a result for chunk {result.chunk} that was not asked for")
@@ -129,7 +129,7 @@ class Attempt:
     run: Run
     roster: Roster
     plan: ReducePlan
-    participant: int
+    index: int
     """This peer's place in the roster."""
     gate: Gate
     delivery: Delivery
@@ -148,8 +148,8 @@ class Attempt:
     """Seats that this peer has given up as owners."""
     _denied: dict[tuple[int, PeerId], Denied] = field(default_factory=dict[tuple[int, PeerId], Denied])
     """The gate's denials by members and recipient. Asking again would write an event and a ledger line a chunk."""
-    parts_pace: Pace = field(default_factory=Pace)
-    results_pace: Pace = field(default_factory=Pace)
+    parts_pace: LanePacer = field(default_factory=LanePacer)
+    results_pace: LanePacer = field(default_factory=LanePacer)
     heard: Callable[[PeerId], None] = lambda peer: None
     """Called with the sender of every result and statement on a lane."""
 
@@ -172,12 +172,12 @@ class Attempt:
 
     def lane_rate_bps(self, other: int, chunks: int) -> float | None:
         """Bits per second that a lane between this peer and another needs; None if the lane needs no limit."""
-        is_planned = not self.failed and other in self.plan.neighbours(self.participant)
-        return self.plan.lane_rate_bps(self.participant, chunks) if is_planned else None
+        is_planned = not self.failed and other in self.plan.neighbours(self.index)
+        return self.plan.lane_rate_bps(self.index, chunks) if is_planned else None
 
     def above(self, chunk: int) -> int | None:
         """The seat to which this peer sends its part or sum of a chunk; None if this peer makes the result."""
-        return self.plan.upstream(self.participant, chunk, self.failed)
+        return self.plan.upstream(self.index, chunk, self.failed)
 
     def permit(self, members: int, peer: PeerId) -> Permit | Denied:
         """Asks the gate whether an aggregate of so many members' updates may go to a peer. Reports a denial."""
@@ -189,7 +189,7 @@ class Attempt:
         )
         if isinstance(verdict, Denied):
             self._denied[members, peer] = verdict
-            self.sink(denial(self.roster.round, verdict))
+            self.sink(denial_event(self.roster.round, verdict))
         return verdict
 
     async def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
@@ -198,7 +198,7 @@ class Attempt:
         def check_and_keep() -> None:
             digest, rms = (b"", math.nan) if self.inspector is None else self.inspector.check(result, peer)
             if self.inspector is not None:
-                self.inspector.compare(result, self.participant, self.delivery, rms)
+                self.inspector.compare(result, self.index, self.delivery, rms)
             self.results.adopt(result, digest, rms)
 
         try:
@@ -243,7 +243,7 @@ class Arrivals:
     @contextmanager
     def taking(self, participant: int, chunk: int, given: wire.Part | wire.Sum | wire.GetReduced) -> Generator[None]:
         """Wraps the time for which a frame that has arrived waits for its turn."""
-        came_s, plan, me = monotonic_s(), self._attempt.plan, self._attempt.participant
+        came_s, plan, me = monotonic_s(), self._attempt.plan, self._attempt.index
         self._stragglers.parts[participant] += isinstance(given, wire.Part)
         # A frame for an heir first went to an owner that failed, so its time says nothing.
         if not isinstance(given, wire.GetReduced) and plan.upstream(participant, chunk, frozenset()) == me:
@@ -261,7 +261,7 @@ class Arrivals:
         attempt, run, roster = self._attempt, self._attempt.run, self._attempt.roster
         if self._waits_for_all or attempt.failed:
             return []  # the parts for an heir are late through no fault of their senders
-        found = self._stragglers.among(awaited & attempt.plan.neighbours(attempt.participant))
+        found = self._stragglers.among(awaited & attempt.plan.neighbours(attempt.index))
         rest = (
             number
             for number, participant in enumerate(roster.participants)
@@ -279,7 +279,7 @@ class Arrivals:
 
         Senders cannot tell a slow owner from one that waits for others, so the owner itself has to step aside.
         """
-        attempt, plan, roster, me = self._attempt, self._attempt.plan, self._attempt.roster, self._attempt.participant
+        attempt, plan, roster, me = self._attempt, self._attempt.plan, self._attempt.roster, self._attempt.index
         if self._waits_for_all or attempt.results.are_complete or monotonic_s() - self._began_s < attempt.limit_s:
             return False
         is_needed = plan.vectors_through(me) > 1 or roster.peers[me] == roster.ballot.leader
@@ -297,13 +297,13 @@ class Arrivals:
 
     def _part_s(self, participant: int) -> float:
         """All parts for this owner may take half a round, or their time at half of the charter's slowest link."""
-        run, plan, me = self._attempt.run, self._attempt.plan, self._attempt.participant
+        run, plan, me = self._attempt.run, self._attempt.plan, self._attempt.index
         parts = sum(plan.upstream(participant, chunk, frozenset()) == me for chunk in range(run.grid.chunks))
         all_s = max(run.charter.training.round_seconds / 2, 2 * run.vector_s * plan.vectors_through(participant))
         return all_s / max(1, parts)
 
     @property
-    def lesson_s(self) -> float | None:
+    def deadline_sample_s(self) -> float | None:
         """Time for the next deadline to learn from, if any."""
         attempt = self._attempt
         if self.took_s is None:
@@ -322,7 +322,7 @@ class Arrivals:
         )
 
 
-class Speakers:
+class BranchSenders:
     """Decides who may send an owner the sum of another branch: that branch's owner, or an heir once it is lost.
 
     So no other peer can replace its region's sum. An heir may know of an owner's failure before this peer does. Then
@@ -385,12 +385,12 @@ class Speakers:
         self._open_sums.settle(chunk, self._sums_for(participant, chunk) or (participant,))
 
     def _branch(self, participant: int) -> frozenset[int]:
-        return self._attempt.plan.branch(self._attempt.participant, participant)
+        return self._attempt.plan.branch(self._attempt.index, participant)
 
     def _before(self, participant: int, chunk: int) -> Iterator[int]:
         """The owners that would speak for the branch before this seat."""
-        owners = self._attempt.plan.speakers(self._attempt.participant, participant, chunk)
+        owners = self._attempt.plan.speakers(self._attempt.index, participant, chunk)
         return itertools.takewhile(lambda owner: owner != participant, owners)
 
     def _sums_for(self, participant: int, chunk: int) -> frozenset[int]:
-        return self._attempt.plan.sums_for(self._attempt.participant, participant, chunk)
+        return self._attempt.plan.sums_for(self._attempt.index, participant, chunk)

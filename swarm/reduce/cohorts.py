@@ -24,13 +24,13 @@ Loads = dict[int, int]
 """By seat, the peers that an owner carries."""
 
 
-def auxiliary_peers(run: Run, trainers: int, server_bps: int = SERVER_BPS) -> int:
+def auxiliary_peers_needed(run: Run, trainers: int, server_bps: int = SERVER_BPS) -> int:
     """The auxiliary peers that carry so many trainers, even if none of these can be dialled."""
     trainers_each = max(1, _load(server_bps, run.of_round(1).peer_bps) // _UNITS - 1)
     return -(-trainers // trainers_each)
 
 
-def owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, each_bps: int) -> Loads:
+def choose_owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, each_bps: int) -> Loads:
     """The fewest owners that carry a region's peers, fastest first; all owners if they are too few.
 
     Args:
@@ -55,7 +55,7 @@ def owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, e
     return chosen
 
 
-def teams(loads: Loads, peers: int, most_peers: int) -> list[Loads]:
+def form_teams(loads: Loads, peers: int, most_peers: int) -> list[Loads]:
     """Divides owners into one team for each cohort. Owners share a cohort only up to about `most_peers`."""
     total = sum(loads.values())
     alone = [participant for participant, load in loads.items() if 2 * load * peers >= most_peers * total]

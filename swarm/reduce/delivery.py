@@ -39,7 +39,7 @@ from swarm.vector.stored import Int8Chunks, int8_slot_bytes
 from swarm.vector.turns import scratch
 
 
-class Rounding:
+class AuxiliaryResidual:
     """Error feedback for an auxiliary peer, which has no update to carry the loss from quantising its means.
 
     It keeps that loss in int8, and adds it to the next result or sum that it makes for the same chunk. The loss is
@@ -58,7 +58,7 @@ class Rounding:
         self.digests: dict[int, bytes] = {}
         """The digests of those results, or of the results that hold its sums."""
 
-    def begin(self, round_number: int) -> "Rounding":
+    def begin(self, round_number: int) -> "AuxiliaryResidual":
         """Begins an attempt, and forgets the results of one that was not committed."""
         self._lost.release()
         self._fragment = self._fragments.of_round(round_number)
@@ -111,7 +111,7 @@ class Delivery:
         """Losses from quantising the means that this peer made with its own part in them, by chunk."""
         self._means: dict[int, bytes] = {}
         """For the same chunks, the digest of the result or the bitmap of the sum."""
-        self.rounding: Rounding | None = None
+        self.rounding: AuxiliaryResidual | None = None
         """Takes the losses of results, if this is an auxiliary peer."""
         self.is_over = False
         """Whether the round is committed. From then on `x_N` is only used to settle it."""
@@ -137,7 +137,7 @@ class Delivery:
             return self._taken.put_loss(chunk, mean_n, codec, own_share)
         # This peer quantised a sum before, and a result now: both losses count.
         data = codec.encode(mean_n, lost_n := scratch(mean_n.size))
-        share_in(lost_n, own_share)
+        scale_error(lost_n, own_share)
         self._taken.add_to(chunk, lost_n)
         with suppress(StateError):
             self._taken.put(chunk, lost_n)
@@ -158,7 +158,7 @@ class Delivery:
         elif chunk in self._rounded:
             left.take(chunk, self._rounded)
         else:
-            left.put(chunk, loss_of(self._run, self._own(chunk)))
+            left.put(chunk, quantisation_error(self._run, self._own(chunk)))
 
     def close(self) -> None:
         """Frees the losses of this attempt, after its last chunk is settled."""
@@ -170,14 +170,14 @@ class Delivery:
         return self.contribution.x_N[self._run.grid.bounds(chunk)]
 
 
-def loss_of(run: Run, x_n: Vector) -> Vector:
+def quantisation_error(run: Run, x_n: Vector) -> Vector:
     """The loss from quantising a part, which is encoded again for that."""
     lost_n = np.empty_like(x_n)
     run.codec.encode(x_n, lost_n)
     return lost_n
 
 
-def share_in(lost_N: Vector, share: float) -> None:
+def scale_error(lost_N: Vector, share: float) -> None:
     """Turns the loss from quantising a mean into its owner's residual, in place: `share` is W / w."""
     assert share >= 0, share
     if share != 1:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import all_of
-from swarm.reduce.attempt import Attempt, check_asked
+from swarm.reduce.attempt import Attempt, check_requested
 from swarm.reduce.owner import Owner
 from swarm.sovereignty.permit import Denied
 from swarm.vector.turns import Turns
@@ -34,7 +34,7 @@ async def exchange(attempt: Attempt, owner: Owner, stream: AuditedStream, chunks
 async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
     contribution = attempt.delivery.contribution
     above = attempt.roster.index[stream.remote]
-    if contribution is None or above not in attempt.plan.neighbours(attempt.participant):
+    if contribution is None or above not in attempt.plan.neighbours(attempt.index):
         for start in range(0, len(chunks), _BATCH_CHUNKS):
             await stream.send(_ask(attempt, chunks[start : start + _BATCH_CHUNKS]))
         return
@@ -77,7 +77,7 @@ async def _take_results(attempt: Attempt, stream: AuditedStream, wanted: set[int
     while wanted:
         result = await stream.receive(wire.ChunkResult, attempt.part_limit_bytes)
         attempt.heard(stream.remote)
-        check_asked(result, wanted)
+        check_requested(result, wanted)
         await attempt.adopt(result, stream.remote)
         wanted.discard(result.chunk)
         await others.after(attempt.run.grid.length(result.chunk))

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.judge import ALIKE, Agreements, Judge, Pattern, likenesses, pattern, structure
+from swarm.reduce.judge import ALIKE, Agreements, Judge, Pattern, likenesses, pattern, structure_score
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, squares
 from swarm.vector.turns import scratch
@@ -240,7 +240,8 @@ class GuardedSum:
             if others > ALIKE
             and likeness < _UNRELATED * others
             and not patterns[peer].is_sparse
-            and structure(self._decoded(self._given[peer].values)) > _CHANCE  # last, since it costs a Fourier transform
+            and structure_score(self._decoded(self._given[peer].values))
+            > _CHANCE  # last, since it costs a Fourier transform
         }
 
     def _excused(self, patterns: dict[PeerId, Pattern], counted: Collection[_Given]) -> set[PeerId]:

@@ -29,7 +29,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.delivery import Delivery, Rounding
+from swarm.reduce.delivery import AuxiliaryResidual, Delivery
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
@@ -40,7 +40,7 @@ from swarm.vector.grid import Buffer, Vector, squares
 from swarm.vector.kernels import kernels
 from swarm.vector.turns import on_loop, scratch
 
-QUANTISED = 2.0
+MAX_QUANTISATION_GROWTH = 2.0
 """Quantising makes a vector at most this many times as long."""
 _ZEROED = 64.0
 """Quantising makes a vector at most this many times as short."""
@@ -67,7 +67,7 @@ def rms_of(values_n: Vector) -> float:
         return math.sqrt(squares(values_n) / values_n.size)
 
 
-def measure(codec: Codec, data: Buffer, elements: int) -> float:
+def measure_rms(codec: Codec, data: Buffer, elements: int) -> float:
     """The length of an encoded mean; NaN if the bytes are none."""
     try:
         if isinstance(codec, BlockCodec):
@@ -87,11 +87,11 @@ def stated_length(codec: Codec, mean_n: Vector, data: Buffer, length: float) -> 
     most = quantised(codec, length / root)
     if not len(data) or codec.is_within(data, mean_n.size, most):
         return length
-    before, after = rms_of(mean_n), measure(codec, data, mean_n.size)
-    return after * root if before <= most and after <= QUANTISED * before else length
+    before, after = rms_of(mean_n), measure_rms(codec, data, mean_n.size)
+    return after * root if before <= most and after <= MAX_QUANTISATION_GROWTH * before else length
 
 
-def fault_of(chunk: int, rms: float, least_rms: float, most_rms: float) -> str:
+def describe_length_fault(chunk: int, rms: float, least_rms: float, most_rms: float) -> str:
     """Describes a mean with a wrong length; empty if the length is within the limits."""
     if least_rms <= rms <= most_rms:
         return ""
@@ -102,12 +102,12 @@ def fault_of(chunk: int, rms: float, least_rms: float, most_rms: float) -> str:
     return f"for chunk {chunk} has the length {rms:.3g}, and the limit is {most_rms:.3g}"
 
 
-def stated_fault(made: wire.MeanMade) -> str:
+def describe_proven_fault(made: wire.MeanMade) -> str:
     """Describes the fault that a statement proves; empty if it proves none."""
     if not is_proof(made):
         return ""
     foreign = f"for chunk {made.chunk} is not the mean of the updates: their agreement is {made.agreement:.2f}, not 1"
-    return fault_of(made.chunk, made.rms, made.least_rms, made.most_rms) or foreign
+    return describe_length_fault(made.chunk, made.rms, made.least_rms, made.most_rms) or foreign
 
 
 @dataclass(eq=False)
@@ -133,7 +133,12 @@ class Inspector:
         """The first wrong result of this peer itself, in words."""
 
     def bounded(
-        self, chunk: int, taken: ClosedSum, rounding: Rounding | None, share: float = 1.0, codec: Codec | None = None
+        self,
+        chunk: int,
+        taken: ClosedSum,
+        rounding: AuxiliaryResidual | None,
+        share: float = 1.0,
+        codec: Codec | None = None,
     ) -> ClosedSum:
         """Brings a closed sum within the limits, in place. Zeros in a busy chunk count no update.
 
@@ -142,7 +147,9 @@ class Inspector:
         """
         bitmap, mean_n = self.roster.bitmap(taken.counted), taken.values_n
         rms, most = rms_of(mean_n), self.limits.most_rms(chunk, bitmap)
-        if not math.isfinite(rms) or rms > max(most, QUANTISED * taken.length_of_updates / math.sqrt(mean_n.size)):
+        if not math.isfinite(rms) or rms > max(
+            most, MAX_QUANTISATION_GROWTH * taken.length_of_updates / math.sqrt(mean_n.size)
+        ):
             return taken
         if self.run.checks_means and rms < _CANCELLED * taken.length_of_updates / math.sqrt(mean_n.size):
             mean_n[:] = rms = 0.0
@@ -180,9 +187,9 @@ class Inspector:
         made = self._statement(mean)
         sealed = wire.seal(self.identity, made)
         if is_proof(made):
-            on_loop(self.on_refused, sealed, stated_fault(made))
+            on_loop(self.on_refused, sealed, describe_proven_fault(made))
             if not made.is_sum:
-                self.own_fault = self.own_fault or stated_fault(made)
+                self.own_fault = self.own_fault or describe_proven_fault(made)
         return msgspec.structs.replace(mean, made=sealed)
 
     def check(self, mean: Mean, sender: PeerId) -> tuple[bytes, float]:
@@ -201,7 +208,7 @@ class Inspector:
             raise ProtocolError("a mean that is not the one that its owner has signed")
         if not (maker == sender if own.is_sum else self._may_own(maker, mean.chunk)):
             raise ProtocolError("a mean that another peer than an owner of its chunk has signed")
-        if fault := stated_fault(own):
+        if fault := describe_proven_fault(own):
             if maker == self.roster.ballot.leader:
                 self.leaders_faults[own.digest] = fault
             on_loop(self.on_refused, mean.made, fault)
@@ -241,7 +248,7 @@ class Inspector:
 
     def _statement(self, mean: Mean) -> wire.MeanMade:
         run, chunk, bitmap, is_sum = self.run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)
-        rms = measure(run.codec if is_sum else run.result_codec, mean.data, run.grid.length(chunk))
+        rms = measure_rms(run.codec if is_sum else run.result_codec, mean.data, run.grid.length(chunk))
         digest = result_digest(bitmap, mean.data)
         if not is_sum:
             self.measured[digest] = rms
@@ -254,7 +261,7 @@ class Inspector:
             digest=digest,
             rms=rms,
             least_rms=self.limits.least_rms(chunk, bitmap),
-            most_rms=QUANTISED * self.limits.most_rms(chunk, bitmap),
+            most_rms=MAX_QUANTISATION_GROWTH * self.limits.most_rms(chunk, bitmap),
             products=mean.products and chunk_digest(mean.products),
             agreement=self._agreement(mean) if run.checks_means and rms > ZERO_RMS else 1.0,
         )

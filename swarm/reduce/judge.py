@@ -71,7 +71,7 @@ class Pattern:
     different languages touch unrelated rows of an embedding.
 
     From scratch, the dense updates of two languages can be unrelated too, above all under Muon. Such an update still
-    has rows and columns of different sizes, which independent noise lacks (`structure`).
+    has rows and columns of different sizes, which independent noise lacks (`structure_score`).
     """
 
     magnitudes_s: Vector
@@ -104,7 +104,7 @@ def pattern(values_n: Vector) -> Pattern | None:
     return Pattern(centred_s / np.float32(length), float(np.mean(sample_s < _UNTOUCHED * touched)))
 
 
-def structure(values_n: Vector) -> float:
+def structure_score(values_n: Vector) -> float:
     """Standard deviations by which the spectrum of the magnitudes is less flat than that of independent noise.
 
     Rows and columns of different sizes make peaks in it, whatever the width of the matrix. Signs would not tell:

@@ -17,8 +17,8 @@ from swarm.chain.participant import is_proof
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.reduce.attempt import Attempt, Speakers
-from swarm.reduce.delivery import Rounding
+from swarm.reduce.attempt import Attempt, BranchSenders
+from swarm.reduce.delivery import AuxiliaryResidual
 from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.pacing import ChunkQueue
@@ -40,7 +40,7 @@ class Owner:
     def __init__(self, attempt: Attempt, open_sums: OpenSums) -> None:
         self._attempt = attempt
         self._open_sums = open_sums
-        self.speakers = Speakers(attempt, open_sums)
+        self.speakers = BranchSenders(attempt, open_sums)
         self.spawn: Callable[[Coroutine[None, None, None]], None]
         """Starts a task that ends with the attempt. The reduction sets it."""
         self._open: set[int] = set()
@@ -70,7 +70,7 @@ class Owner:
                 participants = frozenset(self._attempt.roster.contributors(passed.contributors))
                 if participants and not _is_confessed(passed):  # an empty sum is all zeros, and has no weight
                     self._open_sums.add_sum(participants, passed)
-                self._open_sums.settle(chunk, self._attempt.plan.neighbours(self._attempt.participant))
+                self._open_sums.settle(chunk, self._attempt.plan.neighbours(self._attempt.index))
 
     def has(self, chunk: int) -> bool:
         """Whether this peer's sum of a chunk is open, or on its way up."""
@@ -148,7 +148,7 @@ class Owner:
             given = self._checked(participant, given)
         if not isinstance(given, wire.Part):
             self.speakers.hear(participant, chunk, given, scope)
-        elif participant not in self._attempt.plan.neighbours(self._attempt.participant):
+        elif participant not in self._attempt.plan.neighbours(self._attempt.index):
             raise ProtocolError("a single update from another group")
         elif scope:
             self._open_sums.add_part(chunk, participant, given.data)
@@ -167,7 +167,7 @@ class Owner:
         """Whether a seat has yet to send something for a chunk whose sum is open."""
         attempt = self._attempt
         due = self._open - asked
-        return any(attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.participant for chunk in due)
+        return any(attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.index for chunk in due)
 
     def awaited(self) -> dict[int, float]:
         """Seats that owe this peer a part or sum for one of its first unfinished chunks.
@@ -175,15 +175,15 @@ class Owner:
         Each has the seconds for which it may only answer questions: no limit for sums, which wait for other peers.
         """
         attempt = self._attempt
-        near = attempt.plan.neighbours(attempt.participant)
-        frames = _STALL_FRAMES * attempt.plan.contenders(attempt.participant)
+        near = attempt.plan.neighbours(attempt.index)
+        frames = _STALL_FRAMES * attempt.plan.contenders(attempt.index)
         stall_s = _STALL_S + frames * attempt.run.vector_s / attempt.run.grid.chunks
         due = [chunk for chunk in self._queue.front(attempt.window_chunks) if chunk in self._open]
         return {
             participant: stall_s if participant in near else math.inf
             for chunk in due
             for participant in self._missing(chunk)
-            if attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.participant
+            if attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.index
         }
 
     def lose(self, participant: int) -> None:
@@ -256,11 +256,11 @@ class Owner:
     def _missing(self, chunk: int) -> Set[int]:
         """Seats that an open sum waits for."""
         _, scope = self._scope(chunk)
-        return self._open_sums.waits_for(chunk, scope.participants) - {self._attempt.participant}
+        return self._open_sums.waits_for(chunk, scope.participants) - {self._attempt.index}
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
         after_s = self._attempt.closes_after_s(level)
-        near = self._attempt.plan.around(self._attempt.participant, level)
+        near = self._attempt.plan.around(self._attempt.index, level)
         self.speakers.look_again(chunk, near & self._scope(chunk)[1].participants, is_last=True)
         for participant in sorted(self._missing(chunk) & near):
             self._attempt.report_lost(participant, "sender", f"its part did not come within {after_s:.1f} s")
@@ -285,7 +285,7 @@ class Owner:
             return
         contribution = attempt.delivery.contribution
         if contribution is not None and chunk not in self.sums:
-            self._open_sums.add_own(chunk, attempt.participant, contribution.x_N[attempt.run.grid.bounds(chunk)])
+            self._open_sums.add_own(chunk, attempt.index, contribution.x_N[attempt.run.grid.bounds(chunk)])
         self._finish(chunk)
 
     def _finish(self, chunk: int) -> None:
@@ -297,16 +297,14 @@ class Owner:
 
     def _scope(self, chunk: int) -> tuple[int, Group]:
         """The largest group in which this peer owns the chunk, and its level. It only grows, as other owners fail."""
-        found = self._closing.get(chunk) or self._attempt.plan.scope(
-            self._attempt.participant, chunk, self._attempt.failed
-        )
+        found = self._closing.get(chunk) or self._attempt.plan.scope(self._attempt.index, chunk, self._attempt.failed)
         assert found is not None
         return found
 
     def _conclude(self, chunk: int) -> None:
         """Makes the result, as the root's owner."""
         attempt = self._attempt
-        taken = self._open_sums.take(chunk, attempt.participant, goes_up=False)
+        taken = self._open_sums.take(chunk, attempt.index, goes_up=False)
         if not attempt.roster.may_cross(taken.counted, attempt.run.least_members):
             taken = ClosedSum(frozenset(), np.zeros_like(taken.values_n))
         rounding = attempt.delivery.rounding
@@ -316,7 +314,7 @@ class Owner:
         result = self._signed(result, taken)
         stated = b"" if result.made is None else wire.decode(result.made.payload, wire.MeanMade).digest
         digest = attempt.results.put(result, stated)  # the bytes were hashed for the statement
-        if attempt.participant in taken.counted:
+        if attempt.index in taken.counted:
             attempt.delivery.made(chunk, digest)
         elif rounding is not None and taken.counted:
             rounding.digests[chunk] = digest
@@ -324,7 +322,7 @@ class Owner:
     def _pass_up(self, chunk: int) -> None:
         """Quantises the group's mean and gives it to the lane above, as an owner below the root."""
         attempt = self._attempt
-        taken, rounding = self._open_sums.take(chunk, attempt.participant, goes_up=True), attempt.delivery.rounding
+        taken, rounding = self._open_sums.take(chunk, attempt.index, goes_up=True), attempt.delivery.rounding
         taken, data = self._make(chunk, taken, attempt.run.codec, rounding)
         length = taken.length
         if rounding is not None and attempt.run.is_guarded:
@@ -332,7 +330,7 @@ class Owner:
             length = max(length, float(np.linalg.norm(taken.values_n)))
         if attempt.run.is_guarded:
             length = stated_length(attempt.run.codec, taken.values_n, data, length)
-        if attempt.participant in taken.counted:
+        if attempt.index in taken.counted:
             attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
         self._open_sums.recycle(taken.values_n)
         self._send_up(chunk, taken.counted, data, length, taken)
@@ -350,7 +348,9 @@ class Owner:
         if (outbox := self._outboxes.pop(passed.chunk, None)) is not None:
             outbox.put_nowait(passed.chunk)
 
-    def _make(self, chunk: int, taken: ClosedSum, codec: Codec, rounding: Rounding | None) -> tuple[ClosedSum, Encoded]:
+    def _make(
+        self, chunk: int, taken: ClosedSum, codec: Codec, rounding: AuxiliaryResidual | None
+    ) -> tuple[ClosedSum, Encoded]:
         """Brings a mean within the round's limits, and encodes it."""
         inspector = self._attempt.inspector
         if inspector is None:
@@ -363,7 +363,7 @@ class Owner:
 
     def _encode(self, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
         delivery = self._attempt.delivery
-        if self._attempt.participant in taken.counted:
+        if self._attempt.index in taken.counted:
             return delivery.encode_mean(chunk, taken.values_n, taken.own_share, codec)
         if delivery.rounding is not None and taken.counted:
             return delivery.rounding.encode(chunk, taken.values_n, codec, self._share(chunk, taken))

@@ -1,4 +1,4 @@
-"""Keeps an attempt's lanes moving: `Pace` holds them at equal progress, and `Silence` finds peers that have stopped.
+"""Keeps an attempt's lanes moving: `LanePacer` holds them at equal progress, and `SilenceDetector` finds peers that have stopped.
 
 TCP does not share a link evenly between lanes. A lane that gets more ends early, and the other lanes use the freed
 bandwidth only slowly. So a lane waits for slower lanes: with some slack early in a round, with none towards the end. It
@@ -51,7 +51,7 @@ class Limited(Protocol):
     def limit_rate(self, bytes_per_s: int | None) -> None: ...
 
 
-class Pace:
+class LanePacer:
     """The lanes of one peer in one attempt that carry the same kind of frame."""
 
     def __init__(self, longest_s: float = math.inf) -> None:
@@ -99,7 +99,7 @@ class Pace:
 class PacedLane:
     """One lane's turns."""
 
-    def __init__(self, pace: Pace, stream: Limited, chunks: int) -> None:
+    def __init__(self, pace: LanePacer, stream: Limited, chunks: int) -> None:
         self._pace = pace
         self._stream = stream
         self._chunks = max(1, chunks)
@@ -209,7 +209,7 @@ class Stragglers:
         ]
 
 
-class Silence:
+class SilenceDetector:
     """Finds silent peers: peers that owe something, send nothing, and do not answer questions either.
 
     This tells dead, hanging or disconnected peers from slow or busy ones, within seconds and whatever the size of the

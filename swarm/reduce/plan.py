@@ -36,7 +36,7 @@ _BUSY_MS_PER_S = 750
 
 
 @dataclass(frozen=True)
-class Owning:
+class OwnerLimits:
     """Limits on the owners of chunks. Integers, so that all peers agree."""
 
     unproven: frozenset[PeerId]
@@ -52,7 +52,7 @@ class Owning:
     fastest_bps: int = MAX_RATE_BPS
 
     @classmethod
-    def of(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "Owning":
+    def of(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "OwnerLimits":
         bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
         fastest_bps = run.charter.deadlines.fastest_bps
@@ -61,7 +61,7 @@ class Owning:
             return cls(unproven, 0, unknown_bps, 0, refused, fastest_bps)
         return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, run.peer_bps, refused, fastest_bps)
 
-    def halved(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
+    def cap_at_half(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
         """Shares in which no owner has more than half, if the other owners can carry the rest within the round.
 
         Otherwise a server among home PCs would own every chunk, and be their parameter server.
@@ -83,7 +83,7 @@ class Group:
 
     participants: frozenset[int]
     children: tuple["Group", ...] = ()
-    able: tuple[int, ...] = ()
+    candidates: tuple[int, ...] = ()
     """For a group of peers, the seats that may own chunks: dialable seats, or the group's only seat."""
     first: tuple[int, ...] = ()
     """For a group of peers, the first owner's seat by chunk; empty if no seat may own chunks."""
@@ -112,7 +112,7 @@ class ReducePlan:
         chunks: int,
         levels: int,
         least_members: int = 1,
-        owning: Owning | None = None,
+        owning: OwnerLimits | None = None,
         fastest_bps: int = MAX_RATE_BPS,
     ) -> None:
         """`least_members` is the number of members that a region's sum needs before it may cross a border."""
@@ -134,7 +134,7 @@ class ReducePlan:
         """Seats of regions with too few members: a mean with their own updates in it could not leave the region."""
         self._paths: dict[int, tuple[Group, ...]] = {}
         self._climb(self.root, ())
-        self._cycle = max(1, *(len(path[0].able) for path in self._paths.values()))
+        self._cycle = max(1, *(len(path[0].candidates) for path in self._paths.values()))
 
     def owner(self, group: Group, chunk: int, failed: Set[int]) -> int | None:
         """The first owner of a chunk in a group that is not in `failed`; None if no owner is left."""
@@ -170,7 +170,7 @@ class ReducePlan:
         group = self._branch(participant, other)
         return frozenset((other,)) if group is None else group.participants
 
-    def speakers(self, participant: int, other: int, chunk: int) -> Iterator[int]:
+    def branch_owners(self, participant: int, other: int, chunk: int) -> Iterator[int]:
         """Owners that may send a chunk to `seat` for the branch of `other`: the first owner, then its heirs."""
         group = self._branch(participant, other)
         return iter(()) if group is None else self._owners(group, chunk)
@@ -257,11 +257,11 @@ class ReducePlan:
         if not group.children:
             if group.first:
                 yield group.first[chunk]
-                place = group.able.index(group.first[chunk])
-                heirs = group.able[place + 1 :] + group.able[:place]
+                place = group.candidates.index(group.first[chunk])
+                heirs = group.candidates[place + 1 :] + group.candidates[:place]
                 # Equal owners repeat every len(able) chunks. The quotient spreads a failed owner's chunks over its
                 # heirs. A cohort's server owns all chunks, and one home PC could not inherit them.
-                begin = chunk // len(group.able if self._owning is None else group.owned)
+                begin = chunk // len(group.candidates if self._owning is None else group.owned)
                 for step in range(len(heirs)):
                     yield heirs[(begin + step) % len(heirs)]
             return
@@ -283,7 +283,7 @@ class ReducePlan:
             return self._by_links(dealt, self._owning)
         return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::count])) for first in range(count)))
 
-    def _by_links(self, dealt: Sequence[int], owning: Owning) -> Group:
+    def _by_links(self, dealt: Sequence[int], owning: OwnerLimits) -> Group:
         """A region whose cohorts are as large as their owners can carry. Seats are dealt in the given order."""
         participants = self._roster.participants
         fit, proven = self._fit(dealt)
@@ -296,22 +296,22 @@ class ReducePlan:
             return min(participant.up_bps, participant.down_bps, self._fastest_bps) or unknown_bps
 
         first, second = {n: rate_bps(n) for n in proven}, {n: rate_bps(n) for n in fit if n not in proven}
-        loads = cohorts.owners(first, second, len(dealt), owning.peer_bps)
-        teams = cohorts.teams(loads, len(dealt), MAX_GROUP_PEERS)
+        loads = cohorts.choose_owners(first, second, len(dealt), owning.peer_bps)
+        teams = cohorts.form_teams(loads, len(dealt), MAX_GROUP_PEERS)
         sizes, members = [sum(team.values()) for team in teams], [list(team) for team in teams]
         others = [number for number in dealt if number not in loads]
         room = [max(1, size * len(dealt) - len(team) * sum(sizes)) for size, team in zip(sizes, teams, strict=True)]
-        for number, turn in zip(others, in_turn(room, len(others)), strict=True):
+        for number, turn in zip(others, interleave(room, len(others)), strict=True):
             members[turn].append(number)
         children = tuple(map(self._cohort, members, teams))
         if len(children) == 1:
             return children[0]
-        return Group(frozenset(dealt), children, turns=tuple(in_turn(sizes, self._chunks)))
+        return Group(frozenset(dealt), children, turns=tuple(interleave(sizes, self._chunks)))
 
     def _cohort(self, numbers: Sequence[int], team: cohorts.Loads) -> Group:
         """A team's cohort. Other proven peers in it are heirs."""
         able = tuple(sorted({*team, *self._fit(numbers)[1]}))
-        turns = in_turn([team.get(number, 0) for number in able], self._chunks)
+        turns = interleave([team.get(number, 0) for number in able], self._chunks)
         return Group(frozenset(numbers), (), able, tuple(able[turn] for turn in turns))
 
     def _dialable(self, numbers: Sequence[int]) -> list[int]:
@@ -338,10 +338,13 @@ class ReducePlan:
         if not able:
             return Group(frozenset(numbers))
         rates_bps = [min(participants[number].up_bps, participants[number].down_bps) for number in able]
-        weights = shares(rates_bps, len(numbers), self._fastest_bps)
-        if self._owning is not None and (halves := self._owning.halved(weights, rates_bps, len(numbers))) != weights:
+        weights = owner_shares(rates_bps, len(numbers), self._fastest_bps)
+        if (
+            self._owning is not None
+            and (halves := self._owning.cap_at_half(weights, rates_bps, len(numbers))) != weights
+        ):
             weights = _whole_chunks(halves, self._chunks)
-        turns = in_turn(weights, self._chunks)
+        turns = interleave(weights, self._chunks)
         begin = self._roster.round
         first = tuple(able[turns[(chunk + begin) % self._chunks]] for chunk in range(self._chunks))
         vector_bps = None
@@ -360,7 +363,7 @@ class ReducePlan:
             self._paths.update(dict.fromkeys(group.participants, path))
 
 
-def shares(rates_bps: Sequence[int], peers: int, fastest_bps: int = MAX_RATE_BPS) -> list[int]:
+def owner_shares(rates_bps: Sequence[int], peers: int, fastest_bps: int = MAX_RATE_BPS) -> list[int]:
     """Integer shares of the chunks for owners with these rates (0: not known), among `peers` that send and receive.
 
     In proportion to their sum, the shares w minimise the largest (1 + (n - 2) w_i) / b_i. The slowest owners get none.
@@ -383,11 +386,11 @@ def _whole_chunks(halves: Sequence[int], chunks: int) -> list[int]:
     """Numbers of chunks for shares of which the largest is a half. That one is rounded down."""
     largest = halves.index(max(halves))
     rest = [0 if index == largest else share for index, share in enumerate(halves)]
-    counts = Counter(in_turn(rest, chunks - chunks // 2))
+    counts = Counter(interleave(rest, chunks - chunks // 2))
     return [chunks // 2 if index == largest else counts[index] for index in range(len(halves))]
 
 
-def in_turn(weights: Sequence[int], turns: int) -> list[int]:
+def interleave(weights: Sequence[int], turns: int) -> list[int]:
     """`turns` indices in which index i comes about weights[i] / sum(weights) of the time, evenly spread."""
     total = sum(weights)
     counts = [turns * weight // total for weight in weights]

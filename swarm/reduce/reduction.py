@@ -30,13 +30,13 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.tasks import Signal, spawn
 from swarm.net.transport import StreamLostError
-from swarm.reduce.attempt import Arrivals, Attempt, ChunkResults, check_asked
+from swarm.reduce.attempt import Arrivals, Attempt, ChunkResults, check_requested
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.exchange import exchange
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.owner import Given, Owner
-from swarm.reduce.pacing import Pace, Silence
+from swarm.reduce.pacing import LanePacer, SilenceDetector
 from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
@@ -50,7 +50,7 @@ _PACE_LIMIT_S = 5.0
 _SILENT = "it has fallen silent"
 
 
-class Sums:
+class PlainSums:
     """One attempt's sums in the open: owners read the parts that they add. `MaskedSums` has the same methods."""
 
     def __init__(self, delivery: Delivery, open_sums: OpenSums) -> None:
@@ -88,7 +88,7 @@ class Reduction:
         plan: ReducePlan,
         caller: Caller,
         gate: Gate,
-        sums: Sums,
+        sums: PlainSums,
         store: ChunkStore,
         limit_s: float,
         sink: events.Sink,
@@ -97,7 +97,7 @@ class Reduction:
         self.roster = roster
         self.plan = plan
         self.inspector = inspector
-        self.participant = roster.index[caller.peer_id]
+        self.index = roster.index[caller.peer_id]
         self.limit_s = limit_s
         self.sums = sums
         self.delivery = sums.delivery
@@ -110,7 +110,7 @@ class Reduction:
             run=run,
             roster=roster,
             plan=plan,
-            participant=self.participant,
+            index=self.index,
             gate=gate,
             delivery=self.delivery,
             results=self.results,
@@ -120,10 +120,10 @@ class Reduction:
             jobs=Jobs(run.grid.length(0)),
             inspector=inspector,
         )
-        self._silence = Silence(caller, roster.undialable, self._give_up)
+        self._silence = SilenceDetector(caller, roster.undialable, self._give_up)
         if self._watches:
             self._attempt.heard = self._silence.heard
-            self._attempt.parts_pace = Pace(_PACE_LIMIT_S)
+            self._attempt.parts_pace = LanePacer(_PACE_LIMIT_S)
         self._exchanges: dict[int, set[asyncio.Timeout]] = {}
         """Timeouts of the lanes to each owner above, by the owner's seat."""
         self._silent: set[int] = set()
@@ -152,7 +152,7 @@ class Reduction:
 
     def _end_if_leader_is_wrong(self) -> None:
         """A leader cannot propose its own wrong result. The next attempt's roster gives its chunks to others."""
-        is_leader = self.roster.peers[self.participant] == self.roster.ballot.leader
+        is_leader = self.roster.peers[self.index] == self.roster.ballot.leader
         if is_leader and self.inspector is not None and self.inspector.own_fault:
             raise ProtocolError(f"this leader's own result {self.inspector.own_fault}")
 
@@ -299,11 +299,11 @@ class Reduction:
                 self._break(StreamLostError(str(error)))
                 return
             if is_takeover:
-                heirs.setdefault(self.roster.peers[self.participant if above is None else above], []).append(chunk)
+                heirs.setdefault(self.roster.peers[self.index if above is None else above], []).append(chunk)
             if above is not None:
                 lanes.setdefault(above, []).append(chunk)
             is_new = not self._owner.is_open(chunk) and (above is None or not self._owner.has(chunk))
-            if is_new and self.plan.scope(self.participant, chunk, self._attempt.failed) is not None:
+            if is_new and self.plan.scope(self.index, chunk, self._attempt.failed) is not None:
                 mine.append(chunk)
         for heir, taken in heirs.items():
             event = events.ChunkTakenOver(round=self.roster.round, chunk=taken[0], owner=heir, chunks=len(taken))
@@ -359,7 +359,7 @@ class Reduction:
     async def _take_over(self, chunks: list[int]) -> None:
         """Takes over chunks of failed owners. Asks the group for existing results before it makes new ones."""
         request = wire.GetReduced(self.roster.round, self.roster.ballot, tuple(chunks))
-        near = self.plan.neighbours(self.participant) - self._attempt.failed - {self.participant}
+        near = self.plan.neighbours(self.index) - self._attempt.failed - {self.index}
         async with asyncio.TaskGroup() as group:
             for participant in sorted(near):
                 if self.roster.participants[participant].dialable:
@@ -374,7 +374,7 @@ class Reduction:
                     for chunk in request.chunks:
                         answer = await stream.receive(wire.ChunkResult | wire.Missing, self._attempt.part_limit_bytes)
                         if isinstance(answer, wire.ChunkResult):
-                            check_asked(answer, {chunk})
+                            check_requested(answer, {chunk})
                             await self._attempt.adopt(answer, peer)
                         await others.after(self._attempt.run.grid.length(chunk))
 

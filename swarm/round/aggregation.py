@@ -19,15 +19,15 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.attempt import denial
-from swarm.reduce.delivery import Contribution, Delivery, Rounding, loss_of
+from swarm.reduce.attempt import denial_event
+from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery, quantisation_error
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
-from swarm.reduce.plan import Owning, ReducePlan
-from swarm.reduce.reduction import Reduction, Sums
-from swarm.reduce.secure.driver import Stage
-from swarm.reduce.secure.masking_groups import Circles, circles_of, members_in
-from swarm.reduce.secure.peer_state import Standing
+from swarm.reduce.plan import OwnerLimits, ReducePlan
+from swarm.reduce.reduction import PlainSums, Reduction
+from swarm.reduce.secure.driver import SecureSumDriver
+from swarm.reduce.secure.masking_groups import MaskingGroups, count_members, form_masking_groups
+from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.deadlines import DeadlineBook, Phase
 from swarm.round.local_peer import LocalPeer
@@ -48,7 +48,7 @@ class Masking:
     """How this peer enters the secure sums of one roster."""
 
     def __init__(
-        self, peer: LocalPeer, run: Run, masks: Standing, roster: Roster, plan: ReducePlan, ranges_K: Vector
+        self, peer: LocalPeer, run: Run, masks: SecurePeerState, roster: Roster, plan: ReducePlan, ranges_K: Vector
     ) -> None:
         self._peer, self._run, self._masks = peer, run, masks
         self._roster = roster
@@ -56,21 +56,21 @@ class Masking:
         self._participant = roster.index[self._peer.me]
         self._secrets = self._masks.take(roster.ballot)
         self._ranges_K = ranges_K
-        self.circles: Circles = circles_of(self._run, roster, plan, self._ranges_K)
+        self.circles: MaskingGroups = form_masking_groups(self._run, roster, plan, self._ranges_K)
 
     def takes(self, offer: Offer) -> bool:
         """Whether this peer's update goes into a secure sum. If its region is too small for one, an event says so and
         the update is kept."""
         if not self._roster.participants[self._participant].contributes or offer.is_spent or self._secrets is None:
             return False
-        if self._participant not in self.circles.givers:
+        if self._participant not in self.circles.contributors:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
             denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
-            self._peer.sink(denial(self._roster.round, denied))
+            self._peer.sink(denial_event(self._roster.round, denied))
             return False
         return True
 
-    def stage(self, offer: Offer | None) -> Stage:
+    def stage(self, offer: Offer | None) -> SecureSumDriver:
         """The driver of this attempt's secure sums; `offer` is this peer's input to them."""
 
         async def spend() -> None:
@@ -78,11 +78,11 @@ class Masking:
             offer.is_spent = True
             await self._masks.spend(self._roster.round)
 
-        return Stage(
+        return SecureSumDriver(
             run=self._run,
             roster=self._roster,
             plan=self._plan,
-            participant=self._participant,
+            index=self._participant,
             circles=self.circles,
             ranges_K=self._ranges_K,
             secrets=None if offer is None else self._secrets,
@@ -122,7 +122,7 @@ class Aggregator:
         self._peer, self._replica, self._book = peer, replica, book
         self.reduction: Reduction | None = None
         """This peer's reduction of the latest attempt with a roster. It serves other peers until the next one."""
-        self.masks = Standing(replica.store, replica.archive)
+        self.masks = SecurePeerState(replica.store, replica.archive)
         self.examiner: Examiner | None = None
         self.slow_round: int | None = None
         """The last round in which this peer's link held others up."""
@@ -137,7 +137,7 @@ class Aggregator:
 
     def forget_updates(self) -> None:
         """Forgets what this peer has kept of others' updates as an owner: founders have taken their rounds back."""
-        self.rounding = Rounding(self._replica.run.fragments, self._replica.residuals)
+        self.rounding = AuxiliaryResidual(self._replica.run.fragments, self._replica.residuals)
         """An auxiliary peer's error feedback."""
         self.judge = Judge(partial(on_loop, self._peer.note), self._peer.me)
         """Remembers which peers' updates contradict all others, as this peer has seen it."""
@@ -145,7 +145,7 @@ class Aggregator:
     def end_reduction(self) -> None:
         """Ends the last attempt's reduction: it serves no peer any more, frees its memory, and teaches deadlines."""
         if self.reduction is not None:
-            lesson_s = self.reduction.arrivals.lesson_s
+            lesson_s = self.reduction.arrivals.deadline_sample_s
             if lesson_s is not None:
                 self._book.observe(Phase.REDUCE, lesson_s)
             self.reduction.close()
@@ -165,11 +165,13 @@ class Aggregator:
     def plan_of(self, run: Run, roster: Roster) -> ReducePlan:
         """The owners of a roster's chunks. Under secure sums groups must not shrink to fit their owners' links."""
         service = self._replica.voter_set.origin.service
-        owning = Owning.of(run, unproven(roster, service), refused(roster, service)) if run.secure is None else None
+        owning = (
+            OwnerLimits.of(run, unproven(roster, service), refused(roster, service)) if run.secure is None else None
+        )
         levels, fastest_bps = run.charter.reduce.levels, run.charter.deadlines.fastest_bps
         return ReducePlan(roster, run.grid.chunks, levels, run.least_members, owning, fastest_bps)
 
-    async def sums_of(self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: Limits | None) -> Sums:
+    async def sums_of(self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: Limits | None) -> PlainSums:
         """The sums of a roster, with what the gate lets out of this peer's offer.
 
         Raises:
@@ -180,11 +182,11 @@ class Aggregator:
             given = await self._contribution(roster, plan, offer)
             keep = None if self.examiner is None else self.examiner.keeper(roster, plan)
             sums = GuardedOpenSums(run, roster, self.judge, limits, keep) if run.is_guarded else OpenSums(run, roster)
-            return Sums(Delivery(run, given, self._replica.residuals), sums)
+            return PlainSums(Delivery(run, given, self._replica.residuals), sums)
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
         taken = offer if offer is not None and masking.takes(offer) else None
         circle = masking.circles.summed_by(plan.neighbours(roster.index[self._peer.me]))
-        given = await self._contribution(roster, plan, taken, members_in(roster, circle))
+        given = await self._contribution(roster, plan, taken, count_members(roster, circle))
         return MaskedSums(run, roster, given, masking.stage(taken), self._replica.residuals)
 
     async def weigh(self, offer: Offer | None) -> None:
@@ -198,7 +200,7 @@ class Aggregator:
             return offer is not None, b""
         # An update without tokens is publicly zero. As the third of a sum, it would hide nothing of the other two.
         is_fit = not (offer.is_spent or self._withholds(offer)) and offer.tokens > 0
-        gives = is_fit and self.masks.may_give(self._replica.run, self._replica.round)
+        gives = is_fit and self.masks.may_contribute(self._replica.run, self._replica.round)
         return gives, self.masks.mask_key(ballot) if gives else b""
 
     def _withholds(self, offer: Offer) -> bool:
@@ -213,7 +215,7 @@ class Aggregator:
             )
             if denied is not None:
                 offer.is_withheld = True
-                self._peer.sink(denial(self._replica.round, denied))
+                self._peer.sink(denial_event(self._replica.round, denied))
         return offer.is_withheld
 
     def current_ranges(self) -> bytes:
@@ -228,7 +230,7 @@ class Aggregator:
         """
         if run.secure is None:
             return
-        givers = circles_of(run, roster, self.plan_of(run, roster), self._ranges()).givers
+        givers = form_masking_groups(run, roster, self.plan_of(run, roster), self._ranges()).contributors
         if set(contributors) != {roster.bitmap(givers)}:
             raise ProtocolError("chunks that are not the sums of all that gave to a secure sum")
 
@@ -279,7 +281,7 @@ class Aggregator:
             offer.is_withheld = True
             # A secure sum fails for each announced update that does not come, so it must go on without this peer.
             offer.has_diverged = not masked_among and judged.code in (Reason.NORM_BOUND, Reason.OUT_OF_RANGE)
-            self._peer.sink(denial(roster.round, judged))
+            self._peer.sink(denial_event(roster.round, judged))
             return None
         offer.ballots.add(roster.ballot)
         return Contribution(offer.x_N, judged)
@@ -322,9 +324,9 @@ async def settle(
         elif decided.value.is_rejected or (offer.is_spent and not was_given):
             return  # the quantising error went with a secure sum of an earlier attempt
         elif reduction is None or not was_given:
-            left.put(chunk, loss_of(run, x_N[run.grid.bounds(chunk)]))
+            left.put(chunk, quantisation_error(run, x_N[run.grid.bounds(chunk)]))
         else:
-            near = decided.roster.bitmap(reduction.plan.neighbours(reduction.participant).intersection(counted))
+            near = decided.roster.bitmap(reduction.plan.neighbours(reduction.index).intersection(counted))
             reduction.delivery.settle_chunk(chunk, left, digest=decided.value.chunk_digests[chunk], group_bitmap=near)
 
     await map_chunks(run.grid, settle_chunk, range(len(decided.value.contributors)), x_N)

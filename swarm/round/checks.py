@@ -35,7 +35,13 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.reduce.inspector import QUANTISED, Inspector, fault_of, measure, stated_fault
+from swarm.reduce.inspector import (
+    MAX_QUANTISATION_GROWTH,
+    Inspector,
+    describe_length_fault,
+    describe_proven_fault,
+    measure_rms,
+)
 from swarm.reduce.plan import ReducePlan
 from swarm.round.aggregation import Aggregator
 from swarm.round.local_peer import LocalPeer
@@ -85,7 +91,7 @@ class Suspects:
         """Takes the proofs in a join or roster against `known` peers. Raises ProtocolError for a forged statement."""
         for sealed, made in zip(refused, read_refused(refused, self._run_id), strict=True):
             if is_proof(made) and sealed.author in known and sealed.author not in self._barred:
-                self.refuse(sealed, stated_fault(made))
+                self.refuse(sealed, describe_proven_fault(made))
 
     def dispute(self, sealed: wire.Sealed) -> None:
         """Takes a verified statement that misstates this peer's update."""
@@ -177,10 +183,12 @@ class MeanChecks:
         ):
             rms = measured.get(digest)
             if rms is None:
-                rms = await compute(4 * (length := run.grid.length(chunk)), measure, run.result_codec, data, length)
+                rms = await compute(4 * (length := run.grid.length(chunk)), measure_rms, run.result_codec, data, length)
             await others.after(0 if digest in measured else run.grid.length(chunk))
             least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
-            if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING) or faults.get(digest):
+            if fault := describe_length_fault(
+                chunk, rms, least / _ROUNDING, MAX_QUANTISATION_GROWTH * most * _ROUNDING
+            ) or faults.get(digest):
                 reason = f"it has led the round, and its proposed result {fault}"
                 self._peer.sink(events.OwnerRefused(round=value.round, peer=roster.ballot.leader, reason=reason))
                 raise ProtocolError(f"a value whose result {fault}")

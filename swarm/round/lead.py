@@ -21,7 +21,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.reduce.pacing import Silence
+from swarm.reduce.pacing import SilenceDetector
 from swarm.round import spreading
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
@@ -106,7 +106,7 @@ class Leader:
         """Begins to watch the guests, which owe their votes now: a silent one is given up before the deadline."""
         if self._watching is None and self._ctx.run.charter.deadlines.are_scaled:
             hidden = {guest.peer for guest in self._forming.guests if not guest.participant.dialable}
-            silence = Silence(self._ctx.peer.caller, self._ctx.voter_set.undialable | hidden, self._give_up)
+            silence = SilenceDetector(self._ctx.peer.caller, self._ctx.voter_set.undialable | hidden, self._give_up)
             self._watching = asyncio.create_task(silence.watch(self._owing))
 
     def _owing(self) -> dict[PeerId, float]:

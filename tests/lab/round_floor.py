@@ -30,7 +30,7 @@ from peers.founding.pacing import usual_chunk_elements
 from swarm.charter.manifest import Reduce
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import verify
-from swarm.reduce.inspector import measure
+from swarm.reduce.inspector import measure_rms
 from swarm.vector.codec import make_codec
 from swarm.vector.digest import Buffer, chunk_bytes, chunk_digest
 from swarm.vector.kernels import kernels
@@ -116,7 +116,7 @@ class NativeLoops(Worker):
         else:
             self._send(codec.encode_twice(update_N, 1.0, self._residuals[chunk]))
             assert verify(self._key.peer_id, self._signature, "mean", b"")
-        measure(codec, self._frame, CHUNK)
+        measure_rms(codec, self._frame, CHUNK)
         chunk_digest(self._frame)
         self._results[chunk] = np.frombuffer(self._frame, np.uint8)
 

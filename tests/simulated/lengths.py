@@ -28,7 +28,7 @@ from swarm.charter.needs import stated
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.reduce.guarded_sum import GuardedSum
-from swarm.reduce.inspector import QUANTISED, Inspector, rms_of
+from swarm.reduce.inspector import MAX_QUANTISATION_GROWTH, Inspector, rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
@@ -284,6 +284,6 @@ class Story:
         phase.refused += sum("too long for" in text or "averaged another update" in text for text in notes)
         phase.means, phase.scaled = len(self._shares), sum(share > 1 for share in self._shares)
         phase.longest = round(max(self._shares), 3)
-        phase.refused_from = round(QUANTISED / median(sorted(self._shares)[len(self._shares) * 3 // 4 :]))
+        phase.refused_from = round(MAX_QUANTISATION_GROWTH / median(sorted(self._shares)[len(self._shares) * 3 // 4 :]))
         self.phases.append(phase)
         self.say(phase)

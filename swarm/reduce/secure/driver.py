@@ -20,7 +20,7 @@ from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import phases
-from swarm.reduce.secure.masking_groups import Circles
+from swarm.reduce.secure.masking_groups import MaskingGroups
 from swarm.reduce.secure.phases import Code
 from swarm.vector.grid import Vector
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret
@@ -52,14 +52,14 @@ class Secrets:
 
 
 @dataclass(kw_only=True, eq=False, repr=False)  # a repr would show the secrets
-class Stage:
+class SecureSumDriver:
     """One peer's part in the secure sums of one attempt."""
 
     run: Run
     roster: Roster
     plan: ReducePlan
-    participant: int
-    circles: Circles
+    index: int
+    circles: MaskingGroups
     ranges_K: Vector
     secrets: Secrets | None
     """None for a peer that gives nothing."""
@@ -69,7 +69,7 @@ class Stage:
     sink: events.Sink
 
     def __post_init__(self) -> None:
-        self.circle = self.circles.summed_by(self.plan.neighbours(self.participant))
+        self.circle = self.circles.summed_by(self.plan.neighbours(self.index))
         self.on_change: Callable[[], None] = lambda: None
         """Called when a self-mask has come."""
         self.on_end: Callable[[str], None] = lambda reason: None
@@ -84,19 +84,23 @@ class Stage:
         self._held: dict[int, tuple[blake3.blake3, int]] = {}
         """By seat, a digest of all parts from it, and the number of chunks still to come."""
         self._revealing: asyncio.Task[None] | None = None
-        participant, circles, near = self.participant, self.circles, self.plan.neighbours(self.participant)
+        participant, circles, near = self.index, self.circles, self.plan.neighbours(self.index)
         chunks = range(self.run.grid.chunks)
-        due = {self.plan.upstream(participant, chunk, frozenset()) for chunk in chunks if participant in circles.givers}
+        due = {
+            self.plan.upstream(participant, chunk, frozenset())
+            for chunk in chunks
+            if participant in circles.contributors
+        }
         self._phases = phases.Phases(
-            participant=participant if participant in circles.givers else None,
-            givers=circles.givers,
+            index=participant if participant in circles.contributors else None,
+            contributors=circles.contributors,
             due=frozenset(above for above in due if above is not None and (circles.is_across or above in near)),
         )
 
     def start(self) -> None:
         """Derives the secrets of all pairs, and takes the first actions."""
-        if self.secrets is not None and self._phases.participant is not None:
-            for other in sorted(self.circle - {self.participant}):
+        if self.secrets is not None and self._phases.index is not None:
+            for other in sorted(self.circle - {self.index}):
                 try:
                     self._pairs[other] = pair_secret(self.secrets.private, self.roster.participants[other].mask_key)
                 except ProtocolError:
@@ -115,7 +119,7 @@ class Stage:
     @property
     def gives(self) -> bool:
         """Whether the others count on this peer's parts."""
-        return self._phases.participant is not None
+        return self._phases.index is not None
 
     @property
     def is_over(self) -> bool:
@@ -168,11 +172,11 @@ class Stage:
 
     def _is_masked_between(self, participant: int) -> bool:
         """Whether parts and sums between this peer and a seat are masked; otherwise they are plain means."""
-        return self.circles.is_across or participant in self.plan.neighbours(self.participant)
+        return self.circles.is_across or participant in self.plan.neighbours(self.index)
 
     def _chunks_from(self, participant: int) -> int:
         chunks = range(self.run.grid.chunks)
-        return sum(self.plan.upstream(participant, chunk, frozenset()) == self.participant for chunk in chunks)
+        return sum(self.plan.upstream(participant, chunk, frozenset()) == self.index for chunk in chunks)
 
     def outbox(self, participant: int) -> "asyncio.Queue[Statement]":
         """The queue of a lane to or from a seat: all statements so far, and then each new one."""
@@ -199,7 +203,7 @@ class Stage:
                 author = self._author(sealed, said.run_id)
                 if self._is_of_group(author, said.group) and author not in self._phases.words:
                     self._say(author, statement)
-                    self._do(phases.after(self._phases, phases.Word(author)))
+                    self._do(phases.advance(self._phases, phases.Ack(author)))
             case wire.SelfMaskIs(sealed):
                 revealed = wire.unseal(sealed, wire.SelfMask)
                 author = self._author(sealed, revealed.run_id)
@@ -207,13 +211,13 @@ class Stage:
                     raise ProtocolError("a self-mask that is none, or of another circle")
                 if self._is_of_group(author, revealed.group) and self._phases.seeds.get(author) != revealed.seed:
                     self._say(author, statement)
-                    self._do(phases.after(self._phases, phases.Seed(author, revealed.seed)))
+                    self._do(phases.advance(self._phases, phases.Seed(author, revealed.seed)))
                     self.on_change()
 
     def _hear_receipt(self, participant: int, sealed: wire.Sealed) -> None:
         receipt = wire.unseal(sealed, wire.PartsKept)
         author = self._author(sealed, receipt.run_id, anybody=True)
-        if (author, receipt.sender) != (participant, self.roster.peers[self.participant]):
+        if (author, receipt.sender) != (participant, self.roster.peers[self.index]):
             raise ProtocolError("a receipt of or for somebody else")
         if not self._is_of_group(participant, receipt.group):
             return
@@ -221,11 +225,11 @@ class Stage:
         if sent is None or sent.digest() != receipt.digest:
             self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[participant]} signed for other parts than it was sent")
             return
-        self._do(phases.after(self._phases, phases.Receipt(participant)))
+        self._do(phases.advance(self._phases, phases.OwnerReceipt(participant)))
 
     def _author(self, sealed: wire.Sealed, run_id: str, *, anybody: bool = False) -> int:
         author = self.roster.index.get(sealed.author)
-        if author is None or run_id != self.run.id or not (anybody or author in self.circles.givers):
+        if author is None or run_id != self.run.id or not (anybody or author in self.circles.contributors):
             raise ProtocolError("a statement of a secure sum by a peer that has no part in it")
         return author
 
@@ -239,7 +243,7 @@ class Stage:
 
     def fail(self, code: Code, reason: str) -> None:
         """Ends this secure sum, and with it the attempt; only the first failure counts."""
-        self._do(phases.after(self._phases, phases.Failure(code)), reason)
+        self._do(phases.advance(self._phases, phases.Failure(code)), reason)
 
     def close(self) -> None:
         """Forgets the secrets. A self-mask that was not revealed before never will be."""
@@ -248,13 +252,13 @@ class Stage:
         if self._revealing is not None:
             self._revealing.cancel()
 
-    def _do(self, step: tuple[phases.Phases, tuple[phases.Todo, ...]], reason: str = "") -> None:
+    def _do(self, step: tuple[phases.Phases, tuple[phases.Action, ...]], reason: str = "") -> None:
         self._phases, todo = step
         for each in todo:
             match each:
-                case phases.SayAllKept():
+                case phases.SendAck():
                     word = wire.AllKept(self.run.id, self.circles.group)
-                    self._say(self.participant, wire.AllKeptIs(self.seal(word)))
+                    self._say(self.index, wire.AllKeptIs(self.seal(word)))
                 case phases.Reveal():
                     self._revealing = asyncio.create_task(self._reveal())
                 case phases.End(code, is_spent):
@@ -277,8 +281,8 @@ class Stage:
         if self.is_over:
             return
         seed = self.secrets.seed
-        self._say(self.participant, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.circles.group, seed))))
-        self._do(phases.after(self._phases, phases.Seed(self.participant, seed)))
+        self._say(self.index, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.circles.group, seed))))
+        self._do(phases.advance(self._phases, phases.Seed(self.index, seed)))
         self.on_change()
 
     def _say(self, author: int, statement: Statement) -> None:

@@ -14,7 +14,7 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.secure.driver import Stage
+from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.vector import masks
@@ -26,9 +26,9 @@ from swarm.vector.turns import on_loop
 class MaskedOpenSums(OpenSums):
     """All open sums of one peer in one attempt."""
 
-    def __init__(self, run: Run, roster: Roster, stage: Stage, parts: MaskedParts) -> None:
+    def __init__(self, run: Run, roster: Roster, stage: SecureSumDriver, parts: MaskedParts) -> None:
         super().__init__(run, roster)
-        self._contributors = stage.circles.givers
+        self._contributors = stage.circles.contributors
         self._stage = stage
         self._parts = parts
         self._sums: dict[int, Words] = {}

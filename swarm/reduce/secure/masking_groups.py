@@ -21,7 +21,7 @@ from swarm.vector.secure_codes import pack_ranges
 
 
 @dataclass(frozen=True)
-class Circles:
+class MaskingGroups:
     """The circles of one roster, by seat."""
 
     group: bytes
@@ -31,7 +31,7 @@ class Circles:
     """Whether there is one circle for the whole roster, so that sums are still masked where they cross a border."""
 
     @cached_property
-    def givers(self) -> frozenset[int]:
+    def contributors(self) -> frozenset[int]:
         """Seats whose updates are in the sums: every chunk of a committed round holds exactly these."""
         return frozenset().union(*self.all)
 
@@ -41,7 +41,7 @@ class Circles:
         return next((circle for circle in self.all if self.is_across or circle <= around), frozenset())
 
 
-def circles_of(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> Circles:
+def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> MaskingGroups:
     """The circles of a roster.
 
     Raises:
@@ -56,7 +56,7 @@ def circles_of(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> 
     if rule.across_regions:
         found = [frozenset[int]().union(*found)]
     least = max(SECURE_MEMBERS, run.least_members if rule.across_regions else 1)
-    enough = [circle for circle in found if members_in(roster, circle) >= least]
+    enough = [circle for circle in found if count_members(roster, circle) >= least]
     if not rule.across_regions:
         enough = [circle for circle in enough if _may_cross(roster, circle, enough, run.least_members)]
     if not enough:
@@ -71,10 +71,10 @@ def circles_of(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> 
                 f"weights of {weight} together at {rule.bits} bits do not fit into the 16 bits of a secure sum"
             )
     group = group_id(run.id, roster.round, roster.digest, pack_ranges(ranges_K))
-    return Circles(group, tuple(sorted(enough, key=min)), rule.across_regions)
+    return MaskingGroups(group, tuple(sorted(enough, key=min)), rule.across_regions)
 
 
-def members_in(roster: Roster, participants: Iterable[int]) -> int:
+def count_members(roster: Roster, participants: Iterable[int]) -> int:
     """Number of distinct members at these seats."""
     return len({roster.participants[participant].member for participant in participants})
 
@@ -85,4 +85,4 @@ def _may_cross(roster: Roster, circle: frozenset[int], circles: list[frozenset[i
     givers = [
         participant for each in circles for participant in each if roster.participants[participant].region == region
     ]
-    return members_in(roster, givers) >= least
+    return count_members(roster, givers) >= least

@@ -9,7 +9,7 @@ from contextlib import suppress
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.reduce.delivery import Contribution, Delivery
-from swarm.reduce.secure.driver import Stage
+from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
@@ -23,10 +23,10 @@ class MaskedParts(Delivery):
     """One attempt's masked parts of one peer."""
 
     def __init__(
-        self, run: Run, contribution: Contribution | None, stage: Stage, weight: int, store: ChunkStore
+        self, run: Run, contribution: Contribution | None, stage: SecureSumDriver, weight: int, store: ChunkStore
     ) -> None:
         super().__init__(run, contribution, store)
-        self.stage = stage
+        self.driver = stage
         self._weight = weight
 
     def encode_part(self, chunk: int) -> Encoded:
@@ -39,9 +39,9 @@ class MaskedParts(Delivery):
         codes_n, lost_n = self._codes(chunk)
         with suppress(StateError):  # `settle_chunk` computes it again
             self._rounded.put(chunk, lost_n)
-        keys = self.stage.pair_keys(chunk)
+        keys = self.driver.pair_keys(chunk)
         masked_n = mask(
-            codes_n, self._weight, participant=self.stage.participant, pairs=keys, own=self.stage.own_key(chunk)
+            codes_n, self._weight, participant=self.driver.index, pairs=keys, own=self.driver.own_key(chunk)
         )
         return masked_n.astype(WORD, copy=False)
 
@@ -59,6 +59,6 @@ class MaskedParts(Delivery):
         """This peer's part of a chunk as codes, and the loss."""
         x_n = self._own(chunk)
         codes = self._run.secure_codes
-        key = chunk_key(self.stage.rounding, self.stage.circles.group, "rounding", chunk)
+        key = chunk_key(self.driver.rounding, self.driver.circles.group, "rounding", chunk)
         lost_n = scratch(x_n.size)
-        return codes.encode(x_n, self.stage.ranges(chunk), stream(key, x_n.size), lost_n), lost_n
+        return codes.encode(x_n, self.driver.ranges(chunk), stream(key, x_n.size), lost_n), lost_n

@@ -17,7 +17,7 @@ from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 
 
-class Standing:
+class SecurePeerState:
     """One peer's state for secure sums."""
 
     def __init__(self, store: Store, archive: Archive, random: Random = os.urandom) -> None:
@@ -30,7 +30,7 @@ class Standing:
         self.spent_before = store.load_spent()
         """The last round in which an earlier process of this peer revealed a self-mask; 0 if there was none."""
 
-    def may_give(self, run: Run, round_number: int) -> bool:
+    def may_contribute(self, run: Run, round_number: int) -> bool:
         return round_number != self.spent_before and self.ranges(run, round_number) is not None
 
     async def forget_spent(self) -> None:

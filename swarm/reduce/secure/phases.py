@@ -36,24 +36,24 @@ class Code(StrEnum):
 
 
 @dataclass(frozen=True)
-class Receipt:
+class OwnerReceipt:
     """An owner has signed for this peer's parts."""
 
     owner: int
 
 
 @dataclass(frozen=True)
-class Word:
+class Ack:
     """A giver has all its receipts."""
 
-    participant: int
+    index: int
 
 
 @dataclass(frozen=True)
 class Seed:
     """A giver's self-mask."""
 
-    participant: int
+    index: int
     seed: bytes
 
 
@@ -64,11 +64,11 @@ class Failure:
     code: Code
 
 
-Happened = Receipt | Word | Seed | Failure
+Event = OwnerReceipt | Ack | Seed | Failure
 
 
 @dataclass(frozen=True)
-class SayAllKept:
+class SendAck:
     """Sign and send this peer's word."""
 
 
@@ -85,15 +85,15 @@ class End:
     is_spent: bool
 
 
-Todo = SayAllKept | Reveal | End
+Action = SendAck | Reveal | End
 
 
 @dataclass(frozen=True)
 class Phases:
     """The state of one peer. `seat` is None for a peer that gives nothing, but owns chunks."""
 
-    participant: int | None
-    givers: frozenset[int]
+    index: int | None
+    contributors: frozenset[int]
     due: frozenset[int]
     """Owners that have yet to send this peer their receipt."""
     words: frozenset[int] = frozenset()
@@ -103,19 +103,19 @@ class Phases:
     ended: Code | None = None
 
 
-def begin(phases: Phases) -> tuple[Phases, tuple[Todo, ...]]:
+def begin(phases: Phases) -> tuple[Phases, tuple[Action, ...]]:
     """The first actions: a peer that sends its parts to no owner needs no receipt."""
     return _due(phases)
 
 
-def after(phases: Phases, happened: Happened) -> tuple[Phases, tuple[Todo, ...]]:
+def advance(phases: Phases, happened: Event) -> tuple[Phases, tuple[Action, ...]]:
     """The state and actions after an event."""
     if phases.ended is not None:
         return phases, ()
     match happened:
-        case Receipt(owner):
+        case OwnerReceipt(owner):
             return _due(replace(phases, due=phases.due - {owner}))
-        case Word(participant):
+        case Ack(participant):
             return _due(replace(phases, words=phases.words | {participant}))
         case Seed(participant, seed):
             if phases.seeds.get(participant, seed) != seed:
@@ -125,16 +125,16 @@ def after(phases: Phases, happened: Happened) -> tuple[Phases, tuple[Todo, ...]]
             return _end(phases, code)
 
 
-def _due(phases: Phases) -> tuple[Phases, tuple[Todo, ...]]:
-    todo: list[Todo] = []
-    if phases.participant is not None and not phases.due and not phases.has_said:
-        phases = replace(phases, has_said=True, words=phases.words | {phases.participant})
-        todo.append(SayAllKept())
-    if phases.has_said and phases.words >= phases.givers and not phases.is_revealed:
+def _due(phases: Phases) -> tuple[Phases, tuple[Action, ...]]:
+    todo: list[Action] = []
+    if phases.index is not None and not phases.due and not phases.has_said:
+        phases = replace(phases, has_said=True, words=phases.words | {phases.index})
+        todo.append(SendAck())
+    if phases.has_said and phases.words >= phases.contributors and not phases.is_revealed:
         phases = replace(phases, is_revealed=True)
         todo.append(Reveal())
     return phases, tuple(todo)
 
 
-def _end(phases: Phases, code: Code) -> tuple[Phases, tuple[Todo, ...]]:
+def _end(phases: Phases, code: Code) -> tuple[Phases, tuple[Action, ...]]:
     return replace(phases, ended=code, seeds={}), (End(code, phases.is_revealed),)

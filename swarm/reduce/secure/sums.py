@@ -1,4 +1,4 @@
-"""Secure sums with the methods of `Sums`: owners see only masked parts, and the loss of one peer ends the attempt."""
+"""Secure sums with the methods of `PlainSums`: owners see only masked parts, and the loss of one peer ends the attempt."""
 
 import asyncio
 import math
@@ -14,10 +14,10 @@ from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.delivery import Contribution
 from swarm.reduce.owner import Given, Owner
-from swarm.reduce.reduction import Sums
-from swarm.reduce.secure.driver import Stage, Statement
+from swarm.reduce.reduction import PlainSums
+from swarm.reduce.secure.driver import SecureSumDriver, Statement
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
-from swarm.reduce.secure.masking_groups import members_in
+from swarm.reduce.secure.masking_groups import count_members
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.sovereignty.permit import Permit
@@ -33,7 +33,9 @@ class MaskedLane(AuditedStream):
     An owner signs only for parts that it has added to a sum. A part has been added when the owner reads the next frame.
     """
 
-    def __init__(self, stream: AuditedStream, stage: Stage, participant: int, heard: Callable[[PeerId], None]) -> None:
+    def __init__(
+        self, stream: AuditedStream, stage: SecureSumDriver, participant: int, heard: Callable[[PeerId], None]
+    ) -> None:
         """`heard` is called with the other end's peer id whenever a statement comes."""
         super().__init__(stream._stream, stream._ledger, stream._standing, stream._reads, stream._throttle)
         self.patience_s = stream.patience_s
@@ -88,7 +90,7 @@ class MaskedLane(AuditedStream):
 class MaskedOwner(Owner):
     """An owner of masked parts: closes a sum once it has all parts of a circle, and then removes the masks."""
 
-    def __init__(self, attempt: Attempt, open_sums: MaskedOpenSums, stage: Stage) -> None:
+    def __init__(self, attempt: Attempt, open_sums: MaskedOpenSums, stage: SecureSumDriver) -> None:
         super().__init__(attempt, open_sums)
         self._masked = open_sums
         self._stage = stage
@@ -106,7 +108,7 @@ class MaskedOwner(Owner):
         """A masked sum hides each update among the members of the whole circle."""
         members = super().members_behind(passed)
         is_masked = members and self._stage.circles.is_across
-        return members_in(self._attempt.roster, self._stage.circle) if is_masked else members
+        return count_members(self._attempt.roster, self._stage.circle) if is_masked else members
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
         """Fails the secure sum at the chunk's last deadline only, because self-masks come after all parts."""
@@ -131,36 +133,36 @@ class MaskedOwner(Owner):
             super()._pass_up(chunk)
 
 
-class MaskedSums(Sums):
+class MaskedSums(PlainSums):
     """The secure sums of one attempt, as one peer takes part in them."""
 
     def __init__(
-        self, run: Run, roster: Roster, contribution: Contribution | None, stage: Stage, store: ChunkStore
+        self, run: Run, roster: Roster, contribution: Contribution | None, stage: SecureSumDriver, store: ChunkStore
     ) -> None:
-        parts = MaskedParts(run, contribution, stage, roster.weights[stage.participant], store)
+        parts = MaskedParts(run, contribution, stage, roster.weights[stage.index], store)
         self._masked = MaskedOpenSums(run, roster, stage, parts)
         super().__init__(parts, self._masked)
-        self.stage = stage
+        self.driver = stage
 
     def owner(self, attempt: Attempt) -> MaskedOwner:
         self._attempt = attempt
-        self._owner = MaskedOwner(attempt, self._masked, self.stage)
+        self._owner = MaskedOwner(attempt, self._masked, self.driver)
         return self._owner
 
     def begin(self, abandon: Callable[[str], None]) -> None:
-        self.stage.on_change = self._owner.look_again
-        self.stage.on_end = abandon
-        self.stage.start()
-        if self.stage.gives and self.delivery.contribution is None:
-            self.stage.fail(Code.INCOMPLETE, "this peer's own gate lets nothing out")
+        self.driver.on_change = self._owner.look_again
+        self.driver.on_end = abandon
+        self.driver.start()
+        if self.driver.gives and self.delivery.contribution is None:
+            self.driver.fail(Code.INCOMPLETE, "this peer's own gate lets nothing out")
 
     def lane(self, stream: AuditedStream, participant: int) -> MaskedLane:
-        return MaskedLane(stream, self.stage, participant, self._attempt.heard)
+        return MaskedLane(stream, self.driver, participant, self._attempt.heard)
 
     def go_on_without(self, lost: str) -> bool:
-        self.stage.fail(Code.MEMBER_LOST, lost)
+        self.driver.fail(Code.MEMBER_LOST, lost)
         return False
 
     def close(self) -> None:
         super().close()
-        self.stage.close()
+        self.driver.close()

@@ -27,8 +27,8 @@ from swarm.compat.charters import without_older_peers
 from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.secure.driver import Stage
-from swarm.reduce.secure.peer_state import Standing
+from swarm.reduce.secure.driver import SecureSumDriver
+from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.aggregation import Masking
 from swarm.round.outcome import Offer
 from tests.simulated.chaos import checks
@@ -136,7 +136,7 @@ class AnyRulesSchedule(ClockedSchedule):
 
     async def run(self) -> Outcome:
         self.sim.draws_anew = True
-        seeded = partial(Standing, random=random.Random(f"masks {self.seed}").randbytes)  # for replays
+        seeded = partial(SecurePeerState, random=random.Random(f"masks {self.seed}").randbytes)  # for replays
         with _each_mask_once(), patch("swarm.round.aggregation.Standing", seeded):
             return await super().run()
 
@@ -202,7 +202,7 @@ def _check_one_record(sim: Simulation) -> None:
 def _each_mask_once() -> Generator[None]:
     opened, keys, make = set[bytes](), set[bytes](), Masking.stage
 
-    def watched(masking: Masking, offer: Offer | None) -> Stage:
+    def watched(masking: Masking, offer: Offer | None) -> SecureSumDriver:
         stage = make(masking, offer)
         if offer is None or stage.secrets is None:
             return stage

@@ -139,7 +139,7 @@ def test_what_may_not_be_sent_is_refused_and_the_round_goes_on_without_it(
     rogue = peer_identity(ROGUE).peer_id
 
     async def send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
-        if attempt.roster.peers[attempt.participant] == rogue and chunks and attempt.delivery.contribution is not None:
+        if attempt.roster.peers[attempt.index] == rogue and chunks and attempt.delivery.contribution is not None:
             await misdeed(attempt, stream, chunks)
             await asyncio.sleep(1000)
         await honest(attempt, stream, chunks)
@@ -208,12 +208,12 @@ def silence(monkeypatch: pytest.MonkeyPatch, **how: bool) -> Silence:
     honest, serve, rogue, made = exchanges._send_parts, Reduction.serve, peer_identity(ROGUE).peer_id, Silence(**how)
 
     async def send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
-        if made.lasts and attempt.roster.peers[attempt.participant] == rogue:
+        if made.lasts and attempt.roster.peers[attempt.index] == rogue:
             await asyncio.sleep(10_000)
         await honest(attempt, stream, chunks)
 
     async def serve_unless_silent(self: Reduction, stream: AuditedStream) -> None:
-        if made.lasts and not made.serves and self.roster.peers[self.participant] == rogue:
+        if made.lasts and not made.serves and self.roster.peers[self.index] == rogue:
             await asyncio.sleep(10_000)
         await serve(self, stream)
 

@@ -28,7 +28,7 @@ async def open_lane(reduction: Reduction, owner: int) -> AuditedStream:
 
 
 async def one_chunk_over_two_lanes(reduction: Reduction) -> None:
-    owner = reduction.plan.upstream(reduction.participant, 0, set())
+    owner = reduction.plan.upstream(reduction.index, 0, set())
     contribution = reduction.delivery.contribution
     if owner is not None and contribution is not None:
         for _ in range(2):
@@ -39,7 +39,7 @@ async def one_chunk_over_two_lanes(reduction: Reduction) -> None:
 
 async def a_part_with_a_weight(reduction: Reduction) -> None:
     owner = next(
-        participant for participant in range(len(reduction.roster.participants)) if participant != reduction.participant
+        participant for participant in range(len(reduction.roster.participants)) if participant != reduction.index
     )
     lane = await open_lane(reduction, owner)
     part = msgspec.msgpack.decode(wire.encode(wire.Part(0, memoryview(reduction.delivery.encode_part(0)))))
@@ -56,7 +56,7 @@ def test_what_a_sender_may_not_do_is_refused_and_seen(
     honest, rogue = Reduction.run, peer_identity(ROGUE).peer_id
 
     async def run(self: Reduction) -> None:
-        await (misdeed(self) if self.roster.peers[self.participant] == rogue else honest(self))
+        await (misdeed(self) if self.roster.peers[self.index] == rogue else honest(self))
 
     monkeypatch.setattr(Reduction, "run", run)
 
@@ -78,7 +78,7 @@ def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_ov
     honest, rogue = Reduction.send_result, peer_identity(ROGUE).peer_id
 
     async def send_result(self: Reduction, stream: AuditedStream, result: wire.ChunkResult) -> None:
-        if self.roster.peers[self.participant] == rogue:
+        if self.roster.peers[self.index] == rogue:
             data = first_scale(NAN_BF16)(bytearray(result.data))
             result = msgspec.structs.replace(result, data=memoryview(data))
         await honest(self, stream, result)

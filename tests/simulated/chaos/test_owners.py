@@ -56,7 +56,7 @@ def is_sound(sim: Simulation, number: int, first: int) -> bool:
 def owned(sim: Simulation, number: int) -> int:
     reduction = context(sim, number).aggregator.reduction
     assert reduction is not None
-    return reduction.plan.root.owned[reduction.participant]
+    return reduction.plan.root.owned[reduction.index]
 
 
 def hiding() -> ExitStack:

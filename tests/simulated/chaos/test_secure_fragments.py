@@ -22,7 +22,7 @@ from swarm.charter.manifest import QualityVotes, SecureSum, Training
 from swarm.charter.needs import stated
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
-from swarm.reduce.secure.driver import Stage
+from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.round.aggregation import Masking
 from swarm.round.outcome import Offer
 from swarm.storage.head import Head
@@ -81,7 +81,7 @@ class Swarm(Simulation):
         super().kill(number)
         self.trainers[number].pause()  # or it would use up another batch
 
-    def watch(self, stage: Stage, offer: Offer | None) -> Stage:
+    def watch(self, stage: SecureSumDriver, offer: Offer | None) -> SecureSumDriver:
         spend, roster = stage.spend, stage.roster
 
         async def noted() -> None:
@@ -89,10 +89,7 @@ class Swarm(Simulation):
             await spend()
             held_n = self.opened.setdefault((roster.round, roster.digest), np.zeros(CHUNK))
             held_n += np.rint(offer.x_N[:CHUNK] / MOVE)
-            if (
-                roster.round in self.doomed
-                and self.peers[self.doomed[roster.round]].id == roster.peers[stage.participant]
-            ):
+            if roster.round in self.doomed and self.peers[self.doomed[roster.round]].id == roster.peers[stage.index]:
                 await asyncio.sleep(0.3)
                 self.kill(self.doomed.pop(roster.round))
 

@@ -16,9 +16,9 @@ from swarm import events
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.secure.driver import Stage
+from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
-from swarm.reduce.secure.peer_state import Standing
+from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.aggregation import Masking
 from swarm.round.context import Context
@@ -76,9 +76,9 @@ class Tap:
         peer = next(peer for peer in self.sim.peers.values() if peer.id == source)
         reduction = context(peer).aggregator.reduction
         assert reduction is not None and isinstance(reduction.sums, MaskedSums)
-        circles = reduction.sums.stage.circles
+        circles = reduction.sums.driver.circles
         assert circles.group == group
-        return {reduction.roster.peers[participant] for participant in circles.givers}
+        return {reduction.roster.peers[participant] for participant in circles.contributors}
 
 
 def context(peer: SimPeer) -> Context:
@@ -188,22 +188,22 @@ def test_a_death_in_any_phase_costs_at_most_an_update(
 def watch_spending(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:
     """The updates whose self-mask went out, filled as a simulation runs; none of them may enter another sum."""
     spent: set[tuple[PeerId, bytes]] = set()
-    stage, spend = Masking.stage, Standing.spend
-    last: dict[Standing, tuple[PeerId, bytes]] = {}
+    stage, spend = Masking.stage, SecurePeerState.spend
+    last: dict[SecurePeerState, tuple[PeerId, bytes]] = {}
 
-    def watched(self: Masking, offer: Offer | None) -> Stage:
+    def watched(self: Masking, offer: Offer | None) -> SecureSumDriver:
         if offer is not None:
             update = (self._peer.me, offer.x_N.tobytes())
             assert update not in spent, "a spent update in another sum"
             last[self._masks] = update
         return stage(self, offer)
 
-    async def noted(self: Standing, round_number: int) -> None:
+    async def noted(self: SecurePeerState, round_number: int) -> None:
         await spend(self, round_number)  # a death before its end is one before the self-mask
         spent.add(last[self])
 
-    monkeypatch.setattr(Masking, "stage", watched)
-    monkeypatch.setattr(Standing, "spend", noted)
+    monkeypatch.setattr(Masking, "driver", watched)
+    monkeypatch.setattr(SecurePeerState, "spend", noted)
     return spent
 
 
@@ -238,7 +238,7 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
         def lying(self: MaskedParts, chunk: int) -> Words:
             found = masked(self, chunk)
             ctx = context(sim.peers[1])
-            group = self.stage.circles.group
+            group = self.driver.circles.group
             is_liar = ctx.aggregator.reduction is not None and ctx.aggregator.reduction.delivery is self
             if is_liar and ctx.round == 2 and (not liars or group in liars):
                 liars.add(group)

@@ -19,7 +19,7 @@ def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: 
         attempt = self._attempt
         if not struck and attempt.roster.round == 2:
             struck.append((self, chunk))
-            for participant in attempt.plan.root.participants - attempt.plan.neighbours(attempt.participant):
+            for participant in attempt.plan.root.participants - attempt.plan.neighbours(attempt.index):
                 attempt.failed.add(participant)
                 self.lose(participant)
         pass_up(self, chunk)

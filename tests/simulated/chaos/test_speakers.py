@@ -31,14 +31,14 @@ def nothing(reduction: Reduction, chunk: int, victims: bytes) -> wire.GetReduced
 async def speak_for_all(reduction: Reduction, word: Word) -> None:
     """Sends such a sum to every owner abroad, for each chunk that another peer owns in this region."""
     roster, plan, attempt = reduction.roster, reduction.plan, reduction._attempt
-    home = plan.neighbours(reduction.participant)
+    home = plan.neighbours(reduction.index)
     (region,) = (group for group in plan.root.children if group.participants == home)
-    victims = roster.bitmap(home - {reduction.participant})
+    victims = roster.bitmap(home - {reduction.index})
     for abroad in plan.root.children:
         lanes: dict[int, list[int]] = {}
         for chunk in range(attempt.run.grid.chunks):
             owner = plan.owner(abroad, chunk, set())
-            if abroad is not region and owner is not None and plan.owner(region, chunk, set()) != reduction.participant:
+            if abroad is not region and owner is not None and plan.owner(region, chunk, set()) != reduction.index:
                 lanes.setdefault(owner, []).append(chunk)
         for owner, chunks in lanes.items():
             peer = roster.peers[owner]
@@ -56,7 +56,7 @@ def test_a_member_that_speaks_first_for_its_region_changes_nothing(word: Word, m
     spoken: list[int] = []
 
     async def run(self: Reduction) -> None:
-        if self.roster.peers[self.participant] == rogue and len(self.roster.peers) == len(WHERE):
+        if self.roster.peers[self.index] == rogue and len(self.roster.peers) == len(WHERE):
             await speak_for_all(self, word)
             spoken.append(self.roster.round)
         await honest(self)

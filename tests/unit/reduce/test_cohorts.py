@@ -11,8 +11,8 @@ from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.cohorts import SERVER_BPS, auxiliary_peers
-from swarm.reduce.plan import Owning, ReducePlan
+from swarm.reduce.cohorts import SERVER_BPS, auxiliary_peers_needed
+from swarm.reduce.plan import OwnerLimits, ReducePlan
 from tests.long import example_count
 
 RUN = Run(of_found(10**9, 20)).of_round(1)
@@ -39,7 +39,7 @@ def plan_of(
     )
     roster = Roster(1, wire.Ballot(1, participants[0].peer), participants, (1,) * len(participants))
     unproven = frozenset(() if are_proven else roster.peers[len(servers_bps) :])
-    return ReducePlan(roster, CHUNKS, 2, owning=Owning.of(RUN, unproven)), roster
+    return ReducePlan(roster, CHUNKS, 2, owning=OwnerLimits.of(RUN, unproven)), roster
 
 
 def longest_s(plan: ReducePlan, roster: Roster) -> float:
@@ -54,7 +54,7 @@ def owners_of(plan: ReducePlan) -> set[int]:
 @pytest.mark.parametrize("rate_bps", [SERVER_BPS, 0])
 @pytest.mark.parametrize(("pcs", "servers"), [(170, 1), (200, 2), (1000, 6)])
 def test_the_servers_that_found_asks_for_carry_all_in_half_a_round(pcs: int, servers: int, rate_bps: int) -> None:
-    assert auxiliary_peers(RUN, pcs) == servers
+    assert auxiliary_peers_needed(RUN, pcs) == servers
     plan, roster = plan_of([rate_bps] * servers, 0, pcs)
     assert longest_s(plan, roster) <= ROUND_S / 2
 

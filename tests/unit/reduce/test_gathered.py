@@ -8,7 +8,7 @@ import pytest
 from swarm.chain.roster import result_digest
 from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
-from swarm.reduce.attempt import ChunkResults, check_asked
+from swarm.reduce.attempt import ChunkResults, check_requested
 from swarm.vector.chunk_store import ChunkStore
 from tests.unit.round.crew import RUN, roster_of
 from tests.unit.vector.test_kept import full_store
@@ -123,9 +123,9 @@ def test_whoever_asks_is_told_once_before_or_after() -> None:
 
 
 def test_a_result_that_nobody_asked_for_is_refused() -> None:
-    check_asked(result(1), {0, 1})
+    check_requested(result(1), {0, 1})
     with pytest.raises(ProtocolError, match="not asked for"):
-        check_asked(result(1), {0})
+        check_requested(result(1), {0})
 
 
 def test_what_was_released_is_forgotten() -> None:

@@ -5,7 +5,7 @@ import pytest
 
 from swarm.charter.manifest import BLOCK_ELEMENTS
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.judge import Judge, structure
+from swarm.reduce.judge import Judge, structure_score
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Vector
 from tests.unit.reduce.test_guarded_idle import ZEROS, left_out, merge
@@ -36,9 +36,9 @@ def test_an_orthogonalised_update_has_structure_and_noise_has_none(codec_name: s
         return decoded_n
 
     left, _, right = np.linalg.svd(uneven(noise_n, width).reshape(64, width), full_matrices=False)
-    assert structure(received((left @ right).ravel())) > 10
-    assert abs(structure(received(noise_n))) < 3
-    assert structure(ZEROS) == structure(ZEROS[:1]) == 0
+    assert structure_score(received((left @ right).ravel())) > 10
+    assert abs(structure_score(received(noise_n))) < 3
+    assert structure_score(ZEROS) == structure_score(ZEROS[:1]) == 0
 
 
 def test_an_unrelated_update_is_noise_only_without_structure() -> None:

@@ -17,7 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import Inspector, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum
-from swarm.reduce.plan import Owning, ReducePlan
+from swarm.reduce.plan import OwnerLimits, ReducePlan
 from swarm.round.checks import Suspects
 from tests.simulation import clocked, make_charter, peer_identity
 
@@ -166,7 +166,7 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
         return frozenset(IDS[int(number)] for number in numbers)
 
     service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
-    plan, failed = ReducePlan(ROSTER, 4, 2, owning=Owning.of(RUN, unproven(ROSTER, service), ids(bad))), set[int]()
+    plan, failed = ReducePlan(ROSTER, 4, 2, owning=OwnerLimits.of(RUN, unproven(ROSTER, service), ids(bad))), set[int]()
     while (participant := plan.owner(plan.root, 0, failed)) is not None:
         failed.add(participant)
     assert {IDS[participant] for participant in failed} == ids(owners)

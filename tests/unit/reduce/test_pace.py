@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm.clock import monotonic_s
-from swarm.reduce.pacing import Pace, PacedLane
+from swarm.reduce.pacing import LanePacer, PacedLane
 
 
 @dataclass
@@ -30,7 +30,7 @@ async def send_all(lane: PacedLane, chunks: int, chunk_s: float, ends: list[floa
 
 def test_a_fast_lane_waits_for_a_slow_one_and_both_end_together() -> None:
     async def main() -> None:
-        pace, ends = Pace(), list[float]()
+        pace, ends = LanePacer(), list[float]()
         with pace.lane(Link(), 100, None) as fast, pace.lane(Link(), 100, None) as slow:
             await asyncio.gather(send_all(fast, 100, 0.010, ends), send_all(slow, 100, 0.011, ends))
         assert ends[1] - ends[0] < 3 * 0.011
@@ -40,7 +40,7 @@ def test_a_fast_lane_waits_for_a_slow_one_and_both_end_together() -> None:
 
 def test_a_lane_of_many_chunks_does_not_wait_for_the_last_one_of_a_lane_of_few() -> None:
     async def main() -> None:
-        pace, ends = Pace(), list[float]()
+        pace, ends = LanePacer(), list[float]()
         with pace.lane(Link(), 100, None) as many, pace.lane(Link(), 5, None) as few:
             began_s = monotonic_s()
             await asyncio.gather(send_all(many, 100, 0.01, ends), send_all(few, 5, 0.2, ends))
@@ -51,7 +51,7 @@ def test_a_lane_of_many_chunks_does_not_wait_for_the_last_one_of_a_lane_of_few()
 
 def test_a_lane_that_stalls_holds_up_the_others_no_longer_than_their_patience() -> None:
     async def main() -> None:
-        pace, ends = Pace(), list[float]()
+        pace, ends = LanePacer(), list[float]()
         with pace.lane(Link(), 100, None) as fast, pace.lane(Link(), 100, None) as stalled:
             await stalled.turn()
             began_s = monotonic_s()
@@ -64,7 +64,7 @@ def test_a_lane_that_stalls_holds_up_the_others_no_longer_than_their_patience() 
 
 def test_a_lane_with_nothing_to_send_holds_up_nobody() -> None:
     async def main() -> None:
-        pace, ends = Pace(), list[float]()
+        pace, ends = LanePacer(), list[float]()
         with pace.lane(Link(), 10, None) as lane, pace.lane(Link(), 10, None):
             began_s = monotonic_s()
             await send_all(lane, 10, 0.01, ends)
@@ -75,7 +75,7 @@ def test_a_lane_with_nothing_to_send_holds_up_nobody() -> None:
 
 def test_a_lane_that_is_gone_holds_up_nobody() -> None:
     async def main() -> None:
-        pace, ends = Pace(), list[float]()
+        pace, ends = LanePacer(), list[float]()
         with pace.lane(Link(), 10, None) as lane:
             with pace.lane(Link(), 10, None) as gone:
                 await gone.turn()
@@ -91,7 +91,7 @@ def test_a_lane_that_is_gone_holds_up_nobody() -> None:
 
 def test_a_limited_lane_is_let_go_near_its_end_and_when_it_is_over() -> None:
     async def main() -> None:
-        pace, link = Pace(), Link()
+        pace, link = LanePacer(), Link()
         with pace.lane(link, 20, 80_000.0) as lane:
             assert link.limits == [12_000]
             for number in range(20):

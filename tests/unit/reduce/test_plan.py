@@ -13,7 +13,7 @@ from swarm.chain.roster import Roster
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import plan as planning
-from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, ReducePlan, in_turn, shares
+from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, ReducePlan, interleave, owner_shares
 from tests.long import example_count
 
 BALLOT = wire.Ballot(1, PeerId("p0"))
@@ -118,7 +118,7 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, 
                 if roster.participants[participant].dialable or plan.branch(above, participant) == {
                     participant
                 }:  # no real cohort is one peer
-                    speakers = plan.speakers(above, participant, chunk)
+                    speakers = plan.branch_owners(above, participant, chunk)
                     assert participant == next(speaker for speaker in speakers if speaker not in failed)
             for other in range(len(roster.participants)):
                 granted = plan.branch(participant, other)
@@ -180,7 +180,7 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
     assert len(groups) == -(-peers // MAX_GROUP_PEERS) and max(sizes) <= MAX_GROUP_PEERS
     assert max(sizes) - min(sizes) <= 1
     assert sorted(participant for group in groups for participant in group.participants) == list(range(peers))
-    owners_in = [len(group.able) for group in groups]
+    owners_in = [len(group.candidates) for group in groups]
     assert min(owners_in) > 0 and max(owners_in) - min(owners_in) <= 1
     assert plan.depth == (1 if len(groups) == 1 else 2)
 
@@ -253,7 +253,7 @@ def test_heirs_share_what_a_failed_owner_leaves(regions: list[str]) -> None:
 
 
 def of_all(rates: Sequence[int]) -> list[float]:
-    found = shares([rate * MBIT for rate in rates], len(rates))
+    found = owner_shares([rate * MBIT for rate in rates], len(rates))
     return [share / sum(found) for share in found]
 
 
@@ -301,7 +301,7 @@ def test_no_split_that_moves_some_chunks_is_better(rates: list[int], data: st.Da
 @settings(max_examples=example_count(200))
 @given(weights=st.lists(st.integers(0, 2**40), min_size=1, max_size=20).filter(any), turns=st.integers(1, 300))
 def test_turns_are_exact_to_one_and_evenly_spread(weights: list[int], turns: int) -> None:
-    sequence, total = in_turn(weights, turns), sum(weights)
+    sequence, total = interleave(weights, turns), sum(weights)
     counts = Counter(sequence)
     assert len(sequence) == turns and not any(weights[index] == 0 for index in counts)
     for index, weight in enumerate(weights):

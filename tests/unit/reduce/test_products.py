@@ -14,8 +14,8 @@ from swarm.charter.needs import stated
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
-from swarm.reduce.delivery import Contribution, Delivery, Rounding
-from swarm.reduce.inspector import WrongMeanError, measure
+from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
+from swarm.reduce.inspector import WrongMeanError, measure_rms
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.grid import Vector
@@ -27,7 +27,7 @@ LENGTH = RUN.grid.length(0)
 USUAL_Pn = 0.01 * np.random.default_rng(0).standard_normal((4, LENGTH), np.float32)
 
 
-def made(run: Run, parts_Pn: Vector, rounding: Rounding | None = None, times: float = 1.0) -> wire.ChunkResult:
+def made(run: Run, parts_Pn: Vector, rounding: AuxiliaryResidual | None = None, times: float = 1.0) -> wire.ChunkResult:
     """The result of an owner whose only fault is to multiply it."""
     sums, owner, codec = GuardedOpenSums(run, ROSTER, Judge()), inspector(1, run), run.result_codec
     for participant, x_n in enumerate(parts_Pn):
@@ -44,7 +44,9 @@ def made(run: Run, parts_Pn: Vector, rounding: Rounding | None = None, times: fl
 def disputes(run: Run, result: wire.ChunkResult, x_n: Vector) -> bool:
     sender, seen = inspector(0, run), []
     sender.on_disputed = seen.append
-    sender.compare(result, 0, Delivery(run, Contribution(x_n, None)), measure(run.result_codec, result.data, LENGTH))
+    sender.compare(
+        result, 0, Delivery(run, Contribution(x_n, None)), measure_rms(run.result_codec, result.data, LENGTH)
+    )
     return bool(seen)
 
 
@@ -65,7 +67,7 @@ def odd_parts(random: np.random.Generator) -> Vector:
 @pytest.mark.parametrize("codec", ["float32", "int8", "int4", "int3", "int2"])
 def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) -> None:
     run, random = Run(with_codec(CHECKED, codec, codec)), np.random.default_rng(0)
-    rounding = Rounding(run.fragments) if is_auxiliary else None
+    rounding = AuxiliaryResidual(run.fragments) if is_auxiliary else None
     for _ in range(example_count(150)):
         result = made(run, parts_Pn := odd_parts(random), rounding)
         inspector(0, run).check(result, IDS[1])

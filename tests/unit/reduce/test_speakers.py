@@ -9,7 +9,7 @@ import pytest
 from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.reduce.attempt import Speakers
+from swarm.reduce.attempt import BranchSenders
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
 from tests.unit.round.crew import RUN, roster_of
@@ -21,11 +21,11 @@ CHUNK, ME = 0, 0
 
 @dataclass
 class View:
-    """The parts of an attempt that `Speakers` reads."""
+    """The parts of an attempt that `BranchSenders` reads."""
 
     roster: Roster
     plan: ReducePlan
-    participant: int = ME
+    index: int = ME
     secure: None = None
 
 
@@ -36,7 +36,7 @@ class Table:
         self.roster = roster_of((1,) * 6, ("eu",) * 3 + ("asia",) * 3)
         plan = ReducePlan(self.roster, RUN.grid.chunks, 2)
         self.open_sums = OpenSums(RUN, self.roster)
-        self.speakers = Speakers(View(self.roster, plan), self.open_sums)  # type: ignore[arg-type]
+        self.speakers = BranchSenders(View(self.roster, plan), self.open_sums)  # type: ignore[arg-type]
         self.order = list(plan.speakers(ME, 3, CHUNK))
         assert set(self.order) == AWAY
 

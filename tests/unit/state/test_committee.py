@@ -12,8 +12,8 @@ from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
-from swarm.reduce.delivery import Rounding
-from swarm.reduce.plan import Owning, ReducePlan
+from swarm.reduce.delivery import AuxiliaryResidual
+from swarm.reduce.plan import OwnerLimits, ReducePlan
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Fragments, Grid
 from tests.simulation import clocked, make_charter
@@ -68,18 +68,18 @@ def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
 @pytest.mark.parametrize(("behind_nat", "new", "owned"), [(8, "", 47), (8, "12", 95), (48, "", 95)])
 def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, new: str, owned: int) -> None:
     roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
-    plan = ReducePlan(roster, 95, 2, owning=Owning(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
+    plan = ReducePlan(roster, 95, 2, owning=OwnerLimits(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
     assert plan.root.owned[0] == owned and plan.root.owned.total() == 95
 
 
 def test_a_straggler_owns_no_chunks_and_does_not_limit_the_lanes_of_others() -> None:
     roster = roster_of("member auxiliary", "", "", "slow")
-    plan = ReducePlan(roster, 95, 2, owning=Owning(frozenset(), 3_500_000, 10**7, 5_250_000))
+    plan = ReducePlan(roster, 95, 2, owning=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000))
     assert not plan.root.owned[3] and plan.lane_rate_bps(1, 95) == 10**7
 
 
 def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight() -> None:
-    codec, rounding = make_codec("int2", 256), Rounding(Fragments(Grid(512, 512)))
+    codec, rounding = make_codec("int2", 256), AuxiliaryResidual(Fragments(Grid(512, 512)))
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
     error_n = np.zeros_like(mean_n)
     for number, share in enumerate((0.2, 0.15, 1.0, 0.25) * 20, 1):
@@ -93,7 +93,7 @@ def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight(
 
 
 def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
-    codec, rounding = make_codec("int3", 256), Rounding(Fragments(Grid(512, 512)))
+    codec, rounding = make_codec("int3", 256), AuxiliaryResidual(Fragments(Grid(512, 512)))
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
     total_n = np.zeros_like(mean_n)
     for number in range(1, 41):
@@ -120,6 +120,9 @@ def test_several_members_have_no_committee() -> None:
 
 def test_one_server_sums_for_more_peers_than_a_cohort_holds() -> None:
     plan = ReducePlan(
-        roster_of("member auxiliary", *["nat"] * 99), 95, 2, owning=Owning(frozenset(), 3_500_000, 10**7, 5_250_000)
+        roster_of("member auxiliary", *["nat"] * 99),
+        95,
+        2,
+        owning=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000),
     )
     assert plan.summing_groups == (frozenset(range(100)),)

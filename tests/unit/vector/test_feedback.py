@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from swarm.reduce.delivery import share_in
+from swarm.reduce.delivery import scale_error
 from swarm.vector.codec import make_codec
 
 CODECS = ("float32", "bfloat16", "int8", "int4")
@@ -15,13 +15,13 @@ def gaussian(elements: int, seed: int) -> np.ndarray:
 
 def test_a_maker_carries_for_everybody_in_the_mean() -> None:
     lost = np.array([0.25], np.float32)  # meant 1, sent 0.75
-    share_in(lost, 8 / 2)
+    scale_error(lost, 8 / 2)
     assert lost.tolist() == [1.0]
 
 
 def test_a_mean_of_its_maker_alone_is_its_makers() -> None:
     lost = gaussian(8, 2)
-    share_in(lost, 1)
+    scale_error(lost, 1)
     assert lost.tobytes() == gaussian(8, 2).tobytes()
 
 
@@ -80,7 +80,7 @@ def test_the_makers_share_makes_quantising_the_mean_harmless() -> None:
             mean = sum_n / np.float32(total)
             applied += codec.decode(codec.encode(mean, residuals[owner]), 256)
             if with_share:
-                share_in(residuals[owner], total / weights[owner])
+                scale_error(residuals[owner], total / weights[owner])
             else:
                 residuals[owner][:] = 0
         return float(np.abs(applied / rounds - true_mean).max())

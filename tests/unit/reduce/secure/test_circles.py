@@ -16,7 +16,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.secure.masking_groups import circles_of
+from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.vector.secure_codes import SecureCodes
 from tests.simulation import Simulation, make_charter
 
@@ -46,7 +46,9 @@ def roster_of(members: str, regions: str, weights: tuple[int, ...] | None = None
 
 def givers(across: bool, roster: Roster) -> frozenset[int]:
     run = run_of(across)
-    return circles_of(run, roster, ReducePlan(roster, run.grid.chunks, 2, run.least_members), RANGES_K).givers
+    return form_masking_groups(
+        run, roster, ReducePlan(roster, run.grid.chunks, 2, run.least_members), RANGES_K
+    ).contributors
 
 
 @pytest.mark.parametrize("across", [False, True])

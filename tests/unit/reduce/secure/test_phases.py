@@ -4,69 +4,69 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.reduce.secure.phases import (
+    Ack,
+    Action,
     Code,
     End,
+    Event,
     Failure,
-    Happened,
+    OwnerReceipt,
     Phases,
-    Receipt,
     Reveal,
-    SayAllKept,
     Seed,
-    Todo,
-    Word,
-    after,
+    SendAck,
+    advance,
     begin,
 )
 
 CONTRIBUTORS = frozenset(range(4))
 ME, OWNERS = 0, frozenset({1, 2, 3})
-PHASES = Phases(participant=ME, givers=CONTRIBUTORS, due=OWNERS)
+PHASES = Phases(index=ME, contributors=CONTRIBUTORS, due=OWNERS)
 
 happenings = st.one_of(
-    st.sampled_from([Receipt(owner) for owner in OWNERS]),
-    st.sampled_from([Word(participant) for participant in CONTRIBUTORS - {ME}]),
+    st.sampled_from([OwnerReceipt(owner) for owner in OWNERS]),
+    st.sampled_from([Ack(participant) for participant in CONTRIBUTORS - {ME}]),
     st.sampled_from([Seed(participant, bytes([participant])) for participant in CONTRIBUTORS]),
     st.sampled_from([Failure(code) for code in Code]),
 )
 
 
-def played(happened: list[Happened], phases: Phases = PHASES) -> tuple[Phases, list[list[Todo]]]:
+def played(happened: list[Event], phases: Phases = PHASES) -> tuple[Phases, list[list[Action]]]:
     phases, first = begin(phases)
     todos = [list(first)]
     for each in happened:
-        phases, todo = after(phases, each)
+        phases, todo = advance(phases, each)
         todos.append(list(todo))
     return phases, todos
 
 
 @given(st.lists(happenings, max_size=25))
-def test_nothing_is_revealed_before_every_receipt_and_everybodys_word(happened: list[Happened]) -> None:
+def test_nothing_is_revealed_before_every_receipt_and_everybodys_word(happened: list[Event]) -> None:
     _, todos = played(happened)
     has_ended = False
     for index, todo in enumerate(todos):
         before = happened[:index]
         for each in todo:
             assert not has_ended
-            if isinstance(each, SayAllKept | Reveal):
-                assert {one.owner for one in before if isinstance(one, Receipt)} >= OWNERS
+            if isinstance(each, SendAck | Reveal):
+                assert {one.owner for one in before if isinstance(one, OwnerReceipt)} >= OWNERS
             if isinstance(each, Reveal):
-                assert CONTRIBUTORS - {ME} <= {one.participant for one in before if isinstance(one, Word)}
+                assert CONTRIBUTORS - {ME} <= {one.index for one in before if isinstance(one, Ack)}
                 assert not any(isinstance(one, Failure) for one in before)
             has_ended = has_ended or isinstance(each, End)
     flat = [each for todo in todos for each in todo]
     assert sum(isinstance(each, Reveal) for each in flat) <= 1
-    assert sum(isinstance(each, SayAllKept) for each in flat) <= 1
+    assert sum(isinstance(each, SendAck) for each in flat) <= 1
 
 
 def test_all_receipts_and_words_lead_to_the_self_mask() -> None:
-    phases, todos = played([Word(1), Receipt(1), Word(2), Receipt(2), Receipt(3), Word(3)])
-    assert todos[5] == [SayAllKept()] and todos[6] == [Reveal()]
+    phases, todos = played([Ack(1), OwnerReceipt(1), Ack(2), OwnerReceipt(2), OwnerReceipt(3), Ack(3)])
+    assert todos[5] == [SendAck()] and todos[6] == [Reveal()]
     assert phases.is_revealed
 
 
 def test_whoever_is_missing_in_any_phase_keeps_the_self_mask_here() -> None:
-    whole: list[Happened] = [Receipt(1), Receipt(2), Receipt(3), Word(1), Word(2), Word(3)]
+    whole: list[Event] = [OwnerReceipt(1), OwnerReceipt(2), OwnerReceipt(3), Ack(1), Ack(2), Ack(3)]
     for absent in range(len(whole)):
         phases, todos = played([*whole[:absent], *whole[absent + 1 :], Failure(Code.TOO_LATE), whole[absent]])
         assert not phases.is_revealed and phases.ended is Code.TOO_LATE
@@ -76,7 +76,16 @@ def test_whoever_is_missing_in_any_phase_keeps_the_self_mask_here() -> None:
 
 def test_an_end_after_the_self_mask_says_that_the_update_is_spent() -> None:
     phases, todos = played(
-        [Receipt(1), Receipt(2), Receipt(3), Word(1), Word(2), Word(3), Seed(1, b"a"), Failure(Code.MEMBER_LOST)]
+        [
+            OwnerReceipt(1),
+            OwnerReceipt(2),
+            OwnerReceipt(3),
+            Ack(1),
+            Ack(2),
+            Ack(3),
+            Seed(1, b"a"),
+            Failure(Code.MEMBER_LOST),
+        ]
     )
     assert todos[-1] == [End(Code.MEMBER_LOST, is_spent=True)]
     assert phases.seeds == {}, "nothing can be opened with what is left here"
@@ -88,12 +97,12 @@ def test_two_self_masks_of_one_member_end_the_sum() -> None:
 
 
 def test_who_gives_nothing_says_and_reveals_nothing() -> None:
-    watcher = Phases(participant=None, givers=CONTRIBUTORS, due=frozenset())
-    _, todos = played([Word(0), Word(1), Word(2), Word(3), Seed(1, b"a")], watcher)
+    watcher = Phases(index=None, contributors=CONTRIBUTORS, due=frozenset())
+    _, todos = played([Ack(0), Ack(1), Ack(2), Ack(3), Seed(1, b"a")], watcher)
     assert not any(todos)
 
 
 def test_who_sends_its_parts_to_nobody_is_ready_at_once() -> None:
-    owner_of_all = Phases(participant=ME, givers=CONTRIBUTORS, due=frozenset())
-    _, todos = played([Word(1), Word(2), Word(3)], owner_of_all)
-    assert todos[0] == [SayAllKept()] and todos[-1] == [Reveal()]
+    owner_of_all = Phases(index=ME, contributors=CONTRIBUTORS, due=frozenset())
+    _, todos = played([Ack(1), Ack(2), Ack(3)], owner_of_all)
+    assert todos[0] == [SendAck()] and todos[-1] == [Reveal()]
