@@ -80,7 +80,7 @@ MOVED = {
     "peers.tools.lineage.describing": "peers.tools.lineage.describe",
     "peers.tools.lineage.measured": "peers.tools.lineage.measures",
     "peers.trainer": "peers.training.trainer",
-    "peers.usual_recipe": "peers.founding.recipe",
+    "peers.usual_recipe": "peers.founding.hyperparameters",
     "peers.watch": "peers.tools.watch",
     "swarm.chain.electorate": "swarm.chain.voter_set",
     "swarm.chain.seat": "swarm.chain.participant",

@@ -19,7 +19,7 @@ from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME
 from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
 from benchmarks.harness import Machine, Say, fingerprint
 from peers.demo.settings import PILOT_MODEL
-from peers.founding.recipe import usual_recipe
+from peers.founding.hyperparameters import usual_recipe
 from peers.machine.accelerator import Choice, Device, MemoryMode, Precision
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory
 from peers.machine.discovery import find

@@ -17,10 +17,10 @@ import torch
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME, read_config
 from benchmarks.device.stepping import BOUNDARY, documents, fill_weights, limit_memory, seconds_of
 from benchmarks.harness import BenchError, Machine, Say, available_memory_bytes, fingerprint
-from peers.founding.first_model import run_of_config
+from peers.founding.default_model import run_of_config
+from peers.founding.hyperparameters import gpu_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
-from peers.founding.recipe import gpu_seconds
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Choice, Device
 from peers.machine.device import probe
 from peers.machine.discovery import find

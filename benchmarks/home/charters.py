@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from benchmarks.home import day
 from peers.cli.arguments import count
+from peers.founding.hyperparameters import GPU_TFLOPS
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
-from peers.founding.recipe import GPU_TFLOPS
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter

@@ -14,7 +14,7 @@ from benchmarks.home.links import DHT
 from benchmarks.home.log import Round, Session
 from benchmarks.home.machine import Machine, World
 from benchmarks.home.usage import GROWTH, WRITTEN, Usual
-from peers.founding.enough import Enough, predicted
+from peers.founding.useful_size import Enough, predicted
 from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.storage.tokens import counted
 

@@ -22,7 +22,7 @@ _WINDOW_BYTES, _KEPT_ROUNDS = 4_000_000, 3
 """As in `swarm.net.tcp.rates`."""
 _NOT_COORDINATION = (*REDUCED, b"StateChunk", TEXT, RELAYED)
 _CORE_BPS = 470e6
-"""Parts and means that one core encodes, checks or sums. `peers.founding.recipe` has 24 ns for a parameter that another
+"""Parts and means that one core encodes, checks or sums. `peers.founding.hyperparameters` has 24 ns for a parameter that another
 peer owns. In that time a node sends and receives it as int2 and as int3, which makes 1.3 bytes."""
 _SEGMENT_BITS = 8 * 1448
 

@@ -22,7 +22,7 @@ from benchmarks.scaling.setting import (
     with_slow,
 )
 from benchmarks.scaling.worth import Bound, Tried, Worth
-from peers.founding.recipe import MAX_EPOCHS
+from peers.founding.hyperparameters import MAX_EPOCHS
 from peers.terminal.figures import counted
 from swarm.charter.manifest import Outer, Reduce, Training, Weights
 

@@ -26,8 +26,8 @@ from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.training import Swarm
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.store import Corpus
+from peers.founding.hyperparameters import rounded, step_seconds
 from peers.founding.presets import transfer_seconds
-from peers.founding.recipe import rounded, step_seconds
 from peers.machine.device import Choice, Device, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
 from swarm.errors import DataError, UsageError

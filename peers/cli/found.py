@@ -12,9 +12,9 @@ from peers.cli import arguments
 from peers.cli.charter.text import size_in_words
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
-from peers.founding import corpora, plan
+from peers.founding import corpora, expected_swarm
+from peers.founding.hyperparameters import is_for_cpus
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
-from peers.founding.recipe import is_for_cpus
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import in_bytes
 from swarm.charter import files, passport, rules
@@ -116,8 +116,8 @@ def found(
     ] = None,
     codec: Annotated[Codec | None, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = None,
     gpu_gb: Annotated[float, _recipe("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
-    peers: plan.PeersOption = None,
-    tflops: plan.TflopsOption = None,
+    peers: expected_swarm.PeersOption = None,
+    tflops: expected_swarm.TflopsOption = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.
@@ -126,7 +126,7 @@ def found(
     """
     from peers.founding import members, own_model, summary
     from peers.founding.charter import write_charter
-    from peers.founding.first_model import among_peers
+    from peers.founding.default_model import among_peers
     from peers.founding.presets import HOME_LINKS
     from peers.machine.fit import traffic
     from peers.machine.needs import needs_of
@@ -196,7 +196,7 @@ def found(
     )
     if invited:
         options = members.with_members(options, dict(invited), [arguments.region(text) for text in region or ()])
-    options, preset = (options, own_model.PRESET) if is_own_model else (plan.asked(options), HOME_LINKS)
+    options, preset = (options, own_model.PRESET) if is_own_model else (expected_swarm.asked(options), HOME_LINKS)
     # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
     with ended_by_signals(), hidden_beside(folder, "tapestry found") as hidden, Doing() as doing:
         node.save(hidden / BOOTSTRAP_KEY_NAME)

@@ -12,11 +12,11 @@ import msgspec
 from msgspec.structs import replace
 
 from peers.data.locations import save_locations
-from peers.founding import first_model
+from peers.founding import default_model
 from peers.founding.corpora import with_shares
+from peers.founding.hyperparameters import DAY_S, usual_decay, usual_recipe, with_spare_days
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
-from peers.founding.recipe import DAY_S, usual_decay, usual_recipe, with_spare_days
 from peers.models.lora.options import wished
 from peers.terminal.option_names import said_with_options
 from swarm.charter import files, manifest
@@ -103,7 +103,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
     drafted = draft(options)
     lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
 
-    from peers.founding.first_weights import first_weights  # imports numpy
+    from peers.founding.initial_weights import first_weights  # imports numpy
     from peers.models.initial_state_file import create_initial_state_file
     from swarm.chain.run import outer_rule
 
@@ -196,7 +196,7 @@ def draft(options: RunOptions) -> manifest.Charter:
     charter = stated(charter)
     with said_with_options(OPTIONS):
         check_charter(charter)
-    return charter if options.config_json or options.adopt else first_model.with_first_model(charter, options)
+    return charter if options.config_json or options.adopt else default_model.with_first_model(charter, options)
 
 
 def _given(**values: Any) -> dict[str, Any]:
@@ -259,7 +259,7 @@ def _model(options: RunOptions) -> manifest.Model:
     adopt, share, corpora = options.adopt, options.share, options.corpus
     config_json, tokenizer_digest = options.config_json, ""
     if not config_json and adopt is None:  # it only carries the tokens until `with_first_model` has chosen a shape
-        config_json = json.dumps(first_model.config_of(first_model.SHAPES[-1], 1))
+        config_json = json.dumps(default_model.config_of(default_model.SHAPES[-1], 1))
     if corpora:
         from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
         from peers.data.tokens import config_of_tokens, read_tokenizer

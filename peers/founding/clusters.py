@@ -9,9 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from peers.founding.options import RunOptions
-from peers.founding.pacing import fragments_by_size, with_codec
-from peers.founding.recipe import (
+from peers.founding.hyperparameters import (
     MIN_ROUND_S,
     MIN_STEP_S,
     NODE_CORES,
@@ -22,6 +20,8 @@ from peers.founding.recipe import (
     peer_step_seconds,
     rounded,
 )
+from peers.founding.options import RunOptions
+from peers.founding.pacing import fragments_by_size, with_codec
 from peers.terminal.figures import counted, in_time
 from swarm.charter.manifest import Charter, Deadlines, Reduce
 from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_INNER_STEPS, MAX_ROUND_S

@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from peers.founding.hyperparameters import usual_decay
 from peers.founding.options import RunOptions
 from peers.founding.pacing import LONG, usual_fragments, usual_outer, with_codec
 from peers.founding.presets import Preset, with_ranges
-from peers.founding.recipe import usual_decay
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS
 from swarm.charter.countries import named
 from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region

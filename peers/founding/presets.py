@@ -11,9 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from peers.founding import clusters
-from peers.founding.options import RunOptions
-from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
-from peers.founding.recipe import (
+from peers.founding.hyperparameters import (
     MIN_ROUND_S,
     MIN_STEP_S,
     TINY,
@@ -26,6 +24,8 @@ from peers.founding.recipe import (
     with_recipe,
     with_safe_rate,
 )
+from peers.founding.options import RunOptions
+from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
 from swarm.charter.needs import stated
 from swarm.charter.rules import MAX_ROUND_S

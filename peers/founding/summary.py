@@ -7,12 +7,12 @@ from typing import Any
 from msgspec.structs import asdict
 
 from peers.data.shards.conversations import length_warnings
-from peers.founding import clusters, plan, recipe
-from peers.founding.enough import predicted
-from peers.founding.first_model import usual_memory_gb
+from peers.founding import clusters, expected_swarm, hyperparameters
+from peers.founding.default_model import usual_memory_gb
+from peers.founding.hyperparameters import DAY_S, MAX_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
 from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds
-from peers.founding.recipe import DAY_S, MAX_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
+from peers.founding.useful_size import predicted
 from peers.machine import wear
 from peers.machine.accelerator import MemoryMode
 from peers.machine.fit import Fit, described
@@ -45,7 +45,7 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
         for memory_mode, least in _least(charter).items()
     ]
     fields = {"recipe": document(charter), "rungs": memory_modes, "enough": asdict(predicted(charter))}
-    has_clusters = recipe.is_for_clusters(charter.model, options)
+    has_clusters = hyperparameters.is_for_clusters(charter.model, options)
     passes = clusters.document(charter, options) if has_clusters else None
     return fields | {"plan": plan_document(charter, options), "clusters": passes, "warnings": dangers}, [
         *lines(charter, options),
@@ -113,10 +113,10 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
 
 def plan_document(charter: Charter, options: RunOptions) -> dict[str, Any]:
     """The expected swarm, and the predicted days at which its rate begins and ends to decay, for `--json`."""
-    daily = recipe.tokens_per_s(charter, options) * DAY_S
+    daily = hyperparameters.tokens_per_s(charter, options) * DAY_S
     return {
-        "peers": recipe.peers_at_once(options),
-        "tflops": options.tflops or recipe.GPU_TFLOPS,
+        "peers": hyperparameters.peers_at_once(options),
+        "tflops": options.tflops or hyperparameters.GPU_TFLOPS,
         "assumed": [name for name, value in (("peers", options.peers), ("tflops", options.tflops)) if value is None],
         "tokens_per_day": round(daily),
         "decay_day": (1 - DECAY_SHARE) * charter.lr_decay.tokens / daily,
@@ -128,8 +128,8 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
     """The same in words, with the text's repeats, and the remedy if the tokens do not fit the days."""
     planned, days, tokens = plan_document(charter, options), _days(charter), charter.lr_decay.tokens
     from_s, to_s = planned["decay_day"] * DAY_S, planned["decayed_day"] * DAY_S
-    peers = options.peers or recipe.USUAL_CLUSTERS * (planned["tflops"] >= recipe.CLUSTER_TFLOPS)
-    swarm = f"{counted(peers, 'peer')} at once" if peers else recipe.USUAL_SWARM
+    peers = options.peers or hyperparameters.USUAL_CLUSTERS * (planned["tflops"] >= hyperparameters.CLUSTER_TFLOPS)
+    swarm = f"{counted(peers, 'peer')} at once" if peers else hyperparameters.USUAL_SWARM
     assumed = " and ".join(f"--{name}" for name in planned["assumed"])
     said = [
         f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each"
@@ -144,12 +144,14 @@ def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
         repeats = zip(corpora, epochs(corpora, tokens), strict=True)
         said += [f"  by then, corpus {corpus.name} is read {times:,.2f} times" for corpus, times in repeats]
     else:
-        each = tokens // (peers or recipe.PEERS)
+        each = tokens // (peers or hyperparameters.PEERS)
         said.append(f"  by then, each peer reads {each:,} tokens, and repeats its own text if that is shorter")
-    cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=recipe.CPU_TFLOPS))
-    if options.tflops is None and not plan.has_gpu():
+    cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=hyperparameters.CPU_TFLOPS))
+    if options.tflops is None and not expected_swarm.has_gpu():
         step = f", and a CPU needs about {in_time(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
-        said.append(f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {recipe.CPU_TFLOPS:g}")
+        said.append(
+            f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {hyperparameters.CPU_TFLOPS:g}"
+        )
     return said
 
 
@@ -199,7 +201,7 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         found.append("the loss does not balance the experts: set output_router_logits in the model's config.json")
-    if recipe.is_for_clusters(model, options):
+    if hyperparameters.is_for_clusters(model, options):
         return found + clusters.warnings(charter, options)
     found += small_pc_warnings(charter, options.gpu_gb)
     if charter.training.due != "seconds":
@@ -226,7 +228,7 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         steps_s = training.round_steps * step_s
         lasting = in_time(steps_s) if steps_s >= 1 else "under 1 s"
         due = "round", f"after everybody's steps: {lasting} on {_peer(options)}", "--inner-steps"
-    link_s = recipe.link_seconds(charter, options) / training.fragments
+    link_s = hyperparameters.link_seconds(charter, options) / training.fragments
     outer = charter.outer
     rate, momentum = f"outer rate {outer.lr:g}", []
     if isinstance(outer, Nesterov) and outer.schedule == "adaptive":
@@ -238,7 +240,9 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         ("DiLoCo", f"{steps}, {rate}", "--inner-steps"),
         *momentum,
         due,
-        ("updates", masked, "--secure") if recipe.is_secure(charter, options) else ("updates", plain, "--codec"),
+        ("updates", masked, "--secure")
+        if hyperparameters.is_secure(charter, options)
+        else ("updates", plain, "--codec"),
         ("link", f"{options.link_mbit:g} Mbit/s, busy for up to {link_s:,.1f} s a round", "--link-mbit"),
     ]
 

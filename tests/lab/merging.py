@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from benchmarks.harness import fingerprint
 from peers.data.chat import ChatTemplate, ConversationTally, conversations
 from peers.data.masks import count_targets, mask_prompts, sequence_of
-from peers.founding.recipe import rate_of
+from peers.founding.hyperparameters import rate_of
 from peers.models.checkpoint import adopt
 from peers.models.locate import resolve
 from peers.models.lora.adapter import add_adapter, targets_in

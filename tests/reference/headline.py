@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from benchmarks.scaling.report import worth_text
 from benchmarks.scaling.setting import DEFAULTS, PUBLIC
-from peers.founding.first_model import llamas
+from peers.founding.default_model import llamas
 from peers.machine.fit import described, largest
 from tests.reference.markdown import anchor, grid
 from tests.reference.results import allreduce, clusters, home, memory, race, worth

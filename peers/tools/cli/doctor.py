@@ -71,7 +71,7 @@ def doctor(
     from rich.console import Console
     from rich.text import Text
 
-    from peers.founding.first_model import llamas, run_of_config
+    from peers.founding.default_model import llamas, run_of_config
     from peers.machine.fit import described
     from peers.tools.doctor import gateway, machine, needs, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good

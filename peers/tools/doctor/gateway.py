@@ -5,9 +5,9 @@ from statistics import median
 
 import numpy as np
 
+from peers.founding.hyperparameters import NODE_CORES, node_cpu_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
-from peers.founding.recipe import NODE_CORES, node_cpu_seconds
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import counted, in_bytes, in_mbit_s, in_time

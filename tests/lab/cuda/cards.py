@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from peers.founding.first_model import planned_run, with_first_model
+from peers.founding.default_model import planned_run, with_first_model
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
 from peers.machine.step_memory import shape_of

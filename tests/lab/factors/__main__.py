@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from transformers import AutoTokenizer
 
 from benchmarks.harness import fingerprint, say, to_json
-from peers.founding.recipe import rate_of, usual_decay, usual_recipe
+from peers.founding.hyperparameters import rate_of, usual_decay, usual_recipe
 from peers.models.locate import resolve
 from peers.models.lora.options import Lora
 from swarm.charter.manifest import Nesterov, Training

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from benchmarks.harness import fingerprint
 from benchmarks.home.charters import of_found
-from peers.founding.first_model import SHAPES, config_of
+from peers.founding.default_model import SHAPES, config_of
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import cpu
 from peers.models.model import build, load_vector

@@ -7,7 +7,7 @@ from typing import Literal
 import numpy as np
 import torch
 
-from peers.founding.recipe import usual_decay
+from peers.founding.hyperparameters import usual_decay
 from peers.machine.accelerator import Device, MemoryMode
 from peers.models.model import build
 from peers.models.weights import around

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from peers.founding.first_model import Optimizer, planned_run
+from peers.founding.default_model import Optimizer, planned_run
 from peers.machine.accelerator import MemoryMode
 from peers.machine.fit import Planned, described
 from peers.machine.needs import Needs

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from peers.founding.hyperparameters import usual_recipe
 from peers.founding.pacing import BESIDE
-from peers.founding.recipe import usual_recipe
 from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Reduce, Training

@@ -2,7 +2,7 @@
 
 from typing import get_args
 
-from peers.founding.first_model import llamas
+from peers.founding.default_model import llamas
 from peers.machine.accelerator import MemoryMode
 from peers.machine.daily import PeerInRun
 from peers.machine.fit import Fit, described, largest

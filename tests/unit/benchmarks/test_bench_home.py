@@ -19,7 +19,7 @@ from benchmarks.home.network import HomeNetwork
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import run_virtual
 from peers.cli.app import app
-from peers.founding.enough import predicted
+from peers.founding.useful_size import predicted
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import monotonic_s

@@ -5,9 +5,9 @@ from dataclasses import replace as changed
 import pytest
 from msgspec.structs import replace
 
-from peers.founding.enough import predicted
+from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
-from peers.founding.recipe import step_seconds
+from peers.founding.useful_size import predicted
 from swarm.charter.manifest import RateDecay
 from tests.unit.peers.founding.test_presets import founded
 

@@ -5,7 +5,7 @@ import json
 import msgspec
 import pytest
 
-from peers.founding.first_model import SHAPES, config_of, usual_memory_gb, with_first_model
+from peers.founding.default_model import SHAPES, config_of, usual_memory_gb, with_first_model
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
 from peers.machine.fit import described

@@ -9,9 +9,9 @@ from dataclasses import replace as changed
 import pytest
 from msgspec.structs import replace
 
-from peers.founding import plan, summary
+from peers.founding import expected_swarm, summary
+from peers.founding.hyperparameters import with_spare_days
 from peers.founding.options import RunOptions
-from peers.founding.recipe import with_spare_days
 from swarm.charter.manifest import DECAY_SHARE, Corpus, Data, SecureSum
 from swarm.errors import UsageError
 from tests.paths import RESULTS
@@ -25,7 +25,7 @@ class Terminal(io.StringIO):
 
 @pytest.fixture(autouse=True)
 def no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plan, "has_gpu", lambda: False)
+    monkeypatch.setattr(expected_swarm, "has_gpu", lambda: False)
 
 
 @pytest.mark.parametrize(
@@ -43,19 +43,19 @@ def test_a_terminal_is_asked_for_what_is_missing(
     with monkeypatch.context() as patch:
         patch.setattr(sys, "stdin", Terminal(keys))
         patch.setattr(sys, "stderr", screen := Terminal())
-        options = plan.asked(given)
+        options = expected_swarm.asked(given)
     assert (options.peers, options.tflops) == wanted and not capsys.readouterr().out
     assert ("answer cpu" in screen.getvalue()) == (given.tflops is None)
 
 
 def test_a_script_reads_what_was_assumed() -> None:
-    options = plan.asked(RunOptions())
+    options = expected_swarm.asked(RunOptions())
     said = "\n".join(summary.plan_lines(founded(1e9, options), options))
     assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said and "--tflops 0.05" in said
     with pytest.raises(UsageError, match="--tflops takes a number"):
-        plan.asked(RunOptions(tflops=math.nan))
+        expected_swarm.asked(RunOptions(tflops=math.nan))
     with pytest.raises(UsageError, match="give --tflops 2000 or less"):
-        plan.asked(RunOptions(tflops=25_600, lora=16))
+        expected_swarm.asked(RunOptions(tflops=25_600, lora=16))
 
 
 @pytest.mark.parametrize("peers", [8, 50, 200])

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from benchmarks.home.charters import of_found
 from peers.founding import summary
+from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_ranges, with_settings
-from peers.founding.recipe import step_seconds
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import MIN_SHARE, Charter, Genesis, Reduce, SecureSum

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from peers.founding.first_model import Shape, config_of, planned_run
+from peers.founding.default_model import Shape, config_of, planned_run
 from peers.machine import drivers
 from peers.machine.device import is_out_of_memory
 from peers.machine.discovery import find

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from peers.founding import summary
-from peers.founding.first_model import llamas
+from peers.founding.default_model import llamas
 from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.daily import PeerInRun, RunPeers

@@ -8,8 +8,8 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
+from peers.founding.hyperparameters import rate_of, with_adapter_batch
 from peers.founding.options import RunOptions
-from peers.founding.recipe import rate_of, with_adapter_batch
 from peers.models.lora.frozen import adapted
 from peers.models.model import load_vector, vector_parameters
 from swarm.charter import files

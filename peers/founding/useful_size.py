@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.founding.recipe import TOKENS_A_PARAMETER, gpu_seconds, rounded, step_seconds
+from peers.founding.hyperparameters import TOKENS_A_PARAMETER, gpu_seconds, rounded, step_seconds
 from swarm.charter.manifest import Charter
 
 MIN_OUTER_STEPS = 20

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from peers.cli.arguments import count
+from peers.founding.hyperparameters import gpu_seconds, with_recipe
 from peers.founding.options import RunOptions
-from peers.founding.recipe import gpu_seconds, with_recipe
 from peers.training.learning_rate import share_at
 from swarm.charter.manifest import MIN_SHARE, Charter
 from swarm.charter.needs import stated

@@ -10,8 +10,8 @@ from typing import Annotated, TypeVar
 
 import typer
 
+from peers.founding.hyperparameters import CLUSTER_TFLOPS, CPU_TFLOPS, GPU_TFLOPS, USUAL_SWARM
 from peers.founding.options import RunOptions, option
-from peers.founding.recipe import CLUSTER_TFLOPS, CPU_TFLOPS, GPU_TFLOPS, USUAL_SWARM
 from swarm.errors import UsageError
 
 _Number = TypeVar("_Number", int, float)

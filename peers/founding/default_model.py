@@ -11,9 +11,9 @@ from typing import Literal
 
 import msgspec
 
+from peers.founding.hyperparameters import PEERS, TOKENS_A_PARAMETER, is_for_cpus, length_for, possible_tokens
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
-from peers.founding.recipe import PEERS, TOKENS_A_PARAMETER, is_for_cpus, length_for, possible_tokens
 from peers.machine.fit import Fit, described
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
 from swarm.charter.model import Model, text_config
