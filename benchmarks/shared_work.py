@@ -14,8 +14,8 @@ from unittest.mock import patch
 
 from swarm import growing
 from swarm.chain import committee, records, roster
-from swarm.chain.committee import helpers
-from swarm.chain.lengths import Limits
+from swarm.chain.committee import useful_contributors
+from swarm.chain.lengths import MeanLimits
 from swarm.chain.records import Record, Value
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
@@ -105,10 +105,10 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.net.wire.decode", decode_once),
         patch("swarm.round.aggregation.ReducePlan", lru_cache(8)(ReducePlan)),
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
-        patch("swarm.round.aggregation.unproven", lru_cache(8)(committee.unproven)),
-        patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused)),
-        patch("swarm.round.checks.Limits", lru_cache(8)(Limits)),
-        patch("swarm.round.checks.helpers", lru_cache(8)(helpers)),
+        patch("swarm.round.aggregation.unproven", lru_cache(8)(committee.unproven_volunteers)),
+        patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused_owners)),
+        patch("swarm.round.checks.Limits", lru_cache(8)(MeanLimits)),
+        patch("swarm.round.checks.helpers", lru_cache(8)(useful_contributors)),
         patch("swarm.chain.voter_set.Electorate.after", lru_cache(256)(VoterSet.after)),
         patch("swarm.charter.passport.run_id", run_id),
     ):

@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from swarm import events
-from swarm.chain.position import kept_state
+from swarm.chain.position import stored_state_digest
 from swarm.errors import DataError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -77,14 +77,16 @@ async def _copy_checkpoints(engine: Engine, peer: PeerId, last: int, state: Path
     # Some offers are rounds that the peer would replay. It refuses those, and the next best ones take their places.
     while (number := await engine.history.most_wanted(offered)) is not None:
         offered.remove(number)
-        if (digest := kept_state(run, store.load_record, number)) is None:
+        if (digest := stored_state_digest(run, store.load_record, number)) is None:
             continue
         partials = Partials(run, None, lambda _: None, ChunkStores(IN_FILES, state))  # memory may hold only one state
         download = Download(run, engine.caller, partials, Target(number, digest), set(), lambda _: None)
         try:
             if (vectors := await download.run([peer])) is not None:
                 async with engine.restorer.lock:
-                    if digest == kept_state(run, store.load_record, number):  # or a rollback has undone that round
+                    if digest == stored_state_digest(
+                        run, store.load_record, number
+                    ):  # or a rollback has undone that round
                         await store.save_snapshot(number, vectors)
                         sink(events.Note(text=f"this server has copied the checkpoint of round {number}"))
             elif download.is_in_line or not download.is_refused:

@@ -27,7 +27,7 @@ from swarm.charter.holdings import in_force_now, newest_of
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
-from swarm.compat.charters import least_release
+from swarm.compat.charters import min_release
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
@@ -170,7 +170,7 @@ class BootstrapNode:
                 sink=self._sink,
                 wall_clock=unix_s,
             )
-            audited = AuditedTransport(transport, ledger, self._gate.protocol_permit, least_release(self._run.charter))
+            audited = AuditedTransport(transport, ledger, self._gate.protocol_permit, min_release(self._run.charter))
             observatory = Observatory(
                 run=self._run,
                 gate=self._gate,

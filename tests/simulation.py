@@ -229,7 +229,7 @@ class FakeTrainer:
     def pause(self) -> None:
         self._coming = None
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         self._has_stepped = True
 
     def finish(self) -> None:

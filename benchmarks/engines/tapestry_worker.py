@@ -61,7 +61,7 @@ class VectorTrainer:
     def pause(self) -> None:
         """A bench makes no steps."""
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         raise AssertionError("nobody cuts off the peers of a bench")
 
     def finish(self) -> None:

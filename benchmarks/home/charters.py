@@ -13,7 +13,7 @@ from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
-from swarm.compat.charters import seated_servers, without_older_peers
+from swarm.compat.charters import auxiliary_server_ids, without_older_peers
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.reduce.cohorts import auxiliary_peers_needed
@@ -106,7 +106,7 @@ def with_our_keys(charter: Charter, seed: int, servers: int = 1, *, has_text: bo
     weights = replace(charter.weights, audited=charter.weights.audited and has_text)
     charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=data, weights=weights)
     made = replace(charter, members=members, genesis=genesis)
-    if server in seated_servers(made):  # as `tapestry bootstrap` chooses its role
+    if server in auxiliary_server_ids(made):  # as `tapestry bootstrap` chooses its role
         return without_older_peers(stated(made))
     return stated(replace(made, genesis=replace(genesis, peers=(identity(servers, seed).peer_id,))))
 

@@ -215,4 +215,4 @@ class Machine:
             self._world.usage.saw(decided.roster)
             if self._world.conduct is not None:
                 self._world.conduct.saw(decided)
-        self._world.log.saw(decided, plan, self._engine.ctx and self._engine.ctx.open.roster_s)
+        self._world.log.saw(decided, plan, self._engine.ctx and self._engine.ctx.open_round.roster_s)

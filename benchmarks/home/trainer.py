@@ -114,7 +114,7 @@ class StandIn:
         self._inbox.append(None)
         self._changed.fire()
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         self._is_waiting = False
         self._changed.fire()
 

@@ -16,7 +16,7 @@ from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
 from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
-from swarm.chain.participant import SEAT_BYTES, has_short_seats
+from swarm.chain.participant import SEAT_BYTES, allows_compact_entries
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
@@ -224,7 +224,9 @@ class PeerInRun:
     def _record_bytes(self) -> float:
         participants = self.company.participants
         signed = (
-            min(participants, self._voters() + self.company.auxiliary) if has_short_seats(self._run) else participants
+            min(participants, self._voters() + self.company.auxiliary)
+            if allows_compact_entries(self._run)
+            else participants
         )
         return signed * _JOIN_BYTES + (participants - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
 

@@ -37,7 +37,7 @@ from swarm.node.discovery.charters import governed
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found, PreflightProcess
-from swarm.node.training.updates import most_missed
+from swarm.node.training.updates import max_missed_rounds
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
@@ -93,7 +93,7 @@ def _verdict(charter: Charter, found: Found, planned: Planned) -> tuple[str, boo
     tflops = choices.ranks * (GPU_TFLOPS if choices.on_accelerator else CPU_TFLOPS * choices.threads_of_rank)
     tokens = training.batch_size * training.sequence_length
     step_s = 6 * charter.model.all_parameters * tokens / (tflops * 1e12)
-    if 0 < (most_missed(Run(charter)) - 1) * training.round_seconds < step_s:
+    if 0 < (max_missed_rounds(Run(charter)) - 1) * training.round_seconds < step_s:
         return "is probably too slow for this run", False
     if choices.on_accelerator:
         return "can help", True

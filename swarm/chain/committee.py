@@ -1,4 +1,4 @@
-"""Chooses the few voters of the next round from a committed roster (quorum kind `committee`). Pure.
+"""Chooses the few voters of the next round from a committed roster (quorum kind `choose_committee`). Pure.
 
 Three peers vote, at least two of them dialable: after the loss of any one, a quorum and a leader remain. If a roster
 has no such three, its first dialable peer votes alone. Two voters would make the run hang on both.
@@ -19,7 +19,7 @@ vote while the member's own peers can fill a committee.
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from swarm.chain.participant import Participant, Standing, convicted, peers_in
+from swarm.chain.participant import Participant, Standing, convicted_owners, peers_in
 from swarm.chain.roster import Roster
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
@@ -34,7 +34,7 @@ PROVEN_ROUNDS = 2
 """The service from which a volunteer owns chunks. Guards leave noise out of most chunks by its second round."""
 
 
-def committee(roster: Roster, service: Service) -> list[Participant]:
+def choose_committee(roster: Roster, service: Service) -> list[Participant]:
     """The seats that vote on the round after a roster's."""
     served = dict(service)
 
@@ -92,7 +92,9 @@ def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]
     """
     after = served = dict(before)
     if roster.has_updates:
-        helped = {peer for peer in helpers(roster, contributors) if roster.standing[peer] is not Standing.FAILED}
+        helped = {
+            peer for peer in useful_contributors(roster, contributors) if roster.standing[peer] is not Standing.FAILED
+        }
         helped |= {
             participant.peer
             for participant in roster.participants
@@ -100,12 +102,12 @@ def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]
         }
         after = {peer: rounds + 1 if rounds < 0 else rounds // 2 for peer, rounds in before}
         after |= {peer: served.get(peer, 0) + 1 for peer in helped}
-    proven = convicted(roster.refused, roster.round)
+    proven = convicted_owners(roster.refused, roster.round)
     after |= {peer: min(-rounds, after.get(peer, 0)) for peer, rounds in proven.items()}
     return tuple(sorted(pair for pair in after.items() if pair[1]))
 
 
-def helpers(roster: Roster, contributors: Sequence[bytes]) -> set[PeerId]:
+def useful_contributors(roster: Roster, contributors: Sequence[bytes]) -> set[PeerId]:
     """Peers whose updates have tokens, and are in more than half of the results that have any update.
 
     One chunk is not enough: an owner that has just started has yet to find noise, and an owner may count itself.
@@ -123,21 +125,21 @@ def helpers(roster: Roster, contributors: Sequence[bytes]) -> set[PeerId]:
     }
 
 
-def unproven(roster: Roster, service: Service) -> frozenset[PeerId]:
+def unproven_volunteers(roster: Roster, service: Service) -> frozenset[PeerId]:
     """Volunteers that own chunks only if no other peer can. An owner can spoil the mean of its chunks."""
     served = dict(service)
     volunteers = (participant.peer for participant in roster.participants if participant.member == OPEN_MEMBER)
     return frozenset(peer for peer in volunteers if served.get(peer, 0) < PROVEN_ROUNDS)
 
 
-def barred(service: Service) -> dict[PeerId, int]:
+def barred_owners(service: Service) -> dict[PeerId, int]:
     """Peers with a proof against them on record, and the rounds of updates for which they still own no chunks."""
     return {peer: -rounds for peer, rounds in service if rounds < 0}
 
 
-def refused(roster: Roster, service: Service) -> frozenset[PeerId]:
+def refused_owners(roster: Roster, service: Service) -> frozenset[PeerId]:
     """Peers that own chunks only if not even an unproven volunteer can. Members' peers may be among them."""
-    return frozenset((*barred(service), *(sealed.author for sealed in roster.refused)))
+    return frozenset((*barred_owners(service), *(sealed.author for sealed in roster.refused)))
 
 
 def packed_service(service: Service, roster: wire.Sealed) -> tuple[Service, tuple[int, ...]]:

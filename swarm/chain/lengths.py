@@ -60,7 +60,7 @@ class Lengths(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The last round whose updates may have steps from before that amendment."""
 
 
-class Limits:
+class MeanLimits:
     """The limits of one roster's means. `bitmap` names the contributors of a mean."""
 
     def __init__(self, run: Run, roster: Roster, before: Lengths) -> None:
@@ -100,12 +100,12 @@ class Limits:
             else 0.0
         )
 
-    def most_update_rms(self, participant: int) -> float:
+    def max_update_rms(self, participant: int) -> float:
         """The length above which no inner steps can have made a seat's update; infinite if the trainer is not known.
 
         An owner's update also carries the loss from quantising a whole mean, times W / w (`swarm.reduce.delivery`).
         """
-        usual, _ = self._effort(self._roster.givers)
+        usual, _ = self._effort(self._roster.update_bitmap)
         carried = usual * self._weight / max(1, self._roster.weights[participant])
         return (
             2 * self._ceiling(max(usual, self._reach(self._roster.participants[participant].tokens)))
@@ -120,7 +120,7 @@ class Limits:
                 scale = self._effort(bitmap)[0] * self._risen
                 code = bisect_left(_RATIOS, rms / scale) if scale and rms >= ZERO_RMS else 0
                 ratios[there] = min(max(code, ratios[there] - 1), len(_RATIOS) - 1)
-        reach, peers = self._effort(self._roster.givers)
+        reach, peers = self._effort(self._roster.update_bitmap)
         peers = max(peers, self._before.peers * self._kept)
         return Lengths(bytes(ratios), reach, peers, self._tokens, self._run.rules.epoch, self._loose_until)
 
@@ -197,7 +197,7 @@ def _busy_ratio(codes: Iterable[int]) -> float:
     return _RATIOS[known[int(_BUSY_RANK * len(known))]] if known else 0.0
 
 
-def agree(stated: Lengths, own: Lengths) -> bool:
+def lengths_agree(stated: Lengths, own: Lengths) -> bool:
     """Whether a leader's summary is this peer's. Two CPUs may round a measured length to neighbouring bytes."""
     if len(stated.ratios) != len(own.ratios) or msgspec.structs.replace(stated, ratios=own.ratios) != own:
         return False

@@ -50,7 +50,7 @@ SEAT_BYTES = _SEAT.size
 _CONTRIBUTES, _DIALABLE, _AUXILIARY, _PART_TIME, _LEAVES, _HAS_HELD_OUT = (1 << bit for bit in range(6))
 _peer_of = lru_cache(2 * wire.MAX_PEERS)(peer_id_of)
 """Base58 takes longer than all the rest of a seat."""
-MIN_AUDITED = 4
+MIN_TRAINERS_FOR_CHECKS = 4
 """Trainers from which on a round has audits and limits newcomers. Fewer cannot outvote one broken auditor."""
 _VERDICT = struct.Struct("<8sIb")
 
@@ -85,7 +85,7 @@ class Participant:
     """The loss of a recent base on the run's held-out text, by this peer's word."""
     held_out_age: int = 0
     """The rounds from that base to the one of this round."""
-    is_short: bool = False
+    is_compact: bool = False
     """Whether the seat is its leader's word, without a signed join and so without a passport."""
     verdicts: bytes | None = field(default=None, repr=False)
     """As in `wire.Join`."""
@@ -133,7 +133,7 @@ def standings(peers: Iterable[PeerId], stated: Iterable[bytes | None]) -> dict[P
     return {peer: newest.get(verdict_key(peer), Verdict()).standing for peer in peers}
 
 
-def earned(participants: Sequence[Participant]) -> dict[PeerId, int]:
+def credited_tokens(participants: Sequence[Participant]) -> dict[PeerId, int]:
     """The tokens that count under `weights.audited`: none of a failed peer, and of a newcomer at most the median."""
     standing = standings(
         (participant.peer for participant in participants), (participant.verdicts for participant in participants)
@@ -141,7 +141,7 @@ def earned(participants: Sequence[Participant]) -> dict[PeerId, int]:
     claims = {
         one.peer: one.tokens * (one.contributes and standing[one.peer] is not Standing.FAILED) for one in participants
     }
-    if len(given := [tokens for tokens in claims.values() if tokens]) < MIN_AUDITED:
+    if len(given := [tokens for tokens in claims.values() if tokens]) < MIN_TRAINERS_FOR_CHECKS:
         return claims
     most = median_high(given)
     new = (
@@ -152,7 +152,7 @@ def earned(participants: Sequence[Participant]) -> dict[PeerId, int]:
     return claims | {peer: min(claims[peer], most) for peer in new}
 
 
-def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
+def read_statement(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
     """Decodes an owner's statement. Raises ProtocolError if its author has not signed it for this run."""
     if len(sealed.payload) > _MAX_STATEMENT_BYTES:
         raise ProtocolError(f"an owner's statement of more than {_MAX_STATEMENT_BYTES} bytes")
@@ -164,11 +164,11 @@ def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
     return made
 
 
-def read_refused(refused: tuple[wire.Sealed, ...], run_id: str) -> list[wire.MeanMade]:
+def read_statements(refused: tuple[wire.Sealed, ...], run_id: str) -> list[wire.MeanMade]:
     """Decodes the statements in a join or roster. Raises ProtocolError."""
     if len(refused) > MAX_REFUSED:
         raise ProtocolError(f"more than {MAX_REFUSED} statements of refused owners")
-    return [read_made(sealed, run_id) for sealed in refused]
+    return [read_statement(sealed, run_id) for sealed in refused]
 
 
 def is_proof(made: wire.MeanMade) -> bool:
@@ -182,25 +182,25 @@ def rounds_left(made: wire.MeanMade, round_number: int) -> int:
     return max(0, min(BARRED_ROUNDS, made.round + BARRED_ROUNDS - round_number))
 
 
-def convicted(refused: Iterable[wire.Sealed], round_number: int) -> dict[PeerId, int]:
+def convicted_owners(refused: Iterable[wire.Sealed], round_number: int) -> dict[PeerId, int]:
     """The authors of the proofs among verified statements, with the rounds for which they are barred."""
     read = ((sealed.author, wire.decode(sealed.payload, wire.MeanMade)) for sealed in refused)
     return {peer: left for peer, made in read if is_proof(made) and (left := rounds_left(made, round_number))}
 
 
-def has_short_seats(run: Run) -> bool:
+def allows_compact_entries(run: Run) -> bool:
     """Whether rosters may have short seats. Elsewhere regions, mask keys or votes come from every join."""
     charter = run.charter
     is_plain = len(charter.regions) == 1 and run.secure is None
     return is_plain and charter.admits_volunteers and charter.quorum.kind == "committee"
 
 
-def may_be_short(participant: Participant) -> bool:
+def may_be_compact(participant: Participant) -> bool:
     """False for members' peers, and for statements of privacy: their authors read them back from the records."""
     return participant.member == OPEN_MEMBER and not participant.adds_noise
 
 
-def pack(participants: Iterable[Participant]) -> bytes:
+def pack_entries(participants: Iterable[Participant]) -> bytes:
     return b"".join(map(_packed, participants))
 
 
@@ -224,7 +224,7 @@ def _packed(participant: Participant) -> bytes:
     )
 
 
-def unpack(data: bytes, run: Run) -> list[Participant]:
+def unpack_entries(data: bytes, run: Run) -> list[Participant]:
     """The short seats of a roster. They keep the limits of a join.
 
     Raises:
@@ -232,7 +232,7 @@ def unpack(data: bytes, run: Run) -> list[Participant]:
     """
     if not data:
         return []
-    if not has_short_seats(run):
+    if not allows_compact_entries(run):
         raise ProtocolError("a roster with short seats in a run that takes signed joins only")
     region = run.charter.regions[0].name
     participants: list[Participant] = []
@@ -267,7 +267,7 @@ def unpack(data: bytes, run: Run) -> list[Participant]:
                 leaves=bool(flags & _LEAVES),
                 held_out=held_out if flags & _HAS_HELD_OUT else None,
                 held_out_age=age,
-                is_short=True,
+                is_compact=True,
             )
         )
     return participants
@@ -289,9 +289,9 @@ def _rows(data: bytes) -> Iterator[tuple[Any, ...]]:
     return _SEAT.iter_unpack(data)
 
 
-def says_the_same(short: Participant, signed: Participant) -> bool:
+def matches_join(short: Participant, signed: Participant) -> bool:
     """Whether a short seat is the one that an honest leader makes of a join."""
-    return may_be_short(signed) and _packed(short) == _packed(signed)
+    return may_be_compact(signed) and _packed(short) == _packed(signed)
 
 
 def is_banned(volunteer: PeerId, rules: Rules) -> bool:
@@ -325,7 +325,7 @@ class VoteWeights:
     """Parts that make a voice."""
 
     @property
-    def all(self) -> int:
+    def total(self) -> int:
         """How many voices there are."""
         return sum(self.shares.values()) // self.parts
 
@@ -342,7 +342,7 @@ class VoteWeights:
         return sum(self.shares.get(peer, 0) for peer in set(peers))
 
 
-def vote_weights(
+def assign_vote_weights(
     peers: Collection[PeerId], witnesses: Collection[PeerId], members: Mapping[PeerId, str]
 ) -> VoteWeights:
     """The shares of an electorate; `members` names each peer's member, where it is known."""

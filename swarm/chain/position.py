@@ -21,7 +21,14 @@ from swarm.chain.records import (
     value_in,
     verify_record,
 )
-from swarm.chain.restarts import ballot_term, in_force, named_by, read_restart, read_restarts, restarted
+from swarm.chain.restarts import (
+    apply_restarts,
+    ballot_term,
+    read_restart,
+    read_restarts,
+    voters_in_force,
+    voters_named_by,
+)
 from swarm.chain.roster import Roster, participant_of, read_roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
@@ -69,7 +76,7 @@ class ChainPosition:
 
     def restarted(self, run: Run, documents: Sequence[bytes]) -> "ChainPosition":
         """This point under founders' restarts that name it. Raises ProtocolError, which says which rule is broken."""
-        voter_set = restarted(run, self.voter_set, documents, round_number=self.round, record=self.digest)
+        voter_set = apply_restarts(run, self.voter_set, documents, round_number=self.round, record=self.digest)
         return replace(self, voter_set=voter_set)
 
     def read(self, run: Run, value: bytes) -> tuple[Value, Roster]:
@@ -95,7 +102,7 @@ class ChainPosition:
         )
 
 
-def is_named(run: Run, documents: Sequence[bytes], mark: ChainPosition) -> bool:
+def is_named_by_restart(run: Run, documents: Sequence[bytes], mark: ChainPosition) -> bool:
     """Whether restarts name this point of the chain and end in a term above the one in force there.
 
     Raises:
@@ -106,7 +113,7 @@ def is_named(run: Run, documents: Sequence[bytes], mark: ChainPosition) -> bool:
     return is_here and ballot_term(run, newest) > mark.voter_set.term
 
 
-def news_of(run: Run, documents: Sequence[bytes], term: int, known: Sequence[bytes]) -> Restart | None:
+def newer_restart(run: Run, documents: Sequence[bytes], term: int, known: Sequence[bytes]) -> Restart | None:
     """The newest of some restarts, if its term is above `term`; `known` are those that this peer took last.
 
     Raises:
@@ -122,7 +129,7 @@ def news_of(run: Run, documents: Sequence[bytes], term: int, known: Sequence[byt
     return newest if ballot_term(run, newest) > term else None
 
 
-def kept_chain(
+def walk_stored_chain(
     run: Run, load_record: LoadRecord, start: ChainPosition | None = None
 ) -> Iterator[tuple[ChainPosition, Decided]]:
     """The kept records after `start`, or from round 1 on, as far as they verify; each with the point it leads to."""
@@ -136,34 +143,34 @@ def kept_chain(
         yield mark, decided
 
 
-def last_mark(run: Run, load_record: LoadRecord, start: ChainPosition | None = None) -> ChainPosition:
+def last_position(run: Run, load_record: LoadRecord, start: ChainPosition | None = None) -> ChainPosition:
     """The point that the kept records lead to from `start`, or from the charter. Verifies each of them."""
     mark = start or ChainPosition.genesis(run)
-    for after, _ in kept_chain(run, load_record, mark):
+    for after, _ in walk_stored_chain(run, load_record, mark):
         mark = after
     return mark
 
 
-def kept_end(run: Run, load_record: LoadRecord) -> ChainPosition:
+def stored_end(run: Run, load_record: LoadRecord) -> ChainPosition:
     """The end of a kept chain. Verifies the last few records, and older ones only if those are damaged."""
     last, back = last_round(lambda number: load_record(number) is not None), _VERIFIED_AGAIN
     while back < last:
-        start = kept_mark(run, load_record, last - back)
+        start = stored_position(run, load_record, last - back)
         # Only the next record proves that the one at `start` is whole.
-        if start is not None and (end := last_mark(run, load_record, start)) != start:
+        if start is not None and (end := last_position(run, load_record, start)) != start:
             return end
         back *= 2
-    return last_mark(run, load_record)
+    return last_position(run, load_record)
 
 
-def kept_mark(run: Run, load_record: LoadRecord, round_number: int) -> ChainPosition | None:
+def stored_position(run: Run, load_record: LoadRecord, round_number: int) -> ChainPosition | None:
     """The point after a round, from records that were verified before they were saved; None if one is missing."""
     if round_number == 0:
         return ChainPosition.genesis(run)
     try:
         record = wire.decode(load_record(round_number) or b"", Record)
         value = wire.decode(record.value, Value)
-        run = run.under(kept_rules(run, load_record, value))
+        run = run.under(stored_rules(run, load_record, value))
         roster = read_roster(value.roster, run, value.base_digest)
         voters = _kept_voters(run, load_record, round_number, record)
     except ProtocolError:
@@ -174,7 +181,7 @@ def kept_mark(run: Run, load_record: LoadRecord, round_number: int) -> ChainPosi
     return ChainPosition(round_number, value_digest(record.value), voter_set, value.state_digest, run.rules, value.step)
 
 
-def kept_digest(load_record: LoadRecord, round_number: int) -> bytes | None:
+def stored_digest(load_record: LoadRecord, round_number: int) -> bytes | None:
     """The digest of a round's record; None without one."""
     if round_number == 0:
         return NO_RECORD
@@ -185,7 +192,7 @@ def kept_digest(load_record: LoadRecord, round_number: int) -> bytes | None:
         return None
 
 
-def kept_state(run: Run, load_record: LoadRecord, round_number: int) -> bytes | None:
+def stored_state_digest(run: Run, load_record: LoadRecord, round_number: int) -> bytes | None:
     """The digest of the state after a round, by a record that was verified before it was saved; None without one."""
     if round_number == 0:
         return bytes.fromhex(run.charter.model.state_digest)
@@ -214,7 +221,7 @@ def _kept_voters(run: Run, load_record: LoadRecord, round_number: int, record: R
             before = middle
         else:
             first, record = middle, earlier
-    return named_by(run, read_restart(record.restarts[-1], run))
+    return voters_named_by(run, read_restart(record.restarts[-1], run))
 
 
 def _term_of(record: Record) -> int:
@@ -229,7 +236,7 @@ def last_round(is_kept: Callable[[int], bool]) -> int:
     return kept + bisect_left(range(kept + 1, missing), True, key=lambda number: not is_kept(number))
 
 
-def kept_rules(run: Run, load_record: LoadRecord, value: Value) -> Rules:
+def stored_rules(run: Run, load_record: LoadRecord, value: Value) -> Rules:
     """The rules of a kept value. The chain up to it was verified before it was saved.
 
     Raises:
@@ -292,7 +299,7 @@ def _certified(run: Run, mark: ChainPosition, data: bytes) -> tuple[ChainPositio
         raise ProtocolError(f"a value of another run or round (wanted round {mark.round + 1}, got {value.round})")
     if (value.previous, value.base_digest) != (mark.digest, mark.state_digest):
         raise ProtocolError(f"a value of round {value.round} that follows another history")
-    voters = in_force(run, mark.voter_set, record.restarts, round_number=mark.round, record=mark.digest)
+    voters = voters_in_force(run, mark.voter_set, record.restarts, round_number=mark.round, record=mark.digest)
     rules, roster = rules_after(mark.rules, value), _stated_roster(value)
     check_votes(record.votes, run, voters, rules, roster, digest)
     voter_set = VoterSet.after(run.under(rules), roster, voters, value.service)

@@ -16,7 +16,7 @@ from msgspec.structs import force_setattr
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
 from swarm.chain.lengths import Lengths
 from swarm.chain.quality import tally_of
-from swarm.chain.restarts import in_force
+from swarm.chain.restarts import voters_in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet, check_voters_signed
@@ -75,9 +75,9 @@ class Value(wire.Frame, frozen=True):
     lengths: Lengths = Lengths()
     """The recent lengths of results, this round's included; empty under secure sums."""
     bitmap_of: tuple[int, ...] = ()
-    """Only in the bytes of `packed`: each chunk's place in `contributors`, which then has every bitmap once."""
+    """Only in the bytes of `pack_value`: each chunk's place in `contributors`, which then has every bitmap once."""
     seated_service: tuple[int, ...] = ()
-    """Only in the bytes of `packed`: the service of the roster's peers, which `service` then leaves out."""
+    """Only in the bytes of `pack_value`: the service of the roster's peers, which `service` then leaves out."""
     step: OuterStep | None = None
     """The latest outer step of an adaptive schedule, so that a replay needs no other record (swarm.chain.schedule)."""
 
@@ -117,7 +117,7 @@ VALUE_LEFT_OUT = b""
 """Stands for the value in records that a leader sends to peers which hold it already. All other records are whole."""
 
 
-def packed(value: Value) -> bytes:
+def pack_value(value: Value) -> bytes:
     """The bytes of a leader's new value: each bitmap once, and the service of seated peers in the order of the
     roster."""
     bitmaps, places = packed_bitmaps(value.contributors)
@@ -352,7 +352,7 @@ def _verify(
 ) -> Decided:
     record = read_record(data)
     digest = value_digest(record.value)
-    voter_set = in_force(run, voter_set, record.restarts, round_number=round_number - 1, record=previous)
+    voter_set = voters_in_force(run, voter_set, record.restarts, round_number=round_number - 1, record=previous)
     value, roster = read_value(
         record.value, run, voter_set, round_number=round_number, previous=previous, base_digest=base_digest
     )
@@ -373,7 +373,7 @@ def check_votes(
     if not any(voter_set.decides(voters, roster.peers) for voters in in_term):
         most = float(max((voter_set.vote_weights.count(voters) for voters in in_term), default=0))
         raise ProtocolError(
-            f"a record of round {roster.round} with votes of {most:.3g} of {voter_set.vote_weights.all} voices: no quorum"
+            f"a record of round {roster.round} with votes of {most:.3g} of {voter_set.vote_weights.total} voices: no quorum"
             + (", those of peers whose passports are withdrawn left out" if silent else "")
         )
     # No signature covers the list of votes, and a kept record's term is read from it (`swarm.chain.position`).

@@ -43,7 +43,7 @@ def next_term(run: Run, in_ballots: int) -> int:
     return 1 + in_ballots // restart_ranks(run.charter)
 
 
-def named_by(run: Run, restart: Restart) -> VoterSet:
+def voters_named_by(run: Run, restart: Restart) -> VoterSet:
     """The voters that a restart names."""
     return VoterSet(
         frozenset(restart.peers),
@@ -73,7 +73,7 @@ def read_restarts(documents: Sequence[bytes], run: Run) -> Restart:
     return read[-1]
 
 
-def restarted(
+def apply_restarts(
     run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
 ) -> VoterSet:
     """The electorate of the round after `round_number`, whose record has the digest `record`.
@@ -91,7 +91,7 @@ def restarted(
                 f"a restart of term {restart.term} after round {restart.round} names an unknown record "
                 f"({restart.record[:16] or 'state 0'}): here round {round_number} has {record.hex()[:16] or 'state 0'}"
             )
-        named = named_by(run, restart)
+        named = voters_named_by(run, restart)
         if named.term <= voter_set.term:
             is_second = named.term == voter_set.term
             raise ProtocolError(
@@ -103,7 +103,7 @@ def restarted(
     return voter_set
 
 
-def in_force(
+def voters_in_force(
     run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
 ) -> VoterSet:
     """The electorate that voted on a record with these restarts (`documents`); `electorate` is the one known so far.
@@ -112,7 +112,7 @@ def in_force(
         ProtocolError: the record's term is not the one in force, or a restart is not valid.
     """
     origin = voter_set.origin
-    voters = restarted(run, origin, documents, round_number=round_number, record=record) if documents else origin
+    voters = apply_restarts(run, origin, documents, round_number=round_number, record=record) if documents else origin
     if voters.term < voter_set.term:
         raise ProtocolError(
             f"a record of term {voters.term}, which the founders' restart of term {voter_set.term} has ended"

@@ -16,12 +16,12 @@ from swarm.chain.participant import (
     Participant,
     Standing,
     VoteWeights,
-    earned,
+    assign_vote_weights,
+    credited_tokens,
     newest_verdicts,
-    read_refused,
+    read_statements,
     standings,
-    unpack,
-    vote_weights,
+    unpack_entries,
 )
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -69,7 +69,7 @@ class Roster:
     format: RecordFormat = field(default_factory=RecordFormat)
     sites: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
     """Under `quorum.spread`, a number for every peer. Peers behind one IP address have the same one."""
-    earned: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
+    credited_tokens: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
     """The claimed tokens that weigh. Audits may limit them."""
 
     @cached_property
@@ -83,7 +83,7 @@ class Roster:
     @cached_property
     def signed(self) -> "Roster":
         """The seats that have signed joins. Its indices are not this roster's."""
-        numbers = [number for number, participant in enumerate(self.participants) if not participant.is_short]
+        numbers = [number for number, participant in enumerate(self.participants) if not participant.is_compact]
         participants, weights = (self.participants[n] for n in numbers), (self.weights[n] for n in numbers)
         return replace(self, participants=tuple(participants), weights=tuple(weights))
 
@@ -114,7 +114,9 @@ class Roster:
     @cached_property
     def vote_weights(self) -> VoteWeights:
         """The shares of these peers in a vote among themselves, without witnesses."""
-        return vote_weights(self.peers, (), {participant.peer: participant.member for participant in self.participants})
+        return assign_vote_weights(
+            self.peers, (), {participant.peer: participant.member for participant in self.participants}
+        )
 
     @cached_property
     def _named(self) -> dict[bytes, tuple[int, ...]]:
@@ -137,7 +139,7 @@ class Roster:
             if len(bitmap) != self.bitmap_bytes:
                 raise ProtocolError(f"a contributor bitmap of {len(bitmap)} bytes, expected {self.bitmap_bytes}")
             bits = int.from_bytes(bitmap, "little")
-            if bits & ~int.from_bytes(self.givers, "little"):
+            if bits & ~int.from_bytes(self.update_bitmap, "little"):
                 raise ProtocolError("a contributor bitmap names a peer that contributes nothing")
             numbers = tuple([number for number, digit in enumerate(f"{bits:b}"[::-1]) if digit == "1"])
             if len(self._named) < _REMEMBERED_BITMAPS:
@@ -153,7 +155,7 @@ class Roster:
         return tuple(known[bitmap] for bitmap in bitmaps)
 
     @cached_property
-    def givers(self) -> bytes:
+    def update_bitmap(self) -> bytes:
         """The bitmap of all seats that contribute."""
         return self.bitmap(number for number, participant in enumerate(self.participants) if participant.contributes)
 
@@ -194,7 +196,7 @@ def result_digest(contributors: bytes, data: Buffer) -> bytes:
     return blake3.blake3(len(contributors).to_bytes(4, "little") + contributors).update(data).digest()
 
 
-def told_rules(rules: RulesId) -> str:
+def describe_rules(rules: RulesId) -> str:
     """The rules in a few words, for a message."""
     amendment = f" ({rules.amendment.hex()[:8]})" if rules.amendment else ""
     return f"epoch {rules.epoch}{amendment}, revocation list {rules.revocations.hex()[:8] or 'empty'}"
@@ -312,18 +314,22 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     if roster.ballot.leader != sealed.author or roster.run_id != run.id:
         raise ProtocolError("a roster that is not its leader's, or of another run")
     if roster.rules != run.rules.in_force:
-        raise RulesApartError(f"a roster under {told_rules(roster.rules)}; here it is {told_rules(run.rules.in_force)}")
+        raise RulesApartError(
+            f"a roster under {describe_rules(roster.rules)}; here it is {describe_rules(run.rules.in_force)}"
+        )
     count = len(roster.joins) + len(roster.short_seats) // SEAT_BYTES
     if not 1 <= count <= wire.MAX_PEERS:
         raise ProtocolError(f"a roster of {count} peers")
-    participants = {participant.peer: participant for participant in unpack(roster.short_seats, run)}
+    participants = {participant.peer: participant for participant in unpack_entries(roster.short_seats, run)}
     joins = [read_join(sealed_join, run) for sealed_join in roster.joins]
     record_format = format_of(run.charter, roster, [join for join, _ in joins])
     for join, participant in joins:
         if (join.round, join.ballot, join.base_digest) != (roster.round, roster.ballot, base_digest):
             raise ProtocolError("a roster with a join for another round, ballot or base")
         if join.rules != roster.rules:
-            raise ProtocolError(f"a roster under {told_rules(roster.rules)} with a join under {told_rules(join.rules)}")
+            raise ProtocolError(
+                f"a roster under {describe_rules(roster.rules)} with a join under {describe_rules(join.rules)}"
+            )
         participants[participant.peer] = participant
     if len(participants) != count:
         raise ProtocolError("a roster with a peer in it twice")
@@ -336,12 +342,12 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
     counted = [participant for participant in ordered if record_format.has_weight(contributes=participant.contributes)]
     claims = (
-        earned(ordered)
+        credited_tokens(ordered)
         if run.charter.weights.audited
         else {participant.peer: participant.tokens for participant in ordered}
     )
     weights, capped = _weights(run, ordered, counted, claims)
-    read_refused(roster.refused, run.id)
+    read_statements(roster.refused, run.id)
     digest = hashlib.sha256(sealed.payload).digest()
     sites = sites_of(run, ordered, roster.same_address)
     return Roster(

@@ -43,7 +43,7 @@ _GAINS = {"int2": 1.62, "int3": 1.6}
 """How much longer a vector may become by quantising; a few per cent for other codecs."""
 
 
-def quantised(codec: Codec, norm: float) -> float:
+def max_quantised_norm(codec: Codec, norm: float) -> float:
     """The largest norm that a vector may have after quantising, if the sender's gate allows `norm`."""
     return norm * _GAINS.get(codec.name, 1.05)
 
@@ -220,7 +220,7 @@ class Run:
 
     def _check(self, codec: Codec, data: Buffer, elements: int) -> None:
         codec.check(data, elements)
-        if not codec.is_within(data, elements, quantised(codec, self.charter.reduce.max_rms)):
+        if not codec.is_within(data, elements, max_quantised_norm(codec, self.charter.reduce.max_rms)):
             raise ProtocolError("a chunk above the charter's norm bound (reduce.max_rms)")
 
     def encoded_bytes(self, chunk: int) -> int:

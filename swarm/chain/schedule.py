@@ -97,7 +97,7 @@ def _steps_between_syncs(run: Run, tokens: Sequence[int]) -> float:
     return max(1, steps) * (training.fragments if training.waits or training.fragments > 1 else 0.25)
 
 
-def kept_step(before: OuterStep | None, *, is_rejected: bool) -> OuterStep | None:
+def step_without_results(before: OuterStep | None, *, is_rejected: bool) -> OuterStep | None:
     """The `Value.step` of a round that keeps the base.
 
     A rejection keeps the momentum, which may be its cause and would then spoil every later candidate too. So the next

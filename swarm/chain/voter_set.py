@@ -9,8 +9,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
-from swarm.chain.committee import Service, committee, service_after
-from swarm.chain.participant import Participant, VoteWeights, has_short_seats, may_be_short, pack, vote_weights
+from swarm.chain.committee import Service, choose_committee, service_after
+from swarm.chain.participant import (
+    Participant,
+    VoteWeights,
+    allows_compact_entries,
+    assign_vote_weights,
+    may_be_compact,
+    pack_entries,
+)
 from swarm.chain.roster import Roster, sites_of
 from swarm.chain.run import Run
 from swarm.charter.admission import Admitted
@@ -39,7 +46,7 @@ class VoterSet:
     """The founders' restarts that made this electorate, by term; none after the next record."""
     replaced: "VoterSet | None" = None
     """The electorate that the last restart replaced."""
-    may_thin: bool = False
+    allows_minority: bool = False
     """Quorum kind `available`: if a roster has fewer electors than a quorum, more than half of them decide."""
     members: frozenset[tuple[PeerId, str]] = frozenset()
     """Peers with their members. A peer that is not listed counts by itself."""
@@ -54,7 +61,7 @@ class VoterSet:
 
     @cached_property
     def vote_weights(self) -> VoteWeights:
-        return vote_weights(self.peers, self.witnesses, dict(self.members))
+        return assign_vote_weights(self.peers, self.witnesses, dict(self.members))
 
     def withdrawn(self, rules: Rules) -> frozenset[PeerId]:
         """Voters whose votes do not count: these rules refuse the passport that they have on the last record.
@@ -71,7 +78,7 @@ class VoterSet:
         return self.vote_weights.is_majority(peers)
 
     @cached_property
-    def leading(self) -> frozenset[PeerId]:
+    def eligible_leaders(self) -> frozenset[PeerId]:
         """Peers that may lead: those that can be dialled, or all if none can."""
         return (self.peers - self.undialable) or self.peers
 
@@ -95,14 +102,14 @@ class VoterSet:
 
     def may_close(self, roster: Iterable[PeerId]) -> bool:
         """Whether a leader may close a roster of these peers. Witnesses count as present without a seat."""
-        if self.may_thin:
+        if self.allows_minority:
             return not self.peers.isdisjoint(roster)
         return self.has_quorum(self.witnesses.union(roster))
 
     def decides(self, votes: Iterable[PeerId], roster: Iterable[PeerId]) -> bool:
         """Whether votes of these peers commit a value with this roster."""
         electors = self.peers.intersection(roster)
-        if self.may_thin and not self.has_quorum(electors):
+        if self.allows_minority and not self.has_quorum(electors):
             return self.vote_weights.is_majority(electors.intersection(votes), electors)
         return self.has_quorum(votes)
 
@@ -123,7 +130,7 @@ class VoterSet:
         After each has led, the next attempt begins a new order. Witnesses never lead, since they hold no state. Peers
         that cannot be dialled lead only if none can.
         """
-        place = (attempt - 1) % len(self.leading)
+        place = (attempt - 1) % len(self.eligible_leaders)
         return Ballot(attempt, _leaders(self, run_id, round_number, attempt - place)[place], self.term)
 
     def has_ballot(self, run_id: str, round_number: int, ballot: Ballot) -> bool:
@@ -150,7 +157,9 @@ class VoterSet:
             return cls(voters.peers, voters.witnesses, term=voters.term, members=voters.members, service=service)
         is_committee = run.charter.quorum.kind == "committee"
         participants = (
-            committee(roster.signed, service) if is_committee else [s for s in roster.participants if not s.leaves]
+            choose_committee(roster.signed, service)
+            if is_committee
+            else [s for s in roster.participants if not s.leaves]
         )
         if not any(participant.dialable for participant in participants):
             participants = roster.participants  # the peers that stay could not lead
@@ -159,7 +168,7 @@ class VoterSet:
             frozenset(run.charter.genesis.witnesses) if voters is None else voters.witnesses,
             frozenset(participant.peer for participant in participants if not participant.dialable),
             term=0 if voters is None else voters.term,
-            may_thin=run.charter.quorum.kind == "available",
+            allows_minority=run.charter.quorum.kind == "available",
             members=frozenset(
                 (participant.peer, participant.member) for participant in participants if not is_committee
             ),
@@ -180,7 +189,7 @@ def _admits(rules: Rules, signed: SignedPassport) -> bool:
     return isinstance(rules.admit(signed, signed.payload.peer_id, signed.payload.not_before), Admitted)
 
 
-def few_of(peers: Sequence[PeerId], most: int, salt: str) -> list[PeerId]:
+def sample_peers(peers: Sequence[PeerId], most: int, salt: str) -> list[PeerId]:
     """All `peers`, or `most` of them, which depend on `salt`, if there are more."""
     if len(peers) <= most:
         return list(peers)
@@ -194,10 +203,10 @@ def _leaders(voter_set: VoterSet, run_id: str, round_number: int, first: int) ->
     def place(peer: PeerId) -> bytes:
         return hashlib.sha256(f"{run_id}/{round_number}/{first}/{peer}".encode()).digest()
 
-    return sorted(voter_set.leading, key=place)
+    return sorted(voter_set.eligible_leaders, key=place)
 
 
-def roster_for(
+def build_roster(
     run: Run,
     voter_set: VoterSet,
     round_number: int,
@@ -212,7 +221,7 @@ def roster_for(
     do the peers that vote next if all updates count.
     """
     short: dict[PeerId, Participant] = {}
-    if has_short_seats(run):
+    if allows_compact_entries(run):
         participants = tuple(
             sorted((participant for _, participant in joins), key=lambda participant: participant.peer)
         )
@@ -221,21 +230,21 @@ def roster_for(
         short = {
             participant.peer: participant
             for participant in participants
-            if may_be_short(participant) and participant.peer not in voters
+            if may_be_compact(participant) and participant.peer not in voters
         }
     signed = tuple(sealed for sealed, participant in joins if participant.peer not in short)
     return wire.Roster(
-        run.id, round_number, ballot, signed, run.rules.in_force, pack(short.values()), refused, same_address
+        run.id, round_number, ballot, signed, run.rules.in_force, pack_entries(short.values()), refused, same_address
     )
 
 
 def check_voters_signed(voter_set: VoterSet, roster: Roster) -> None:
     """Raises ProtocolError if a voter of this round or the next has a short seat."""
-    short = {participant.peer for participant in roster.participants if participant.is_short}
+    short = {participant.peer for participant in roster.participants if participant.is_compact}
     if short and not short.isdisjoint(_voters(voter_set, roster)):
         raise ProtocolError("a roster that lacks the signed join of a voter")
 
 
 def _voters(voter_set: VoterSet, roster: Roster) -> frozenset[PeerId]:
-    service = service_after(voter_set.origin.service, roster, [roster.givers])
-    return voter_set.voters.union(participant.peer for participant in committee(roster, service))
+    service = service_after(voter_set.origin.service, roster, [roster.update_bitmap])
+    return voter_set.voters.union(participant.peer for participant in choose_committee(roster, service))

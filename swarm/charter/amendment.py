@@ -28,7 +28,7 @@ from swarm.charter.manifest import Charter, Corpus
 from swarm.charter.needs import check_readable
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
-from swarm.compat.charters import least_release
+from swarm.compat.charters import min_release
 from swarm.errors import CharterError
 
 AMENDMENT_DOMAIN = "amendment"
@@ -103,7 +103,7 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
     check_readable(amendment.charter.needs)
     # Genesis may name members that have left since: that does not make a later charter wrong.
     genesis = msgspec.structs.replace(amendment.charter.genesis, members=())
-    check_charter(msgspec.structs.replace(amendment.charter, genesis=genesis, needs=least_release(amendment.charter)))
+    check_charter(msgspec.structs.replace(amendment.charter, genesis=genesis, needs=min_release(amendment.charter)))
     if not 1 <= amendment.epoch <= MAX_EPOCH:
         raise CharterError(f"the amendment's epoch is {amendment.epoch}, expected 1 to {MAX_EPOCH}")
     if not 1 <= amendment.from_round <= MAX_FROM_ROUND:

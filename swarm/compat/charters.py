@@ -59,14 +59,14 @@ def is_outdated_witness(charter: Charter, stated_head: int, head: int) -> bool:
     return stated_head == 0 and head > 1 and _is_old(charter)
 
 
-def least_release(charter: Charter) -> str:
+def min_release(charter: Charter) -> str:
     """The release whose frames every peer of a round can read."""
     return stated_release(charter) or charter.needs
 
 
 def scoring_rounds(charter: Charter) -> int:
     """Rounds that a finish adds to score the final model: none if a peer may be unable to read `scoring_seconds`."""
-    return 0 if growing.is_newer(ONE_PROTOCOL, least_release(charter) or growing.FIRST) else 1
+    return 0 if growing.is_newer(ONE_PROTOCOL, min_release(charter) or growing.FIRST) else 1
 
 
 def restart_ranks(charter: Charter) -> int:
@@ -84,7 +84,7 @@ def passports_end_s(charter: Charter, extended_s: int) -> int:
     return charter.run.expires if _is_old(charter) else extended_s
 
 
-def seated_servers(charter: Charter) -> tuple[PeerId, ...]:
+def auxiliary_server_ids(charter: Charter) -> tuple[PeerId, ...]:
     """The ids with which a bootstrap node is an auxiliary peer. That of an old run may lack a passport."""
     return () if _is_old(charter) else charter.genesis.peers
 

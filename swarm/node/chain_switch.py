@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from swarm import events
-from swarm.chain.position import ChainPosition, kept_digest, kept_mark
+from swarm.chain.position import ChainPosition, stored_digest, stored_position
 from swarm.chain.restarts import ballot_term, read_restarts
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, StateError
@@ -98,9 +98,11 @@ class ChainSwitch:
             roster = ctx.aggregator.reduction and ctx.aggregator.reduction.roster
             if roster and roster is not seen and not ctx.run.charter.training.round_seconds:
                 peers, seen = peers - roster.index.keys(), roster  # seconds ago they joined on this very head
-            if ctx.open.island.is_said:  # the first that answers again says how far the swarm has got
-                peers |= ctx.voter_set.peers & ctx.open.island.silent
-            await asyncio.gather(*map(self._compare, few_of(sorted(peers), _COMPARED_AT_ONCE, f"{ctx.me}/{look}")))
+            if ctx.open_round.island.was_reported:  # the first that answers again says how far the swarm has got
+                peers |= ctx.voter_set.peers & ctx.open_round.island.silent
+            await asyncio.gather(
+                *map(self._compare, sample_peers(sorted(peers), _COMPARED_AT_ONCE, f"{ctx.me}/{look}"))
+            )
             await asyncio.sleep(max(COMPARE_EVERY_S, ctx.run.charter.training.round_seconds))
 
     async def _status(self, peer: PeerId) -> wire.Status | None:
@@ -113,17 +115,17 @@ class ChainSwitch:
             return
         if status.term < ctx.voter_set.term and status.phase != "bootstrap":
             await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
-        ctx.told_status(peer, status)
+        ctx.receive_status(peer, status)
         if not self.may_part or ctx.news.better is not None:
             return
         load_record = ctx.replica.store.load_record
-        if status.head <= ctx.head.round and kept_digest(load_record, status.head) == status.head_digest:
+        if status.head <= ctx.head.round and stored_digest(load_record, status.head) == status.head_digest:
             return  # it stands on this chain, at this round or an earlier one
         if monotonic_s() < self._ignored_until_s.get(peer, 0.0):
             return
         fork = await self._fork(peer, status.head)
         if fork is not None and fork.ours and fork.is_theirs_better:
-            ctx.news.told_better(peer)
+            ctx.news.note_better_chain(peer)
 
     async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
@@ -151,7 +153,7 @@ class ChainSwitch:
         if self._said != newest:
             self._said = newest
             say_rollback(ctx.run, ctx.news.restarts, self.sink)
-        mark = kept_mark(ctx.run, ctx.replica.store.load_record, newest.round)
+        mark = stored_position(ctx.run, ctx.replica.store.load_record, newest.round)
         if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
             if await self._go_towards(newest, donors):  # a donor may have the chain with that unknown record
                 return True
@@ -221,7 +223,7 @@ class ChainSwitch:
         """Asks for another try, but not without end: else one peer could pause all trainers with records alone."""
         self._failures += 1
         if self._failures < _MAX_FAILURES:
-            self.ctx.news.told_better(peer)
+            self.ctx.news.note_better_chain(peer)
             await asyncio.sleep(COMPARE_EVERY_S)
             return
         now_s, self._failures, self.ctx.news.better = monotonic_s(), 0, None

@@ -14,7 +14,7 @@ from itertools import count
 from swarm import events
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
@@ -57,11 +57,11 @@ def choose_donors(
     Voters have the newest round, and auxiliary peers have uplink to spare. Dialable peers need no relay.
     """
     auxiliary = [peer for peer in peers if peer in known and known[peer].phase == "auxiliary"]
-    chosen = few_of(auxiliary, _MAX_OF_A_KIND, salt)
-    chosen += few_of([peer for peer in peers if peer in voters and peer not in chosen], _MAX_OF_A_KIND, salt)
+    chosen = sample_peers(auxiliary, _MAX_OF_A_KIND, salt)
+    chosen += sample_peers([peer for peer in peers if peer in voters and peer not in chosen], _MAX_OF_A_KIND, salt)
     dialable = [peer for peer in peers if peer in known and known[peer].dialable]
     for group, most in ((dialable, MAX_DONORS - _ANY_DONORS), (peers, MAX_DONORS)):
-        chosen += few_of([peer for peer in group if peer not in chosen], most - len(chosen), salt)
+        chosen += sample_peers([peer for peer in group if peer not in chosen], most - len(chosen), salt)
     return chosen
 
 
@@ -77,12 +77,14 @@ async def let_others_follow(ctx: Context, gave_s: float) -> None:
     if others := ctx.voter_set.peers - {ctx.me}:
         # The first round with others needed no vote of theirs, so they may still be receiving its results.
         before = ctx.replica.archive.committed(ctx.head.round - 1)
-        while before is not None and before.roster.peers == (ctx.me,) and monotonic_s() < ctx.open.began_s + least_s:
+        while (
+            before is not None and before.roster.peers == (ctx.me,) and monotonic_s() < ctx.open_round.began_s + least_s
+        ):
             if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer in others):
                 return
             await asyncio.sleep(min(_RETRY_S, least_s))
     elif ctx.peer.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
-        await asyncio.sleep(ctx.open.began_s + least_s - monotonic_s())
+        await asyncio.sleep(ctx.open_round.began_s + least_s - monotonic_s())
 
 
 @dataclass
@@ -112,7 +114,7 @@ class ChainSync:
             NetworkError: no peer could give a verified state.
             StateError: the state folder cannot be used.
         """
-        self.seeds = few_of(seeds, MAX_DONORS, self.me)
+        self.seeds = sample_peers(seeds, MAX_DONORS, self.me)
         began_s = monotonic_s()
         met = list(seeds)
         on_disk = await resume(self.run, self.store, lambda text: self.sink(events.Note(text=text)))
@@ -211,7 +213,7 @@ class ChainSync:
                 break
             for peer, status in catching.answers.statuses.items():
                 if status.term > ctx.voter_set.term:
-                    ctx.told_status(peer, status)
+                    ctx.receive_status(peer, status)
             if not _must_leave_chain(ctx):
                 stop_training()
                 await self._wait_for(catching.records.mark)

@@ -13,7 +13,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.clock import WallClock
-from swarm.compat.charters import least_release
+from swarm.compat.charters import min_release
 from swarm.corpora.giving import CorpusServer
 from swarm.corpora.uploading import HostedCorpora
 from swarm.identity.key import Identity
@@ -125,7 +125,7 @@ class Engine:
         self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
         self._presence.needs_all = self._needs_all
         finding = LookupTransport(transport, self._presence)
-        self._transport = AuditedTransport(finding, ledger, gate.protocol_permit, least_release(run.charter), throttle)
+        self._transport = AuditedTransport(finding, ledger, gate.protocol_permit, min_release(run.charter), throttle)
         self._gate = gate
         gate.follow_charter(lambda: self.run_now.border)
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
@@ -267,7 +267,7 @@ class Engine:
         Raises:
             ProtocolError: they are not valid, or another restart of the same term was taken.
         """
-        self._context.replica.told_restarts(documents)
+        self._context.replica.receive_restarts(documents)
 
     async def leave(self) -> None:
         """Says goodbye, waits for the last checkpoint, and stops everything."""
@@ -379,7 +379,7 @@ class Engine:
 
     def _leads_soon(self) -> bool:
         ctx = self._context
-        return ctx.due.left_s <= LONGEST_REST_S and ctx.ballot(max(1, ctx.open.attempt)).leader == ctx.me
+        return ctx.due.left_s <= LONGEST_REST_S and ctx.ballot(max(1, ctx.open_round.attempt)).leader == ctx.me
 
     def _looked(self) -> None:
         if self.training is not None:

@@ -5,7 +5,7 @@ voter it would decide those rounds again. So it then votes only after a founder'
 """
 
 from swarm import events
-from swarm.compat.charters import seated_servers
+from swarm.compat.charters import auxiliary_server_ids
 from swarm.round.acceptor import Acceptor
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
@@ -26,7 +26,10 @@ async def settle(local: LocalPeer, replica: Replica) -> None:
     """Lifts a suspension if other voters decide with this one. Call it before the first round."""
     # Restarts begin far higher terms (`ballot_term`), so the next term is never a real one.
     suspended = replica.voter_set.term + 1
-    if local.me not in seated_servers(replica.run.genesis.charter) or replica.acceptor.state.term not in (1, suspended):
+    if local.me not in auxiliary_server_ids(replica.run.genesis.charter) or replica.acceptor.state.term not in (
+        1,
+        suspended,
+    ):
         return
     if replica.voter_set.has_quorum({local.me}):
         await replica.acceptor.begin_term(0, suspended)

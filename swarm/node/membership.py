@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from swarm import events
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.holdings import newest_of
 from swarm.charter.passport import RUN_END, SignedPassport
@@ -92,7 +92,9 @@ class Membership:
         if self.wall_clock() < self.rulebook.run.charter.run.expires:
             return False
         peers = sorted({*ctx.peer.seeds, *ctx.peer.announced()} - {ctx.me})
-        await asyncio.gather(*(ask_documents(ctx, peer) for peer in few_of(peers, _ASKED_AT_ONCE, f"{monotonic_s()}")))
+        await asyncio.gather(
+            *(ask_documents(ctx, peer) for peer in sample_peers(peers, _ASKED_AT_ONCE, f"{monotonic_s()}"))
+        )
         return self.wall_clock() >= self._run_end_s()
 
     def _run_end_s(self) -> int:

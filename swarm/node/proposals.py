@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from swarm import events
 from swarm.chain.restarts import next_term
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
@@ -47,7 +47,7 @@ async def keep_sharing(engine: Engine, board: Board) -> NoReturn:
         members = {peer: passports.decode(entry.passport).payload.member for peer, entry in present.items()}
         others = {peer for peer, entry in present.items() if entry.dialable and members[peer] != OPEN_MEMBER} - {ctx.me}
         asked = (others if turn % 2 else set(ctx.peer.seeds)) or others.union(ctx.peer.seeds)
-        for peer in few_of(sorted(asked - ctx.others.outdated()), 1, f"{ctx.me}/{turn}"):
+        for peer in sample_peers(sorted(asked - ctx.attendance.outdated()), 1, f"{ctx.me}/{turn}"):
             answer, held = await board.exchange(engine.caller, peer), ctx.replica.rulebook.shelf.held
             if answer is not None and answer.documents < len(held):  # a new member waits there for its amendment
                 await engine.caller.try_ask(peer, wire.PushDocuments(held), wire.Missing, wire.KIB, SHORT_CALL_S)

@@ -15,7 +15,7 @@ import tomli_w
 from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter.manifest import Charter, Corpus
 from swarm.clock import monotonic_s
 from swarm.corpora import frozen, mailbox, model_files
@@ -281,7 +281,7 @@ class Downloads:
         mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=True)
 
     def _few_donors(self) -> Sequence[PeerId]:
-        return few_of(self.donors(), _MAX_DONORS, f"{self.engine.caller.peer_id}/{monotonic_s()}")
+        return sample_peers(self.donors(), _MAX_DONORS, f"{self.engine.caller.peer_id}/{monotonic_s()}")
 
 
 async def _own_turn(state: Path) -> None:

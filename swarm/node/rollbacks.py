@@ -12,7 +12,7 @@ from swarm import events
 from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.chain.run import Run
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter import restart as documents_of_founders
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -56,7 +56,7 @@ async def serve_rollback(
             restorer.let_go()
         await stream.send(wire.RestartsAre(replica.news.restarts or load_restarts(replica.store)))
     elif is_had:
-        replica.told_restarts((request.document,))
+        replica.receive_restarts((request.document,))
         # The answer lets the command tell all peers. Until this one has gone back on disk, a stop could lose the state.
         while is_own and replica.voter_set.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
             await asyncio.sleep(_LOOK_EVERY_S)
@@ -81,8 +81,8 @@ async def donors_in_term(
     """
     near = [peer for peer, entry in local.announced().items() if entry.dialable and 0 <= entry.round - last.round <= 2]
     salt = f"{local.me}/{asyncio.get_running_loop().time()}"
-    named = few_of(sorted(last.voter_set.leading), _NAMED, salt)
-    answers = await survey(local.caller, [*named, *few_of(sorted(near), _OTHERS, salt), *donors])
+    named = sample_peers(sorted(last.voter_set.eligible_leaders), _NAMED, salt)
+    answers = await survey(local.caller, [*named, *sample_peers(sorted(near), _OTHERS, salt), *donors])
     found = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
     return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors
 

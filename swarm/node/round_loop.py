@@ -21,7 +21,7 @@ from swarm.node.training.interface import Trainer
 from swarm.node.training.messages import Account
 from swarm.node.training.round_length import is_round_over
 from swarm.node.training.update_states import SPENT, TOO_OLD
-from swarm.node.training.updates import UpdateTracker, most_missed
+from swarm.node.training.updates import UpdateTracker, max_missed_rounds
 from swarm.round import handover
 from swarm.round.asking import read_documents, watch_leader
 from swarm.round.context import Context
@@ -50,7 +50,7 @@ class TrainerRounds:
         self._ctx, self._presence, self._checkpoints, self._donor = ctx, presence, checkpoints, donor
         spent_round = ctx.aggregator.masks.spent_before
         is_spent = spent_round > left.round  # the residual was in a secure sum that may have been opened
-        if is_spent or (left.carried_tokens and ctx.head.round - left.round >= most_missed(ctx.run)):
+        if is_spent or (left.carried_tokens and ctx.head.round - left.round >= max_missed_rounds(ctx.run)):
             if left.carried_tokens:
                 reason = SPENT if is_spent else TOO_OLD
                 ctx.sink(events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason))
@@ -87,7 +87,7 @@ class TrainerRounds:
             self._announce_training()  # the last round's "ready" would pass for a score
         decided = ctx.replica.archive.committed(self._round)
         await self.updates.end(self._round, offer, decided, ctx.aggregator.reduction, mine.tokens)
-        if not 0 <= ctx.head.round - self._round < most_missed(ctx.run):
+        if not 0 <= ctx.head.round - self._round < max_missed_rounds(ctx.run):
             self.updates.drop_all(ctx.head.round, mine.tokens)
 
     async def save(self) -> None:
@@ -96,7 +96,9 @@ class TrainerRounds:
     def account(self) -> Account:
         """Says what has become of the trainer's updates."""
         ctx, updates = self._ctx, self.updates
-        limit_s = handover.limit_s(ctx.run) + 2 * ctx.run.vector_s  # the update goes out, and the results come back
+        limit_s = (
+            handover.handover_limit_s(ctx.run) + 2 * ctx.run.vector_s
+        )  # the update goes out, and the results come back
         return Account(updates.counted_round, updates.carried_into(ctx.round), limit_s)
 
     def scored(self, round_number: int, loss: float) -> None:
@@ -121,8 +123,8 @@ class TrainerRounds:
     def hurry(self) -> None:
         self.updates.hurry()
 
-    def train_on(self) -> bool:
-        is_sent = self.updates.train_on()
+    def keep_training(self) -> bool:
+        is_sent = self.updates.keep_training()
         if is_sent:
             self._presence.mine.tokens = 0
         return is_sent

@@ -15,7 +15,7 @@ from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
-from swarm.compat.charters import least_release
+from swarm.compat.charters import min_release
 from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -145,7 +145,7 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     dht = await network.join_dht(lambda: run, seeds, is_dialable=False)
     known: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: known
-    caller = Caller(strangers_door(relayed, ledger, least_release(charter)), hello)
+    caller = Caller(strangers_door(relayed, ledger, min_release(charter)), hello)
     records = visitor.records or network.stack.enter_context(cached_records(run.id))
     return Entrance(run, data, seeds, caller, known, records, transport, dht)
 

@@ -15,7 +15,7 @@ from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.documents import read_document
 from swarm.clock import unix_s
-from swarm.compat.charters import least_release
+from swarm.compat.charters import min_release
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -82,7 +82,7 @@ async def observe(
         take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
         watcher = Watcher(
             run=run,
-            caller=Caller(strangers_door(relayed, ledger, least_release(run.charter)), hello),
+            caller=Caller(strangers_door(relayed, ledger, min_release(run.charter)), hello),
             dht=dht,
             entries=seeds,
             take=take,

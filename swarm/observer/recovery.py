@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, next_term, read_restart
-from swarm.chain.voter_set import VoterSet, few_of
+from swarm.chain.voter_set import VoterSet, sample_peers
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
@@ -119,7 +119,7 @@ class Recovery:
         chain, voters = self._chain, VoterSet.genesis(self._run.genesis)
         present = sorted(peer for peer, entry in self._announced.items() if entry.phase != "leaving")
         furthest = sorted(present, key=lambda peer: self._announced[peer].round)[-1:]
-        asked = {*self._seeds, *furthest, *few_of(present, _MAX_ASKED, self._entrance.caller.peer_id)}
+        asked = {*self._seeds, *furthest, *sample_peers(present, _MAX_ASKED, self._entrance.caller.peer_id)}
         for look in range(_LOOKS):
             self._say(f"asking the run's peers and voters, try {look + 1} of {_LOOKS}")
             await asyncio.sleep(_PAUSE_S if look else 0.0)
@@ -133,7 +133,7 @@ class Recovery:
             there = (there | voters.witnesses.intersection(chain.donors)) - voters.withdrawn(self._run.rules)
             # Voters that know of a record, and can get its state nowhere, wait for ever.
             is_held = any(one.head_digest.hex() == record and one.phase != BOOTSTRAP for one in chain.donors.values())
-            if not anyway and is_held and voters.decides(there, there) and there & voters.leading:
+            if not anyway and is_held and voters.decides(there, there) and there & voters.eligible_leaders:
                 raise StateError(
                     f"the run still has its quorum: {len(there & voters.voters)} of {len(voters.voters)} voters answer "
                     f"after round {chain.end.round}. Nothing was changed; `tapestry watch` shows what it waits for. "

@@ -13,12 +13,12 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from swarm.chain.held_out import loss_near
-from swarm.chain.position import kept_digest
+from swarm.chain.position import stored_digest
 from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart
@@ -124,7 +124,7 @@ class Rollback:
             await self._follow()
         if self._first_term is None:
             self._first_term = self._chain.voters.term
-        few = [*few_of(sorted(chain.donors), _MAX_HOLDERS, self._entrance.caller.peer_id), *self._entrance.seeds]
+        few = [*sample_peers(sorted(chain.donors), _MAX_HOLDERS, self._entrance.caller.peer_id), *self._entrance.seeds]
         held = (data for answer in await asyncio.gather(*map(self._entrance.documents_of, few)) for data in answer)
         valid = MemoryStore()
         found = await governed(self._run.genesis, tuple(dict.fromkeys(held)), valid)
@@ -165,7 +165,7 @@ class Rollback:
 
         for number in sorted(rounds):  # upwards, so that each record is counted once
             measured, loss = loss_near(roster_of, number, self._run.fragments.count) or (None, None)
-            found[number] = Figures(tokens.at(number, kept_digest(chain.record, number) or b""), loss, measured)
+            found[number] = Figures(tokens.at(number, stored_digest(chain.record, number) or b""), loss, measured)
         return found
 
     async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
@@ -237,7 +237,7 @@ class Rollback:
                         break
                     below = offer.round
                     self._say(f"peers check their checkpoints against the records: round {below}")
-                    if offer.record == kept_digest(self._chain.record, below):
+                    if offer.record == stored_digest(self._chain.record, below):
                         is_age = offer.age_s is not None and 0 <= offer.age_s < wire.MAX_ROUND
                         found.append(Past(below, holder, offer.age_s if is_age else None))
         return found
@@ -252,7 +252,7 @@ class Rollback:
             status, records = await entrance.ask(voter, wire.GetStatus(), wire.Status), list[Decided]()
             if status is not None and status.term == start.voter_set.term:
                 records = await fetch_records(run.genesis, donor_source(entrance.caller, voter), start, start.round + 1)
-            others = few_of(sorted(self._chain.donors), _MAX_HOLDERS, f"{monotonic_s()}")
+            others = sample_peers(sorted(self._chain.donors), _MAX_HOLDERS, f"{monotonic_s()}")
             asking = (entrance.ask(peer, wire.GetRestarts(), wire.RestartsAre) for peer in {voter, *others})
             for answer in await asyncio.gather(*asking):
                 if (other := self._read(answer)) is not None and ballot_term(run, other) > start.voter_set.term:

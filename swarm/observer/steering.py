@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from swarm.chain.held_out import Curve, curve_at
-from swarm.chain.position import ChainPosition, kept_chain
+from swarm.chain.position import ChainPosition, walk_stored_chain
 from swarm.chain.restarts import next_term
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter import epochs
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
@@ -26,7 +26,7 @@ from swarm.observer.entrance import Entrance
 from swarm.observer.recovery import Plan, Recovery
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.round.due import poll_s
-from swarm.round.handover import limit_s
+from swarm.round.handover import handover_limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.name_book import Names
@@ -104,7 +104,7 @@ class Steering:
         """The peers that are online or in a recent record, each with its member's name."""
         self._say("reading the recent records")
         first = self._chain.position(max(0, self.end.round - RECENT_RECORDS))
-        recent = kept_chain(self._genesis, self._chain.record, first)
+        recent = walk_stored_chain(self._genesis, self._chain.record, first)
         found = {
             participant.peer: participant.member for _, decided in recent for participant in decided.roster.participants
         }
@@ -156,7 +156,7 @@ class Steering:
             raise CharterError("no node that stays in the run has taken the document: nothing is known to have changed")
         self._delivered = tuple(documents)
         self._shelf.take(self.end.rules, documents)
-        others = sorted({*staying, *few_of(sorted(shut_out), _MAX_VOTERS, "")})
+        others = sorted({*staying, *sample_peers(sorted(shut_out), _MAX_VOTERS, "")})
         await self._entrance.dial(others)
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in others))
 
@@ -168,7 +168,9 @@ class Steering:
             NetworkError: no record comes in time.
         """
         run = self._genesis.under(self.end.rules)
-        wait_s = 2 * (limit_s(run) + run.vector_s) + (0 if run.charter.training.round_seconds else _STEPS_WAIT_S)
+        wait_s = 2 * (handover_limit_s(run) + run.vector_s) + (
+            0 if run.charter.training.round_seconds else _STEPS_WAIT_S
+        )
         until_s = monotonic_s() + wait_s
         while True:
             await self._follow()
@@ -181,7 +183,7 @@ class Steering:
             voters, is_late = self._chain.voters, monotonic_s() > until_s
             lost = voters.voters & self._shut_out(self.rules)
             there = (voters.voters - lost) & {*self._chain.donors, *self._announced}
-            if lost and (is_late or not (voters.decides(there, there) and there & voters.leading)):
+            if lost and (is_late or not (voters.decides(there, there) and there & voters.eligible_leaders)):
                 return NoQuorum(tuple(sorted(lost)))
             if is_late:
                 raise NetworkError(
@@ -222,12 +224,15 @@ class Steering:
 
     def _in_order(self) -> list[PeerId]:
         """The nodes that answer, in the same order for every command: voters that lead come first."""
-        leading, donors = self._chain.voters.leading, self._chain.donors
+        leading, donors = self._chain.voters.eligible_leaders, self._chain.donors
         return sorted(donors, key=lambda peer: (donors[peer].phase == BOOTSTRAP, peer not in leading, peer))
 
     async def _follow(self) -> None:
         dialable = sorted(peer for peer, entry in self._announced.items() if entry.dialable)
-        asked = {*few_of(sorted(self._chain.voters.voters), _MAX_VOTERS, ""), *few_of(dialable, _MAX_ASKED, "")}
+        asked = {
+            *sample_peers(sorted(self._chain.voters.voters), _MAX_VOTERS, ""),
+            *sample_peers(dialable, _MAX_ASKED, ""),
+        }
         peers = sorted((asked | {*self._entrance.seeds}) - (self._shut_out(self.rules) if self._delivered else set()))
         await self._entrance.follow(self._chain, peers)
 

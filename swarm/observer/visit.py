@@ -14,7 +14,7 @@ from swarm import events
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
@@ -273,5 +273,5 @@ async def _some_donors(entrance: Entrance, salt: int) -> list[PeerId]:
     me, known = entrance.caller.peer_id, entrance.known
     present = [peer for peer, entry in known.items() if entry.phase != "leaving" and peer != me]
     furthest = sorted(present, key=lambda peer: known[peer].round)[-1:]
-    await entrance.dial(donors := [*furthest, *few_of(present, MAX_DONORS, f"{me}/{salt}")])
+    await entrance.dial(donors := [*furthest, *sample_peers(present, MAX_DONORS, f"{me}/{salt}")])
     return donors

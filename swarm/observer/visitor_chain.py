@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
-from swarm.chain.position import ChainPosition, kept_end
-from swarm.chain.restarts import ballot_term, named_by, read_restarts
+from swarm.chain.position import ChainPosition, stored_end
+from swarm.chain.restarts import ballot_term, read_restarts, voters_named_by
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.restart import Restart
@@ -36,7 +36,7 @@ class VisitorChain(ChainClient):
         stored = StoredChain(run, store or MemoryStore(), ChainPosition.genesis(run))
         super().__init__(stored, say, say)
         self._caller = caller
-        self._end, stored.mark = stored.start, kept_end(run, stored.store.load_record)
+        self._end, stored.mark = stored.start, stored_end(run, stored.store.load_record)
         self.donors: dict[PeerId, wire.Status] = {}
         """The donors that answered the last look."""
         self.refusal = ""
@@ -54,7 +54,7 @@ class VisitorChain(ChainClient):
     def voters(self) -> VoterSet:
         """The voters of the open round."""
         restart = self.pending_restart
-        return self.end.voter_set if restart is None else named_by(self.stored.run, restart)
+        return self.end.voter_set if restart is None else voters_named_by(self.stored.run, restart)
 
     @property
     def has_only_bootstrap_nodes(self) -> bool:

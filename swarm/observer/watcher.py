@@ -16,9 +16,9 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from swarm import growing
-from swarm.chain.committee import barred
+from swarm.chain.committee import barred_owners
 from swarm.chain.run import Run
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.holdings import in_force_now
@@ -112,9 +112,9 @@ class Watcher:
             if answer:  # a peer that does not answer, or holds nothing valid, is no obstacle
                 self._shelf.take(self.run.rules, answer.documents)
         await self._read_dht()
-        few = few_of(self._doors, MAX_ASKED, f"{self.caller.peer_id}/{number}")
+        few = sample_peers(self._doors, MAX_ASKED, f"{self.caller.peer_id}/{number}")
         hidden = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]
-        relayed = few_of(hidden, MAX_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
+        relayed = sample_peers(hidden, MAX_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
         best = [peer for peer in few if self._heads.get(peer, 0) > self._chain.mark.round] or few
         source = best[number % len(best)] if best else None
         asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
@@ -246,7 +246,7 @@ class Watcher:
             return  # without answers, the charter's first voters would be taken for today's
         first, *others = self._chain.mark.voter_set.voters
         self._remark("voters", "" if others else warnings.one_voter(first))
-        owners = sorted(barred(self._chain.mark.voter_set.origin.service))[:_MAX_BARRED]
+        owners = sorted(barred_owners(self._chain.mark.voter_set.origin.service))[:_MAX_BARRED]
         self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
         jump, stall = self._chain.curve.jump, self._chain.curve.stall
         stalled = "" if stall is None else warnings.loss_stalled(*astuple(stall))

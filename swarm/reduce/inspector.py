@@ -21,10 +21,10 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
-from swarm.chain.lengths import ZERO_RMS, Limits
-from swarm.chain.participant import is_proof, read_made
+from swarm.chain.lengths import ZERO_RMS, MeanLimits
+from swarm.chain.participant import is_proof, read_statement
 from swarm.chain.roster import Roster, result_digest
-from swarm.chain.run import Run, quantised
+from swarm.chain.run import Run, max_quantised_norm
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -84,7 +84,7 @@ def stated_length(codec: Codec, mean_n: Vector, data: Buffer, length: float) -> 
     int4 may round most values of a block up. A mean or bytes that rounding does not explain are left to be refused.
     """
     root = math.sqrt(mean_n.size)
-    most = quantised(codec, length / root)
+    most = max_quantised_norm(codec, length / root)
     if not len(data) or codec.is_within(data, mean_n.size, most):
         return length
     before, after = rms_of(mean_n), measure_rms(codec, data, mean_n.size)
@@ -117,7 +117,7 @@ class Inspector:
     run: Run
     roster: Roster
     plan: ReducePlan
-    limits: Limits
+    limits: MeanLimits
     identity: Identity
     on_refused: Callable[[wire.Sealed, str], None]
     """Called with the statement and the fault of each wrong mean, also of this peer's own."""
@@ -201,7 +201,7 @@ class Inspector:
         """
         if mean.made is None:
             raise ProtocolError("a mean without its owner's signature")
-        stated, maker, own = read_made(mean.made, self.run.id), mean.made.author, self._statement(mean)
+        stated, maker, own = read_statement(mean.made, self.run.id), mean.made.author, self._statement(mean)
         if _subject(stated) != _subject(own):
             if maker == sender:  # no proof for others, but this peer knows who is at the other end
                 on_loop(self.on_refused, mean.made, f"for chunk {mean.chunk} is not the one that it has signed")

@@ -11,9 +11,9 @@ from functools import cached_property
 
 import numpy as np
 
-from swarm.chain.lengths import Limits
+from swarm.chain.lengths import MeanLimits
 from swarm.chain.roster import Roster
-from swarm.chain.run import Run, quantised
+from swarm.chain.run import Run, max_quantised_norm
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -187,7 +187,7 @@ class GuardedOpenSums(OpenSums):
     """An owner's sums under a charter with guards (`aggregation.guarded`), with the arithmetic of `guarded_sum`."""
 
     def __init__(
-        self, run: Run, roster: Roster, judge: Judge, limits: Limits | None = None, keep: KeepPart | None = None
+        self, run: Run, roster: Roster, judge: Judge, limits: MeanLimits | None = None, keep: KeepPart | None = None
     ) -> None:
         """With `limits`, updates that no inner steps can have made are left out."""
         super().__init__(run, roster)
@@ -203,9 +203,9 @@ class GuardedOpenSums(OpenSums):
         """Refuses a mean that is longer than its updates are on average. NaN fails the comparison as well."""
         elements, codec = self._run.grid.length(passed.chunk), self._run.codec
         rms = passed.length / math.sqrt(elements)
-        if not 0 <= rms <= quantised(codec, self._run.charter.reduce.max_rms):
+        if not 0 <= rms <= max_quantised_norm(codec, self._run.charter.reduce.max_rms):
             raise ProtocolError("a sum whose length is above the charter's norm bound (reduce.max_rms)")
-        if not codec.is_within(passed.data, elements, quantised(codec, rms)):
+        if not codec.is_within(passed.data, elements, max_quantised_norm(codec, rms)):
             raise ProtocolError("a sum that is longer than its updates are")
 
     def add_part(self, chunk: int, participant: int, data: Buffer) -> None:
@@ -279,7 +279,7 @@ class GuardedOpenSums(OpenSums):
         return dict(zip((participant.peer for participant in participants), votes, strict=True))
 
     def _most_rms(self, participant: int) -> float:
-        return math.inf if self._limits is None else self._limits.most_update_rms(participant)
+        return math.inf if self._limits is None else self._limits.max_update_rms(participant)
 
     def _may_count(self, chunk: int, participants: Set[int]) -> bool:
         return not participants & self._open_sum(chunk).settled and participants <= self._contributors

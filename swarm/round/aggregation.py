@@ -9,8 +9,8 @@ from functools import partial
 from typing import Literal, Protocol
 
 from swarm import events
-from swarm.chain.committee import refused, unproven
-from swarm.chain.lengths import Limits
+from swarm.chain.committee import refused_owners, unproven_volunteers
+from swarm.chain.lengths import MeanLimits
 from swarm.chain.records import Decided, Value
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
@@ -29,7 +29,7 @@ from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.masking_groups import MaskingGroups, count_members, form_masking_groups
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
-from swarm.round.deadlines import DeadlineBook, Phase
+from swarm.round.deadlines import AdaptiveDeadlines, Phase
 from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import Offer
 from swarm.round.replica import Replica
@@ -92,7 +92,7 @@ class Masking:
         )
 
 
-def crossed(run: Run, decided: Decided) -> Literal["", "members", "few", "single", "masked"]:
+def describe_crossing(run: Run, decided: Decided) -> Literal["", "members", "few", "single", "masked"]:
     """How this round's sums came over borders between regions."""
     roster = decided.roster
     if len({participant.region for participant in roster.participants}) == 1:
@@ -104,7 +104,7 @@ def crossed(run: Run, decided: Decided) -> Literal["", "members", "few", "single
     return "members" if least >= CROSSING_MEMBERS else "few" if least > 1 else "single"
 
 
-class Examiner(Protocol):
+class SpotChecker(Protocol):
     """The rounds' side of audits (`swarm.node.spot_checks`)."""
 
     def verdicts(self) -> bytes | None:
@@ -117,13 +117,13 @@ class Examiner(Protocol):
 class Aggregator:
     """This peer's side of the all-reduce, with what it remembers from one round to the next."""
 
-    def __init__(self, peer: LocalPeer, replica: Replica, book: DeadlineBook) -> None:
+    def __init__(self, peer: LocalPeer, replica: Replica, book: AdaptiveDeadlines) -> None:
         """Raises StateError if the last spent round cannot be read from disk."""
         self._peer, self._replica, self._book = peer, replica, book
         self.reduction: Reduction | None = None
         """This peer's reduction of the latest attempt with a roster. It serves other peers until the next one."""
         self.masks = SecurePeerState(replica.store, replica.archive)
-        self.examiner: Examiner | None = None
+        self.examiner: SpotChecker | None = None
         self.slow_round: int | None = None
         """The last round in which this peer's link held others up."""
         self.forget_updates()
@@ -166,12 +166,16 @@ class Aggregator:
         """The owners of a roster's chunks. Under secure sums groups must not shrink to fit their owners' links."""
         service = self._replica.voter_set.origin.service
         owning = (
-            OwnerLimits.of(run, unproven(roster, service), refused(roster, service)) if run.secure is None else None
+            OwnerLimits.of(run, unproven_volunteers(roster, service), refused_owners(roster, service))
+            if run.secure is None
+            else None
         )
         levels, fastest_bps = run.charter.reduce.levels, run.charter.deadlines.fastest_bps
         return ReducePlan(roster, run.grid.chunks, levels, run.least_members, owning, fastest_bps)
 
-    async def sums_of(self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: Limits | None) -> PlainSums:
+    async def sums_of(
+        self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None
+    ) -> PlainSums:
         """The sums of a roster, with what the gate lets out of this peer's offer.
 
         Raises:

@@ -25,9 +25,9 @@ from collections.abc import Sequence, Set
 from dataclasses import replace
 
 from swarm import events
-from swarm.chain.committee import PROVEN_ROUNDS, Service, barred, helpers
-from swarm.chain.lengths import Lengths, Limits, agree
-from swarm.chain.participant import MAX_REFUSED, is_proof, read_refused, rounds_left
+from swarm.chain.committee import PROVEN_ROUNDS, Service, barred_owners, useful_contributors
+from swarm.chain.lengths import Lengths, MeanLimits, lengths_agree
+from swarm.chain.participant import MAX_REFUSED, is_proof, read_statements, rounds_left
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
@@ -89,7 +89,7 @@ class Suspects:
 
     def hear(self, refused: tuple[wire.Sealed, ...], known: Set[PeerId]) -> None:
         """Takes the proofs in a join or roster against `known` peers. Raises ProtocolError for a forged statement."""
-        for sealed, made in zip(refused, read_refused(refused, self._run_id), strict=True):
+        for sealed, made in zip(refused, read_statements(refused, self._run_id), strict=True):
             if is_proof(made) and sealed.author in known and sealed.author not in self._barred:
                 self.refuse(sealed, describe_proven_fault(made))
 
@@ -118,7 +118,7 @@ class Suspects:
 
     def follow(self, round_number: int, service: Service) -> None:
         """Takes the service on record after a round. Names the newly barred peers, and forgets their statements."""
-        before, now = self._barred, barred(service)
+        before, now = self._barred, barred_owners(service)
         self._barred = frozenset(now)
         for peer in sorted(now.keys() - before):
             self._sink(events.OwnerBarred(round=round_number, peer=peer, rounds=now[peer]))
@@ -148,7 +148,7 @@ class MeanChecks:
         self._useless: dict[int, set[PeerId]] = {}
         """For the last two rounds, the peers whose updates were of no use."""
 
-    def on_record(self) -> Lengths:
+    def recorded_lengths(self) -> Lengths:
         """The summary in the last record."""
         last = self._replica.archive.committed(self._replica.head.round)
         return Lengths() if last is None else last.value.lengths
@@ -161,7 +161,7 @@ class MeanChecks:
             participant = roster.index[peer]
             if plan.owner(plan.root, 0, plan.root.participants - {participant}) == participant:
                 self._peer.warn(warnings.cannot_replace(peer))
-        limits = Limits(self._replica.run, roster, self.on_record())
+        limits = MeanLimits(self._replica.run, roster, self.recorded_lengths())
         reports = self.suspects.refuse, self.suspects.dispute
         self._last = Inspector(self._replica.run, roster, plan, limits, self._peer.identity, *reports)
         return self._last
@@ -170,13 +170,13 @@ class MeanChecks:
         """The summary that a value must state. Raises ProtocolError, and names the leader, if a result is wrong."""
         run = self._replica.run_of(value)
         if value.keeps_base or run.secure is not None:
-            return self.on_record()
-        return await roster.format.lengths(self.on_record(), lambda: self._measure(run, value, roster, results))
+            return self.recorded_lengths()
+        return await roster.format.lengths(self.recorded_lengths(), lambda: self._measure(run, value, roster, results))
 
     async def _measure(self, run: Run, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
         inspector = self._last if self._last is not None and self._last.roster.digest == roster.digest else None
         measured, faults = ({}, {}) if inspector is None else (inspector.measured, inspector.leaders_faults)
-        limits = Limits(run, roster, self.on_record()) if inspector is None else inspector.limits
+        limits = MeanLimits(run, roster, self.recorded_lengths()) if inspector is None else inspector.limits
         lengths_rms, at_limit, others = list[float](), 0, Turns()
         for chunk, (bitmap, digest, data) in enumerate(
             zip(value.contributors, value.chunk_digests, results, strict=True)
@@ -201,7 +201,7 @@ class MeanChecks:
         """Raises ProtocolError for a value with a wrong result, or with another summary than follows from its
         results."""
         value, roster = self._replica.head.mark.read(self._replica.run, encoded)
-        if not agree(value.lengths, await self.summary(value, roster, results)):
+        if not lengths_agree(value.lengths, await self.summary(value, roster, results)):
             raise ProtocolError("a value with other lengths than its results have")
 
     def _say(self, value: Value, roster: Roster, at_limit: int) -> None:
@@ -210,7 +210,10 @@ class MeanChecks:
             self._peer.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
         givers = {participant.peer for participant in roster.participants if participant.contributes}
         # One round says nothing: PCs that are switched off together miss their last one.
-        before, now = self._useless.get(value.round - 1, set()), givers - helpers(roster, value.contributors)
+        before, now = (
+            self._useless.get(value.round - 1, set()),
+            givers - useful_contributors(roster, value.contributors),
+        )
         self._useless = {value.round - 1: before, value.round: now}
         if len(idle := sorted(before & now)) > max(1, _MANY * len(givers)):
             self._peer.warn(warnings.of_no_use(value.round, idle, len(givers)))
@@ -246,10 +249,10 @@ class HardwareCheck:
         reason = "a bit of the Shared Base has flipped in its memory"
         good = await resume(replica.run.whole, replica.store, self._peer.note, until=replica.head.round)
         if good is None or good.state_digest != replica.head.state_digest:
-            self.name(self._peer.me, reason, is_repaired=False)
+            self.report_fault(self._peer.me, reason, is_repaired=False)
             raise StateError("this peer's state is damaged in memory and on disk: start it again to download the state")
         replica.move_head(replace(replica.head, vectors=good.vectors, leaves=good.leaves))
-        self.name(self._peer.me, reason, is_repaired=True)
+        self.report_fault(self._peer.me, reason, is_repaired=True)
         return False
 
     async def compute_again(self, value: Value, results: Sequence[Buffer], first: Successor) -> Successor:
@@ -262,15 +265,15 @@ class HardwareCheck:
         digests = await map_chunks(grid, lambda chunk: result_digest(value.contributors[chunk], results[chunk]), chunks)
         if tuple(digests) != value.chunk_digests:
             self._aggregator.end_reduction()  # the next try fetches the results, or reduces anew
-            self.name(self._peer.me, "a bit of a result has flipped in its memory", is_repaired=True)
+            self.report_fault(self._peer.me, "a bit of a result has flipped in its memory", is_repaired=True)
             raise ProtocolError(f"a result of round {value.round} is damaged here")
         was_intact = await self.ensure_intact()
         second = await self._replica.compute(results, first.peers, first.step)
         if was_intact and second.state_digest != first.state_digest:
-            self.name(self._peer.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
+            self.report_fault(self._peer.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
         return second
 
-    def name(self, peer: PeerId, reason: str, *, is_repaired: bool) -> None:
+    def report_fault(self, peer: PeerId, reason: str, *, is_repaired: bool) -> None:
         self._peer.sink(
             events.HardwareFault(round=self._replica.round, peer=peer, reason=reason, is_repaired=is_repaired)
         )

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from swarm import events
-from swarm.chain.position import carried_documents, kept_rules
+from swarm.chain.position import carried_documents, stored_rules
 from swarm.chain.records import Value, value_digest
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import Roster, is_still_admitted, read_roster
@@ -22,18 +22,18 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import Aggregator
 from swarm.round.checks import HardwareCheck, MeanChecks
-from swarm.round.deadlines import DeadlineBook, Phase, with_size
+from swarm.round.deadlines import AdaptiveDeadlines, Phase, scaled_deadlines
 from swarm.round.due import Attendance, due_rule
 from swarm.round.followers import Followers
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.quality import QualityFloor
-from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_STEP, News, Replica
+from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_STEP, Inbox, Replica
 from swarm.round.spreading import Broadcast
 from swarm.storage.head import Head
 
 
 @dataclass
-class Island:
+class Partition:
     """The electors that answer after a failed attempt. A peer is on an island if they are no quorum.
 
     It then commits nothing, and its trainer may go on locally. Before the first question all electors count as present.
@@ -41,7 +41,7 @@ class Island:
 
     silent: set[PeerId] = field(default_factory=set[PeerId])
     """Electors that did not answer the last question, or that cannot be dialled and announce nothing."""
-    is_said: bool = False
+    was_reported: bool = False
     updates: int = 0
     """Times that the trainer was sent on without a result."""
 
@@ -52,7 +52,7 @@ class Island:
     def missing(self, voter_set: VoterSet) -> frozenset[PeerId]:
         """The silent electors, if the others are no quorum; empty otherwise, and where fewer may go on."""
         there = voter_set.voters - self.silent
-        if voter_set.may_thin or voter_set.has_quorum(there):
+        if voter_set.allows_minority or voter_set.has_quorum(there):
             return frozenset()
         return voter_set.voters - there
 
@@ -70,7 +70,7 @@ class OpenRound:
     """The phase that this peer states while it collects joins as a leader."""
     parted: set[PeerId] = field(default_factory=set[PeerId])
     """Leaders whose streams broke. After one more missed answer they count as dead."""
-    island: Island = field(default_factory=Island)
+    island: Partition = field(default_factory=Partition)
     began_s: float = field(default_factory=monotonic_s)
     roster: Roster | None = None
     """The last roster with this peer in it."""
@@ -96,22 +96,22 @@ class Context:
 
     def __init__(self, peer: LocalPeer, replica: Replica) -> None:
         self.peer, self.replica = peer, replica
-        self.open = OpenRound()
-        self.book = DeadlineBook()
+        self.open_round = OpenRound()
+        self.deadlines = AdaptiveDeadlines()
         self.followers = Followers()
-        self.others = Attendance(peer, replica)
+        self.attendance = Attendance(peer, replica)
         self.broadcast = Broadcast(peer, replica)
-        self.aggregator = Aggregator(peer, replica, self.book)
+        self.aggregator = Aggregator(peer, replica, self.deadlines)
         self.means = MeanChecks(peer, replica)
         self.hardware = HardwareCheck(peer, replica, self.aggregator)
-        self.quality = QualityFloor(peer, replica, self.broadcast, self.book, self.followers.changed)
+        self.quality = QualityFloor(peer, replica, self.broadcast, self.deadlines, self.followers.changed)
         self.leaves_from: int | None = None
         """The open round in which this peer began to hand over its vote."""
         self.last_round: int | None = None
         """The round after which this peer stops."""
         self.adopt_rules()
         self.due = due_rule(self.run, peer.announced, self.followers)
-        self._begin_due(self.open)
+        self._begin_due(self.open_round)
 
     @property
     def me(self) -> PeerId:
@@ -134,7 +134,7 @@ class Context:
         return self.replica.voter_set
 
     @property
-    def news(self) -> News:
+    def news(self) -> Inbox:
         return self.replica.news
 
     def sink(self, event: events.AnyEvent) -> None:
@@ -154,42 +154,42 @@ class Context:
     @property
     def is_in_group(self) -> bool:
         """Whether this peer's group has its roster: such a group ends under the rules that it began with."""
-        return self.open.is_attempting and not self.open.is_forming
+        return self.open_round.is_attempting and not self.open_round.is_forming
 
     def has_participant(self, peer: PeerId) -> bool:
         """Whether a peer is in this peer's group, or was in its last group of this attempt."""
         if self.aggregator.reduction is None:
             return False
         roster = self.aggregator.reduction.roster
-        return (roster.round, roster.ballot.attempt) == (self.round, self.open.attempt) and peer in roster.index
+        return (roster.round, roster.ballot.attempt) == (self.round, self.open_round.attempt) and peer in roster.index
 
     def ceiling_s(self, phase: Phase) -> float:
-        return with_size(self.run, phase).ceiling_s
+        return scaled_deadlines(self.run, phase).ceiling_s
 
     def limit_s(self, phase: Phase, attempt: int) -> float:
-        return self.book.of_run(self.run, phase, attempt)
+        return self.deadlines.of_run(self.run, phase, attempt)
 
     def call_to(self, attempt: int) -> None:
         """Follows another peer to an attempt of the open round, at most one step at a time."""
-        reached = min(attempt, self.open.attempt + MAX_STEP)
+        reached = min(attempt, self.open_round.attempt + MAX_STEP)
         if reached > self.news.called_attempt:
             self.news.called_attempt = reached
             self.news.changed.fire()
 
     def enter_attempt(self, attempt: int) -> None:
         """Enters an attempt. This peer will lead no earlier one: guests of those are sent away to ask again."""
-        self.open.attempt = attempt
+        self.open_round.attempt = attempt
         self.adopt_rules()
         self.followers.clear_before(self.round, attempt)
 
     def begin_round(self) -> None:
         """Forgets everything that belonged to earlier rounds; called when the head has moved."""
         self.aggregator.end_round()
-        ended, self.open = self.open, OpenRound()
+        ended, self.open_round = self.open_round, OpenRound()
         self.peer.warned.clear()
         self.news.record = None
         self.news.called_attempt = 0
-        if ended.island.is_said:
+        if ended.island.was_reported:
             self.sink(events.IslandEnded(round=self.head.round, updates=ended.island.updates))
         self.followers.clear_before(self.round, 0)
         self.adopt_rules()
@@ -217,10 +217,10 @@ class Context:
         is_changed = self.replica.rulebook.adopt(
             self.head.rules, self.round, max((one.epoch for one in restarts), default=0)
         )
-        self.others.outlaws = self._outlaws()
+        self.attendance.unadmitted = self._outlaws()
         if is_changed:
             rules = self.run.rules
-            self.followers.send_home(rules.in_force, wire.DocumentsAre(shelf.held))
+            self.followers.dismiss_under_other_rules(rules.in_force, wire.DocumentsAre(shelf.held))
             self.sink(events.RulesInForce(round=self.round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
 
     def _outlaws(self) -> frozenset[PeerId]:
@@ -236,21 +236,21 @@ class Context:
         return frozenset(refused - self.peer.announced().keys())
 
     def status(self) -> wire.Status:
-        attempt = max(self.open.attempt, self.news.called_attempt)
-        phase = self.open.call if self.open.is_forming and self.ballot(attempt).leader == self.me else ""
+        attempt = max(self.open_round.attempt, self.news.called_attempt)
+        phase = self.open_round.call if self.open_round.is_forming and self.ballot(attempt).leader == self.me else ""
         head = self.head
         return wire.Status(head.round, head.record_digest, attempt, phase, self.voter_set.term, self.due.stated_s)
 
-    def told_status(self, peer: PeerId, status: wire.Status) -> None:
+    def receive_status(self, peer: PeerId, status: wire.Status) -> None:
         if peer in self.voter_set.witnesses:
-            self.others.saw_witness(peer, status)
+            self.attendance.saw_witness(peer, status)
         if status.term > self.voter_set.term:
             self.peer.in_background(self._ask_restarts(peer))
         elif status.term < self.voter_set.term:
             return  # that peer has yet to hear of the founders' restart
         if status.head > self.round:
-            self.news.told_ahead(status.head)
-        elif status.head == self.head.round and peer in self.voter_set.peers and peer not in self.others.shunned():
+            self.news.note_peer_ahead(status.head)
+        elif status.head == self.head.round and peer in self.voter_set.peers and peer not in self.attendance.shunned():
             self.call_to(status.attempt)
             if status.term == self.voter_set.term:
                 self._told_time(peer, status)
@@ -259,7 +259,7 @@ class Context:
         if status.due_in_s is not None:
             self.due.told(status.due_in_s)
         if status.phase == FORMING or (status.phase == AWAITING_STEPS and not self.peer.makes_steps):
-            self.open.want()
+            self.open_round.want()
         if not self.is_voter and voter == self.ballot(max(1, self.news.called_attempt)).leader:
             self.news.called_attempt = min(self.news.called_attempt, status.attempt)  # it may have started again
         self.news.changed.fire()
@@ -271,17 +271,17 @@ class Context:
                 peer, wire.GetRestarts(), wire.RestartsAre, wire.MAX_CONTROL_BYTES, SHORT_CALL_S
             )
             if answer.documents:
-                self.replica.told_restarts(answer.documents)
+                self.replica.receive_restarts(answer.documents)
 
     def value_with(self, round_number: int, digest: bytes) -> tuple[Value, Roster] | None:
         """A value, by its digest, that this peer has voted for in the open round or seen committed."""
         accepted = self.replica.acceptor.accepted_in(round_number)
-        proposed = self.open.proposed if round_number == self.round else None
+        proposed = self.open_round.proposed if round_number == self.round else None
         for encoded in (None if accepted is None else accepted.value, proposed):
             if encoded is None or value_digest(encoded) != digest:
                 continue
             value = wire.decode(encoded, Value)
-            run = self.run.under(kept_rules(self.run, self.replica.store.load_record, value))
+            run = self.run.under(stored_rules(self.run, self.replica.store.load_record, value))
             return value, read_roster(value.roster, run, value.base_digest)
         kept = self.replica.archive.committed(round_number)
         return None if kept is None or kept.digest != digest else (kept.value, kept.roster)

@@ -51,7 +51,7 @@ _PASSES = {Phase.JOIN: 4, Phase.REDUCE: 1, Phase.SCORE: 6, Phase.VOTE: 6}
 """Times that a peer may go through its state in each phase: to hand out a base, judge an update, step, hash, store."""
 
 
-def with_size(run: Run, phase: Phase) -> Deadlines:
+def scaled_deadlines(run: Run, phase: Phase) -> Deadlines:
     """The charter's deadlines for a model of this size; unchanged if the charter names no slowest link.
 
     The floor grows too: with one slow machine, peers that begin together end a pass over the state apart, or more.
@@ -69,10 +69,10 @@ def deadline_s(observed_s: list[float], rule: Deadlines, first_guess_s: float | 
         return rule.ceiling_s if first_guess_s is None else min(first_guess_s, rule.ceiling_s)
     middle = median(observed_s)
     spread = max(median(abs(value - middle) for value in observed_s), _MIN_SPREAD * middle)
-    return within(middle + rule.mad_factor * spread, rule)
+    return clamp_deadline_s(middle + rule.mad_factor * spread, rule)
 
 
-def within(seconds: float, rule: Deadlines) -> float:
+def clamp_deadline_s(seconds: float, rule: Deadlines) -> float:
     """A deadline, brought between the charter's floor and ceiling."""
     return min(max(seconds, rule.floor_s), rule.ceiling_s)
 
@@ -84,7 +84,7 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     """
     rule = run.charter.deadlines
     if not rule.are_scaled:
-        return within(roster.reduce_s, rule)
+        return clamp_deadline_s(roster.reduce_s, rule)
     vectors = [plan.vectors_through(participant) for participant in range(len(roster.participants))]
     rates_bps = [min(participant.up_bps, participant.down_bps, rule.fastest_bps) for participant in roster.participants]
     slowness = (rule.slowest_bps / max(rate, rule.slowest_bps) for rate in rates_bps)
@@ -93,7 +93,7 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     return min(max(roster.reduce_s, rule.floor_s, needed_s), most_s)
 
 
-class DeadlineBook:
+class AdaptiveDeadlines:
     """A peer's observations, by phase."""
 
     def __init__(self) -> None:
@@ -108,7 +108,7 @@ class DeadlineBook:
 
     def of_run(self, run: Run, phase: Phase, attempt: int) -> float:
         """The deadline of a phase under a run's rules."""
-        rule, sized = run.charter.deadlines, with_size(run, phase)
+        rule, sized = run.charter.deadlines, scaled_deadlines(run, phase)
         if phase is Phase.VOTE:
             return sized.ceiling_s  # a quick leader's usual time is too short for others
         guess_s = None
@@ -120,7 +120,7 @@ class DeadlineBook:
     def limit_s(self, phase: Phase, attempt: int, rule: Deadlines, first_guess_s: float | None = None) -> float:
         """The deadline of a phase, half as long again for every failed attempt, never above the ceiling.
 
-        `rule` is the result of `with_size` for this phase.
+        `rule` is the result of `scaled_deadlines` for this phase.
         """
         limit = deadline_s(list(self._observed_s[phase]), rule, first_guess_s)
         return min(limit * 1.5 ** min(attempt - 1, _MAX_DOUBTS), rule.ceiling_s)

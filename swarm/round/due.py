@@ -20,7 +20,7 @@ from swarm.clock import monotonic_s
 from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.round.deadlines import Phase, with_size
+from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.round.followers import Followers
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
@@ -71,11 +71,11 @@ class Attendance:
 
     def __init__(self, peer: LocalPeer, replica: Replica) -> None:
         self._peer, self._replica = peer, replica
-        self.outlaws: frozenset[PeerId] = frozenset()
+        self.unadmitted: frozenset[PeerId] = frozenset()
         """Electors whose passport on the last record is no longer valid."""
         self.absences = Absences()
         self._outdated_witnesses: set[PeerId] = set()
-        self.seated: frozenset[PeerId] = frozenset()
+        self.last_participants: frozenset[PeerId] = frozenset()
         """The peers of the last roster that stay. Announcements lag behind short rounds."""
         self._without_trainer: set[PeerId] = set()
 
@@ -93,7 +93,7 @@ class Attendance:
 
     def shunned(self) -> frozenset[PeerId]:
         """Peers that no attempt waits for or follows."""
-        return self.outlaws | self.outdated()
+        return self.unadmitted | self.outdated()
 
     def unheard(self) -> frozenset[PeerId]:
         """Electors without a current announcement. Witnesses never announce anything and are left out."""
@@ -139,7 +139,9 @@ class Attendance:
 
     def saw_roster(self, roster: Roster) -> None:
         """Remembers the peers that announced work on this round and are not in its roster."""
-        self.seated = frozenset(participant.peer for participant in roster.participants if not participant.leaves)
+        self.last_participants = frozenset(
+            participant.peer for participant in roster.participants if not participant.leaves
+        )
         self._without_trainer = {participant.peer for participant in roster.participants if participant.is_auxiliary}
         self.absences.saw(roster.round, roster.index.keys(), self.at_work() - roster.index.keys())
 
@@ -392,5 +394,5 @@ class AfterSteps:
 
     @property
     def _is_overlong(self) -> bool:
-        ceiling_s = with_size(self._run, Phase.JOIN).ceiling_s
+        ceiling_s = scaled_deadlines(self._run, Phase.JOIN).ceiling_s
         return monotonic_s() - self._began_s > max(_LONG_CEILINGS * ceiling_s, _LONG_ROUNDS * self._usual_s)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from swarm import events
-from swarm.chain.participant import says_the_same
+from swarm.chain.participant import matches_join
 from swarm.chain.records import VALUE_LEFT_OUT, Record, value_digest, with_roster
 from swarm.chain.roster import Roster, read_join, read_roster
 from swarm.clock import monotonic_s
@@ -17,16 +17,16 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
 from swarm.reduce.reduction import Reduction
-from swarm.round.asking import ask_documents, told_documents
+from swarm.round.asking import ask_documents, receive_documents
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import grace_s
 from swarm.round.followers import HEARTBEAT_S
-from swarm.round.handover import NOT_NEEDED, rest
-from swarm.round.joining import sealed_join
+from swarm.round.handover import NOT_NEEDED, postpone_record
+from swarm.round.joining import make_signed_join
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError, Committed, Offer, TrainerLink
-from swarm.round.shared_steps import Candidate, EarlyStep, begin_reduction, candidate, commit, reduce, vote
+from swarm.round.shared_steps import Candidate, EarlyStep, begin_reduction, commit, reduce, verify_candidate, vote
 from swarm.sovereignty.permit import Permit
 
 F = TypeVar("F", bound=wire.Frame)
@@ -69,14 +69,14 @@ class Follower:
     async def form(self) -> None:
         """Promises the ballot, joins its leader, and waits for the roster."""
         ctx, leader = self._ctx, self._ballot.leader
-        if leader in ctx.others.outlaws:
+        if leader in ctx.attendance.unadmitted:
             raise AttemptError("the leader's passport has expired, is revoked, or of no member in force")
-        if leader in ctx.others.outdated():
+        if leader in ctx.attendance.outdated():
             raise AttemptError("the leader has yet to upgrade")
         if ctx.is_voter and not await ctx.replica.acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
         await ctx.aggregator.weigh(self._offer)
-        self._join = sealed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
+        self._join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
         request = wire.JoinRound(self._join, ctx.means.suspects.for_join)
         try:
             self._stream = await ctx.peer.caller.open(leader, request, SHORT_CALL_S)
@@ -94,7 +94,7 @@ class Follower:
         if (asked := await self._take(wire.AskQuality)) is not None:
             ctx, attempt = self._ctx, self._ballot.attempt
             self._asked_s = monotonic_s()
-            ctx.quality.told_votes.put(ctx.round, asked)
+            ctx.quality.direct_votes.put(ctx.round, asked)
             self._until_s = self._asked_s + 2 * ctx.limit_s(Phase.SCORE, attempt) + ctx.limit_s(Phase.VOTE, attempt)
             self._scoring = asyncio.create_task(self._say_quality(asked))  # the leader's proposal does not wait for it
 
@@ -114,7 +114,7 @@ class Follower:
         """The reason why this attempt has failed. Notes what it says about the leader."""
         ctx, leader = self._ctx, self._ballot.leader
         if isinstance(error, StreamLostError):
-            ctx.open.parted.add(leader)
+            ctx.open_round.parted.add(leader)
         elif isinstance(error, ProtocolError):
             if isinstance(error, RulesApartError):
                 ctx.peer.in_background(ask_documents(ctx, leader))
@@ -153,16 +153,16 @@ class Follower:
             case wire.Waiting(joined):
                 self._hear_heartbeat(joined)
             case wire.RestartsAre(documents):
-                ctx.replica.told_restarts(documents)
+                ctx.replica.receive_restarts(documents)
                 raise AttemptError("the leader is in a later term")
             case wire.DocumentsAre(documents):
-                if not told_documents(ctx, documents):  # otherwise the attempt begins again under the new rules
+                if not receive_documents(ctx, documents):  # otherwise the attempt begins again under the new rules
                     raise AttemptError("the leader goes by other rules")
             case wire.Refusal(code, reason):
                 if code == "ahead":
-                    ctx.news.told_ahead(ctx.round)
+                    ctx.news.note_peer_ahead(ctx.round)
                 elif code == NOT_NEEDED:
-                    rest(ctx)
+                    postpone_record(ctx)
                 raise AttemptError(f"the leader refused: {reason}")
             case _:
                 return frame
@@ -171,13 +171,13 @@ class Follower:
     def _hear_heartbeat(self, joined: int) -> None:
         if joined > self._joined:
             self._joined, self._last_join_s = joined, monotonic_s()
-        gone = (self._ctx.others.unheard() | self._ctx.others.shunned()) - {self._ballot.leader}
-        if self._ctx.open.is_forming and self._ctx.due.needs_training(gone):
+        gone = (self._ctx.attendance.unheard() | self._ctx.attendance.shunned()) - {self._ballot.leader}
+        if self._ctx.open_round.is_forming and self._ctx.due.needs_training(gone):
             self._until_s = monotonic_s() + self._patience_s
             if joined <= len(self._ctx.voter_set.peers) // 2:  # whatever those guests still announce
                 self._early_s = monotonic_s()
         if monotonic_s() > self._until_s:
-            awaited = "roster" if self._ctx.open.is_forming else "certificate" if self.has_voted else "proposal"
+            awaited = "roster" if self._ctx.open_round.is_forming else "certificate" if self.has_voted else "proposal"
             raise AttemptError(f"the leader lives and no {awaited} came from it in time")
 
     def _checked(self, sealed: wire.Sealed) -> Roster:
@@ -187,14 +187,14 @@ class Follower:
         if (roster.round, roster.ballot) != (ctx.round, self._ballot) or ctx.me not in roster.index:
             raise ProtocolError("a roster for another attempt, or without this peer")
         own = roster.participants[roster.index[ctx.me]]
-        if own.is_short and not says_the_same(own, read_join(self._join, ctx.run)[1]):
+        if own.is_compact and not matches_join(own, read_join(self._join, ctx.run)[1]):
             raise ProtocolError("a roster in which this peer's seat differs from its join")
         now_unix_s = ctx.peer.wall_clock()
         for participant in roster.participants:
             if participant.expires_s <= now_unix_s:
                 raise ProtocolError(f"a roster with {participant.peer}, whose passport has expired")
-        ctx.open.is_forming = False
-        ctx.open.seated(roster)
+        ctx.open_round.is_forming = False
+        ctx.open_round.seated(roster)
         return roster
 
     async def _begin_reducing(self, roster: Roster) -> None:
@@ -202,7 +202,7 @@ class Follower:
         # The time from this peer's join to the last one. The leader's wait for peers that never came does not count,
         # nor does the time by which this peer came too early.
         last_join_s = now_s if len(roster.participants) > self._joined else self._last_join_s
-        ctx.book.observe(Phase.JOIN, max(0.0, last_join_s - self._early_s))
+        ctx.deadlines.observe(Phase.JOIN, max(0.0, last_join_s - self._early_s))
         reduction = await begin_reduction(ctx, roster, self._offer, form_s=now_s - self._joined_s)
         # Twice, since an owner may fail at its deadline and its heir then reduces its chunks anew.
         self._until_s = now_s + 2 * reduction.limit_s + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
@@ -215,7 +215,7 @@ class Follower:
         # Missing results are not fetched for scoring: they come by digest once there is a proposal.
         own = None if self._early_step is None else await self._early_step.on(asked.chunk_digests)
         is_same = own is not None and own.successor.state_digest == asked.candidate
-        word = await self._ctx.quality.own_word(own if is_same else None, asked.candidate, self._trainer.scorer)
+        word = await self._ctx.quality.own_answer(own if is_same else None, asked.candidate, self._trainer.scorer)
         self._ctx.quality.spread(word, self._ballot.leader)
         await self._send(word.frame, word.permit)
 
@@ -223,7 +223,7 @@ class Follower:
         """Stops scoring: there is a proposal, so a score would come too late."""
         if self._scoring is None or self._asked_s is None:
             return
-        self._ctx.book.observe(Phase.SCORE, monotonic_s() - self._asked_s)
+        self._ctx.deadlines.observe(Phase.SCORE, monotonic_s() - self._asked_s)
         if self._scoring.done():
             self._scoring.result()
         self._scoring.cancel()
@@ -235,7 +235,7 @@ class Follower:
         The wait is at most as long as a reduction usually takes.
         """
         if self._reducing is not None:
-            usual_s = self._ctx.book.usual_s(Phase.REDUCE) or monotonic_s() - self._reducing_since_s
+            usual_s = self._ctx.deadlines.usual_s(Phase.REDUCE) or monotonic_s() - self._reducing_since_s
             await asyncio.wait([self._reducing], timeout=usual_s)
 
     def _completed(self, record: bytes) -> bytes:
@@ -256,14 +256,14 @@ class Follower:
             raise ProtocolError("a proposal that is not this attempt's leader's")
         if proposal.run_id != ctx.run.id or proposal.value_digest != value_digest(encoded):
             raise ProtocolError("a proposal whose value is another one")
-        ctx.open.is_forming = False
+        ctx.open_round.is_forming = False
         asked_s = monotonic_s() if self._asked_s is None else self._asked_s
         await ctx.quality.hear_members(self._ballot, asked_s, encoded)
         await self._end_scoring()
         await self._await_results()
         if self._reducing is not None:
             self._reducing.cancel()  # the leader holds every result: what is missing here comes by digest
-        self._held = await candidate(ctx, encoded, [self._ballot.leader], self._early_step)
+        self._held = await verify_candidate(ctx, encoded, [self._ballot.leader], self._early_step)
         sealed_vote = await vote(ctx, self._ballot, self._held)
         if sealed_vote is None:
             raise AttemptError("this peer has promised a later attempt")

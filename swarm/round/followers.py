@@ -17,7 +17,7 @@ from swarm.net.tasks import Signal, all_of
 from swarm.net.transport import StreamLostError
 
 HEARTBEAT_S = 0.5
-LOOK_S_PER_GUEST = 50e-6
+PAUSE_PER_FOLLOWER_S = 50e-6
 """Pause per guest after looking at all of them, so that a thousand joins do not cause a thousand such looks."""
 _SAID = wire.CastVote | wire.CastQuality | wire.NoQuality
 """Frames that a guest may send."""
@@ -25,7 +25,9 @@ _SEND_LIMIT_S = 60.0
 """A stream is given up if one frame has not gone out for this long."""
 
 
-def same_address(hosts: Mapping[PeerId, str], leader: PeerId, announced: Iterable[str]) -> tuple[tuple[int, ...], ...]:
+def group_by_address(
+    hosts: Mapping[PeerId, str], leader: PeerId, announced: Iterable[str]
+) -> tuple[tuple[int, ...], ...]:
     """Groups a roster's seats by the IP addresses of a leader's guests; a guest without a known one is in no group.
 
     A home has a whole /64 of IPv6. If the leader is on the internet, guests from private addresses are at its site.
@@ -86,7 +88,7 @@ class FollowerConnection:
             self.is_lost = True
             on_change.fire()
 
-    def tell(self, frame: wire.Frame) -> None:
+    def send(self, frame: wire.Frame) -> None:
         """Queues a frame for the guest. The leader does not wait for a guest that reads slowly or not at all."""
         self._outbox.put_nowait(frame)
 
@@ -176,11 +178,11 @@ class Followers:
         came_at_s = [leader_s, *self._came_at_s.get((round_number, ballot), {}).values()]
         return max(0.0, max(came_at_s) - max(min(came_at_s), early_s))
 
-    def send_home(self, rules: RulesId, frame: wire.Frame) -> None:
+    def dismiss_under_other_rules(self, rules: RulesId, frame: wire.Frame) -> None:
         """Dismisses guests that joined under other rules than these, with a last frame that brings the documents."""
         for key, table in self._guests.items():
             for guest in [guest for guest in table.values() if guest.join.rules != rules]:
-                guest.tell(frame)
+                guest.send(frame)
                 guest.dismiss()
                 del table[guest.peer]
                 self._came_at_s.get(key, {}).pop(guest.peer, None)

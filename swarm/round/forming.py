@@ -19,7 +19,7 @@ from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import RENEWED_WITHIN_S, grace_s, return_s
-from swarm.round.followers import LOOK_S_PER_GUEST, FollowerConnection
+from swarm.round.followers import PAUSE_PER_FOLLOWER_S, FollowerConnection
 from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
@@ -55,14 +55,14 @@ class Forming:
         self._ballot = ballot
         self.promises: dict[PeerId, wire.Promise] = {}
         """Promises of witnesses, which never join. All other peers of the group promise with their join."""
-        self._missed: dict[PeerId, int] = dict.fromkeys(ctx.open.parted, 1)
+        self._missed: dict[PeerId, int] = dict.fromkeys(ctx.open_round.parted, 1)
         self._probes: Counter[PeerId] = Counter()
         self.began_s = 0.0
         self._helpers: list[asyncio.Task[None]] = []
         self._has_said_who_trains = False
 
     def close(self) -> None:
-        self._ctx.open.call = ""
+        self._ctx.open_round.call = ""
         for task in self._helpers:
             task.cancel()
 
@@ -86,25 +86,25 @@ class Forming:
             has_quorum = self._are_enough(promised, limit_s)
             if may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s):
                 spread_s = ctx.followers.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
-                if ctx.open.call == AWAITING_STEPS:  # called peers say nothing about the time of steps
-                    ctx.book.observe(Phase.JOIN, spread_s)
+                if ctx.open_round.call == AWAITING_STEPS:  # called peers say nothing about the time of steps
+                    ctx.deadlines.observe(Phase.JOIN, spread_s)
                 self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
                 self._report_absent(self._dead() - expected - joined, "does not answer")
                 return
-            if not has_quorum and self._tried_s >= limit_s and not has_said_so and not voter_set.may_thin:
+            if not has_quorum and self._tried_s >= limit_s and not has_said_so and not voter_set.allows_minority:
                 has_said_so = True
                 self._say_no_quorum(promised)
             if not has_quorum and self._tried_s >= ctx.ceiling_s(Phase.JOIN) + self._called_s:
-                came = f"{float(voter_set.vote_weights.count(promised)):.3g} of {voter_set.vote_weights.all} voices"
+                came = f"{float(voter_set.vote_weights.count(promised)):.3g} of {voter_set.vote_weights.total} voices"
                 raise AttemptError(f"electors with {came} came: no quorum")
             await ctx.followers.changed.wait_within(0.1)
-            await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
+            await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(guests))
 
     def _wait(self, joined: Set[PeerId], promised: Set[PeerId]) -> tuple[float, float]:
         """How long this leader has waited for missing peers, and the limit. Calls them when their time has come."""
         ctx, steps = self._ctx, None
         if self._has_update or any(guest.participant.contributes for guest in self.guests):
-            steps = ctx.due.wait_for_steps(self._ballot, joined, (self._dead() | ctx.others.shunned()) - joined)
+            steps = ctx.due.wait_for_steps(self._ballot, joined, (self._dead() | ctx.attendance.shunned()) - joined)
         if steps is None:
             self._call(FORMING)
             return self._tried_s, self._called_s
@@ -114,7 +114,7 @@ class Forming:
         # A voter whose trainer hangs can still vote.
         is_stuck = self._tried_s >= limit_s and not ctx.voter_set.has_quorum(promised)
         self._call(FORMING if is_stuck else AWAITING_STEPS)
-        if self._tried_s < return_s(ctx.run) and self._missing() & ctx.others.idle_voters():
+        if self._tried_s < return_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
             return 0.0, limit_s  # they come at once, unless a new job is about to give its first steps
         return self._tried_s if steps.since_s is None else monotonic_s() - steps.since_s, limit_s
 
@@ -129,7 +129,7 @@ class Forming:
         for guest in self.guests:
             margin_s = _VOLUNTEER_MARGIN_S * (guest.participant.member == OPEN_MEMBER)
             if not guest.participant.valid_from_s <= now_unix_s < guest.participant.expires_s - margin_s:
-                guest.tell(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
+                guest.send(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
                 guest.dismiss()
 
     def _are_enough(self, promised: Set[PeerId], limit_s: float) -> bool:
@@ -141,9 +141,9 @@ class Forming:
         voter_set = self._ctx.voter_set
         if voter_set.has_quorum(promised):
             return True
-        if not voter_set.may_thin or self._tried_s < limit_s:
+        if not voter_set.allows_minority or self._tried_s < limit_s:
             return False
-        return not voter_set.peers - promised - voter_set.undialable - self._dead() - self._ctx.others.outlaws
+        return not voter_set.peers - promised - voter_set.undialable - self._dead() - self._ctx.attendance.unadmitted
 
     @property
     def _tried_s(self) -> float:
@@ -159,14 +159,14 @@ class Forming:
         A peer that announces itself and never comes costs two deadlines, then it is not waited for (`Absences`).
         """
         ctx = self._ctx
-        announced = {peer for peer in ctx.others.at_work() if ctx.others.absences[peer] <= _ABSENCES_FORGIVEN}
+        announced = {peer for peer in ctx.attendance.at_work() if ctx.attendance.absences[peer] <= _ABSENCES_FORGIVEN}
         wanted = set(ctx.voter_set.peers) | announced
-        wanted |= ctx.others.seated & ctx.peer.announced().keys()
-        if ctx.open.call == FORMING and ctx.round % _ALL_AWAITED_EVERY == 0:
-            wanted |= ctx.others.working()
+        wanted |= ctx.attendance.last_participants & ctx.peer.announced().keys()
+        if ctx.open_round.call == FORMING and ctx.round % _ALL_AWAITED_EVERY == 0:
+            wanted |= ctx.attendance.working()
         if ctx.round > 1 or self._ballot.attempt > 1:
             wanted -= self._dead()
-        return wanted - ctx.others.shunned() - self._behind | {ctx.me}
+        return wanted - ctx.attendance.shunned() - self._behind | {ctx.me}
 
     @cached_property
     def _behind(self) -> set[PeerId]:
@@ -178,14 +178,14 @@ class Forming:
         counted = [set(roster.contributors(bitmap)) for bitmap in set(last.value.contributors)]
         cut = (
             participant
-            for participant in roster.contributors(roster.givers)
+            for participant in roster.contributors(roster.update_bitmap)
             if not all(participant in each for each in counted)
         )
         return late.intersection(roster.peers[participant] for participant in cut) - ctx.voter_set.peers
 
     def _call(self, phase: str) -> None:
-        if self._ctx.open.call not in (phase, FORMING):
-            self._ctx.open.call = phase
+        if self._ctx.open_round.call not in (phase, FORMING):
+            self._ctx.open_round.call = phase
             self._helpers.append(asyncio.create_task(self._call_missing(awaits_steps=phase == AWAITING_STEPS)))
 
     async def _call_missing(self, *, awaits_steps: bool) -> None:
@@ -193,7 +193,7 @@ class Forming:
         ctx, call = self._ctx, wire.CallToAttempt(self._ctx.round, self._ballot, awaits_steps)
         first = self._missing()
         if is_about_due(ctx) and self._ballot.attempt == 1:
-            first &= ctx.others.auxiliary()
+            first &= ctx.attendance.auxiliary()
         ctx.peer.in_background(ctx.peer.push(sorted(first), call))
         if not awaits_steps:
             await asyncio.sleep(_PROBE_EVERY_S)
@@ -226,9 +226,9 @@ class Forming:
             self._missed[peer] = self._missed.get(peer, 0) + 1
             return
         self._missed[peer] = 0
-        ctx.told_status(peer, status)
+        ctx.receive_status(peer, status)
         if status.head == ctx.round and status.term == ctx.voter_set.term:
-            ctx.news.told_ahead(status.head)
+            ctx.news.note_peer_ahead(status.head)
 
     async def _ask_witnesses(self) -> None:
         witnesses = sorted(self._ctx.voter_set.witnesses - {self._ctx.me})
@@ -264,8 +264,8 @@ class Forming:
             events.QuorumMissing(
                 round=self._ctx.round,
                 present=float(voter_set.vote_weights.count(promised)),
-                needed=voter_set.vote_weights.all / 2,
-                electors=voter_set.vote_weights.all,
+                needed=voter_set.vote_weights.total / 2,
+                electors=voter_set.vote_weights.total,
                 missing=tuple(sorted(voter_set.voters - promised)),
             )
         )

@@ -52,7 +52,7 @@ _EMPTY_EVERY = 8
 """Every so many attempts one takes no updates. Updates that cap or gate refuse must not block hand-overs too."""
 
 
-def limit_s(run: Run) -> float:
+def handover_limit_s(run: Run) -> float:
     """The longest hand-over: a round that has just begun, and a few attempts at a record."""
     return run.charter.training.round_seconds + _GRACES * grace_s(run) + SHORT_CALL_S
 
@@ -63,7 +63,7 @@ def wants_record(ctx: Context) -> bool:
         return False
     if ctx.is_leaving:
         return not _has_left(ctx)
-    if monotonic_s() < max(ctx.open.rests_until_s, ctx.open.began_s + 2 * grace_s(ctx.run)):
+    if monotonic_s() < max(ctx.open_round.rests_until_s, ctx.open_round.began_s + 2 * grace_s(ctx.run)):
         return False  # announcements of new voters may still be on their way
     # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.voter_set.restarts):
@@ -72,13 +72,13 @@ def wants_record(ctx: Context) -> bool:
         return _has_scores(ctx) or ctx.run.charter.run != ctx.head.rules.charter.run  # another finish ends the wait
     if _is_busy(ctx):
         return False  # the next round of updates does all the rest
-    if ctx.others.unheard():
+    if ctx.attendance.unheard():
         return True
     # Trainers may announce themselves and give nothing, as while they wait for text or memory.
-    waited_s, has_trainer = monotonic_s() - ctx.open.began_s, ctx.others.have_trainer()
+    waited_s, has_trainer = monotonic_s() - ctx.open_round.began_s, ctx.attendance.have_trainer()
     if _has_documents(ctx):
-        return not has_trainer or waited_s >= limit_s(ctx.run)
-    due_s = limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
+        return not has_trainer or waited_s >= handover_limit_s(ctx.run)
+    due_s = handover_limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
     return ctx.head.rules.last_round > 0 and waited_s >= due_s
 
 
@@ -91,10 +91,10 @@ def _has_scores(ctx: Context) -> bool:
     """Whether the trainers have scored the final model, or have had their time. Each is "ready" after its score."""
     trainers = (entry for entry in ctx.peer.announced().values() if entry.phase in TRAINING_PHASES)
     done = [(entry.round, entry.phase) == (ctx.round, "ready") for entry in trainers]
-    waited_s = monotonic_s() - ctx.open.began_s
+    waited_s = monotonic_s() - ctx.open_round.began_s
     if any(done):
-        return all(done) or waited_s >= limit_s(ctx.run)
-    return waited_s >= ctx.run.charter.run.scoring_seconds + (limit_s(ctx.run) + _SCORING_S if done else 0)
+        return all(done) or waited_s >= handover_limit_s(ctx.run)
+    return waited_s >= ctx.run.charter.run.scoring_seconds + (handover_limit_s(ctx.run) + _SCORING_S if done else 0)
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
@@ -109,9 +109,9 @@ def is_record_needed(ctx: Context, roster: Roster) -> bool:
     return bool(absent or leaving & ctx.voter_set.peers)
 
 
-def rest(ctx: Context) -> None:
+def postpone_record(ctx: Context) -> None:
     """Asks for no record for a while. A voter whose clock is wrong seems gone from the DHT, and comes when called."""
-    ctx.open.rests_until_s = monotonic_s() + limit_s(ctx.run)
+    ctx.open_round.rests_until_s = monotonic_s() + handover_limit_s(ctx.run)
 
 
 async def hand_over(ctx: Context) -> None:
@@ -119,14 +119,14 @@ async def hand_over(ctx: Context) -> None:
     ctx.leaves_from = ctx.round
     if not _is_needed(ctx):
         return
-    if ctx.voter_set.voters <= {ctx.me} and not ctx.others.have_dialable():
+    if ctx.voter_set.voters <= {ctx.me} and not ctx.attendance.have_dialable():
         _say(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
         ctx.leaves_from = None
         return
     ctx.news.changed.fire()
     try:
-        async with asyncio.timeout(limit_s(ctx.run)):
-            while _is_needed(ctx) and not ctx.open.island.missing(ctx.voter_set):  # noqa: ASYNC110
+        async with asyncio.timeout(handover_limit_s(ctx.run)):
+            while _is_needed(ctx) and not ctx.open_round.island.missing(ctx.voter_set):  # noqa: ASYNC110
                 await asyncio.sleep(_LOOK_EVERY_S)
             await _until_known(ctx)
     except TimeoutError:
@@ -138,7 +138,7 @@ async def hand_over(ctx: Context) -> None:
 def _outcome(ctx: Context) -> str:
     if not ctx.is_voter:
         return "other peers vote from now on"
-    if ctx.voter_set.has_quorum(ctx.voter_set.voters - ctx.open.island.silent - {ctx.me}):
+    if ctx.voter_set.has_quorum(ctx.voter_set.voters - ctx.open_round.island.silent - {ctx.me}):
         return "this peer leaves before its vote is handed over: the other voters replace it if they stay"
     return "this peer leaves as a voter: rounds pause until a quorum is back, or until `tapestry run recover`"
 
@@ -147,10 +147,10 @@ def _is_needed(ctx: Context) -> bool:
     """Whether this peer votes now, or would after the attempt that it is in."""
     if ctx.is_voter:
         return not _has_left(ctx)
-    roster = ctx.open.roster
+    roster = ctx.open_round.roster
     if roster is None or not ctx.is_in_group:
         return False
-    service = service_after(ctx.voter_set.origin.service, roster, [roster.givers])
+    service = service_after(ctx.voter_set.origin.service, roster, [roster.update_bitmap])
     return ctx.me in VoterSet.after(ctx.run, roster, ctx.voter_set, service).peers
 
 
@@ -166,7 +166,7 @@ def _has_left(ctx: Context) -> bool:
 
 async def _until_known(ctx: Context) -> None:
     """Waits until a next leader has the last record, which may still be on this peer's uplink. Raises TimeoutError."""
-    head, leaders = ctx.head.round, sorted(ctx.voter_set.leading - {ctx.me})
+    head, leaders = ctx.head.round, sorted(ctx.voter_set.eligible_leaders - {ctx.me})
     async with asyncio.timeout(grace_s(ctx.run)):
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
@@ -176,7 +176,7 @@ async def _until_known(ctx: Context) -> None:
 
 
 def _is_busy(ctx: Context) -> bool:
-    return ctx.due.is_busy and not ctx.others.lack_trainers()
+    return ctx.due.is_busy and not ctx.attendance.lack_trainers()
 
 
 def _has_documents(ctx: Context) -> bool:
@@ -207,16 +207,16 @@ async def until_taken_back(ctx: Context) -> None:
 async def until_alone(ctx: Context) -> None:
     """Returns when the run is finishing, and this peer has been without others and without a quorum for long."""
     met_s = monotonic_s()
-    while monotonic_s() - met_s < max(ALONE_S, limit_s(ctx.run)):
+    while monotonic_s() - met_s < max(ALONE_S, handover_limit_s(ctx.run)):
         await asyncio.sleep(max(_MIN_STAY_S, poll_s(ctx.run)))
         has_company = ctx.peer.announced().keys() - {ctx.me} or ctx.voter_set.has_quorum([ctx.me])
         if has_company or not ctx.run.charter.run.final_rounds:
             met_s = monotonic_s()
 
 
-async def stay(ctx: Context) -> None:
+async def stay_for_stragglers(ctx: Context) -> None:
     """Stays while other peers lack the final round, so that they can fetch it here."""
-    until_s = monotonic_s() + limit_s(ctx.run) + ctx.run.vector_s
+    until_s = monotonic_s() + handover_limit_s(ctx.run) + ctx.run.vector_s
     # The command that ends the run looks for its record, and announces nothing.
     await asyncio.sleep(max(_MIN_STAY_S, 2 * grace_s(ctx.run)))
     while monotonic_s() < until_s:
@@ -225,7 +225,7 @@ async def stay(ctx: Context) -> None:
         await asyncio.sleep(poll_s(ctx.run))
 
 
-def ended(ctx: Context) -> events.RunEnded | None:
+def run_ended_event(ctx: Context) -> events.RunEnded | None:
     """The event for a peer whose rounds have ended by themselves; None if they have reached its own `--max-rounds`."""
     if is_over(ctx):
         return events.RunEnded(round=ctx.head.round, is_final=True, reason="the run is finished")
@@ -240,21 +240,21 @@ def ended(ctx: Context) -> events.RunEnded | None:
 async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
     """Returns when this peer should enter the attempt, or when there is news."""
     has_hurried = has_said = False
-    while not ctx.replica.has_news:
+    while not ctx.replica.is_overtaken:
         if ctx.news.is_state_suspect:  # without that newcomer, no round may come that would find the damage
             await ctx.hardware.ensure_intact()
             continue
         called = max(attempt, ctx.news.called_attempt)
-        if called != ctx.open.attempt:
+        if called != ctx.open_round.attempt:
             ctx.enter_attempt(called)
         if wants_record(ctx) or _has_guests(ctx) or _wants_participant(ctx):
-            ctx.open.want()
-        lacks_trainers = ctx.others.lack_trainers() and not is_scoring(ctx)
+            ctx.open_round.want()
+        lacks_trainers = ctx.attendance.lack_trainers() and not is_scoring(ctx)
         if lacks_trainers and trainer.offer is not None and not has_said:
             has_said = True
             ctx.sink(events.Note(text=f"round {ctx.round} waits: {_TOO_FEW}", holds_up="peer"))
         # Not while trainers lack: an update of a few steps would hardly hide the other two of its sum.
-        is_called_back = ctx.peer.back_s is not None and ctx.open.wanted_s is not None and takes_updates(ctx)
+        is_called_back = ctx.peer.back_s is not None and ctx.open_round.wanted_s is not None and takes_updates(ctx)
         if (ctx.due.ends_steps or is_called_back) and not has_hurried:
             has_hurried = True
             trainer.hurry()
@@ -270,7 +270,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
 
 def takes_updates(ctx: Context) -> bool:
     """Whether peers bring their updates to the current attempt."""
-    return is_about_due(ctx) and ctx.open.attempt % _EMPTY_EVERY != 0 and not ctx.others.lack_trainers()
+    return is_about_due(ctx) and ctx.open_round.attempt % _EMPTY_EVERY != 0 and not ctx.attendance.lack_trainers()
 
 
 def is_about_due(ctx: Context) -> bool:
@@ -279,7 +279,7 @@ def is_about_due(ctx: Context) -> bool:
 
 
 def _wait_s(ctx: Context, *, has_update: bool) -> float:
-    left_s, wanted_s = ctx.due.left_s, ctx.open.wanted_s
+    left_s, wanted_s = ctx.due.left_s, ctx.open_round.wanted_s
     if ctx.is_leaving and not ctx.is_voter:
         return poll_s(ctx.run)
     if wanted_s is not None and (back_s := ctx.peer.back_s) is not None and takes_updates(ctx):
@@ -291,12 +291,12 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
         return min(left_s, pause_s(ctx))
     if wanted_s is not None:
         return wanted_s + grace_s(ctx.run) - monotonic_s()
-    return poll_s(ctx.run) if ctx.followers.at(ctx.round, ctx.ballot(ctx.open.attempt)) else pause_s(ctx)
+    return poll_s(ctx.run) if ctx.followers.at(ctx.round, ctx.ballot(ctx.open_round.attempt)) else pause_s(ctx)
 
 
 def _wants_participant(ctx: Context) -> bool:
     """Whether a peer without steps joins uncalled, as a round of steps begins. Without a seat it is always late."""
-    if ctx.peer.makes_steps or not (monotonic_s() < ctx.open.began_s + poll_s(ctx.run) and _is_busy(ctx)):
+    if ctx.peer.makes_steps or not (monotonic_s() < ctx.open_round.began_s + poll_s(ctx.run) and _is_busy(ctx)):
         return False
     last = ctx.replica.archive.committed(ctx.head.round)
     return last is not None and ctx.me not in last.roster.index
@@ -304,19 +304,19 @@ def _wants_participant(ctx: Context) -> bool:
 
 def _has_guests(ctx: Context) -> bool:
     """Whether guests wait for this leader: with updates that are due, or voters that want a record."""
-    ballot = ctx.ballot(ctx.open.attempt)
+    ballot = ctx.ballot(ctx.open_round.attempt)
     guests = ctx.followers.at(ctx.round, ballot)
     if any(guest.participant.contributes for guest in guests):
         if ctx.due.stated_s is None:
             ctx.due.told(0.0)
         return not ctx.due.left_s and (not ctx.peer.makes_steps or _are_steps_overdue(ctx, ballot, guests))
-    if guests and ctx.open.attempt % _EMPTY_EVERY == 0:
+    if guests and ctx.open_round.attempt % _EMPTY_EVERY == 0:
         return True
     if _is_busy(ctx) and not any(guest.participant.leaves for guest in guests):
         return False
     if any(guest.peer in ctx.voter_set.peers for guest in guests):
         return True
-    for guest in guests if ctx.open.wanted_s is None else ():
+    for guest in guests if ctx.open_round.wanted_s is None else ():
         guest.dismiss()  # it follows a late call, and would still sit here when its update is due
     return False
 
@@ -324,7 +324,7 @@ def _has_guests(ctx: Context) -> bool:
 def _are_steps_overdue(ctx: Context, ballot: wire.Ballot, guests: Sequence[FollowerConnection]) -> bool:
     """Whether guests have waited long enough for this leader's own steps. One that comes much too early has not."""
     here = {guest.peer for guest in guests}
-    wait = ctx.due.wait_for_steps(ballot, here, (ctx.others.unheard() | ctx.others.shunned()) - here)
+    wait = ctx.due.wait_for_steps(ballot, here, (ctx.attendance.unheard() | ctx.attendance.shunned()) - here)
     if wait is None:
         return True
     limit_s = ctx.limit_s(Phase.JOIN, ballot.attempt)

@@ -28,7 +28,7 @@ from swarm.round.spreading import are_many
 _TRIED_ATTEMPTS = 3
 
 
-def sealed_join(
+def make_signed_join(
     ctx: Context, ballot: wire.Ballot, offer: Offer | None, scored: HeldOutScore | None = None
 ) -> wire.Sealed:
     """This peer's join. The promise that it carries must be on disk already."""
@@ -85,10 +85,10 @@ def _reported_vote(ctx: Context) -> wire.Accepted | None:
     accepted = ctx.replica.acceptor.accepted_in(ctx.round) if ctx.me in ctx.voter_set.voters else None
     if accepted is None or not are_many(len(ctx.voter_set.voters)):
         return accepted
-    return wire.Accepted(accepted.ballot, ctx.broadcast.passing.hold(accepted.value).digest)
+    return wire.Accepted(accepted.ballot, ctx.broadcast.cache.hold(accepted.value).digest)
 
 
-async def with_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
+async def fetch_voted_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
     """A voter's join with the value of its vote, if it gave only the digest.
 
     Raises:
@@ -98,8 +98,8 @@ async def with_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
         return join
     own = ctx.replica.acceptor.accepted_in(ctx.round)
     if own is not None:
-        ctx.broadcast.passing.hold(own.value)
-    value = await ctx.broadcast.passing.fetch(join.accepted.value, wire.MAX_CONTROL_BYTES, [voter], SHORT_CALL_S)
+        ctx.broadcast.cache.hold(own.value)
+    value = await ctx.broadcast.cache.fetch(join.accepted.value, wire.MAX_CONTROL_BYTES, [voter], SHORT_CALL_S)
     if value is None:
         raise StreamLostError(f"{voter} does not give the value that it has voted for")
     return msgspec.structs.replace(join, accepted=wire.Accepted(join.accepted.ballot, value))
@@ -118,7 +118,7 @@ def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepte
     replica.head.mark.read(replica.run, accepted.value)
 
 
-def to_propose_again(
+def vote_to_propose_again(
     replica: Replica, attempt: int, votes: Mapping[PeerId, wire.Accepted], present: Set[PeerId], promised: Set[PeerId]
 ) -> wire.Accepted | None:
     """The vote whose value has to be proposed again, given each voter's highest vote; None if there is none.
@@ -144,7 +144,7 @@ def _is_void(
     voter_set = replica.voter_set
     made, _ = replica.head.mark.read(replica.run, value)
     is_tried = attempt > _TRIED_ATTEMPTS
-    if voter_set.may_thin or (isinstance(replica.run_of(made).charter.quality, NoFloor) and not is_tried):
+    if voter_set.allows_minority or (isinstance(replica.run_of(made).charter.quality, NoFloor) and not is_tried):
         return False
     return not may_be_decided(value, votes, promised & voter_set.voters, voter_set)
 
@@ -155,7 +155,7 @@ def _can_be_decided_here(replica: Replica, value: bytes, present: Set[PeerId]) -
     Where fewer may go on, the peers that voted for the value may be out of reach. The peers that are here do not wait
     for them: if the others have decided the value, they are on a chain of their own.
     """
-    if not replica.voter_set.may_thin:
+    if not replica.voter_set.allows_minority:
         return True
     _, roster = replica.head.mark.read(replica.run, value)
     return replica.voter_set.decides(present, roster.peers)

@@ -15,7 +15,7 @@ from swarm import events
 from swarm.chain import records
 from swarm.chain.committee import Service, service_after
 from swarm.chain.roster import Roster, read_join, read_roster
-from swarm.chain.voter_set import VoterSet, roster_for
+from swarm.chain.voter_set import VoterSet, build_roster
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -25,12 +25,12 @@ from swarm.reduce.pacing import SilenceDetector
 from swarm.round import spreading
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.followers import LOOK_S_PER_GUEST, FollowerConnection, same_address
+from swarm.round.followers import PAUSE_PER_FOLLOWER_S, FollowerConnection, group_by_address
 from swarm.round.forming import Forming
-from swarm.round.handover import NOT_NEEDED, is_record_needed, rest
-from swarm.round.joining import sealed_join, to_propose_again
+from swarm.round.handover import NOT_NEEDED, is_record_needed, postpone_record
+from swarm.round.joining import make_signed_join, vote_to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
-from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, hold, reduce, vote
+from swarm.round.shared_steps import Candidate, begin_reduction, commit, reduce, save_results, verify_candidate, vote
 from swarm.round.witnesses import ask_vote
 from swarm.storage.head import unchanged
 
@@ -64,22 +64,22 @@ class Leader:
         if not await acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
         await ctx.aggregator.weigh(self._offer)
-        self._own_join = sealed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
+        self._own_join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
         self._has_begun = True
         await self._forming.run()
-        ctx.open.is_forming = False
+        ctx.open_round.is_forming = False
 
     async def reduce(self) -> None:
         """Makes the value to vote on, or takes the one that earlier votes force on this leader."""
         ctx, guests = self._ctx, [guest.peer for guest in self._forming.guests]
         present, promised = {ctx.me, *guests}, self._forming.promises.keys()
-        accepted = to_propose_again(ctx.replica, self._ballot.attempt, self._accepted(), present, promised)
+        accepted = vote_to_propose_again(ctx.replica, self._ballot.attempt, self._accepted(), present, promised)
         if accepted is None:
             self._held = await self._make_value()
         elif (reason := ctx.quality.objection(self._ballot, accepted.value)) is not None:
             raise AttemptError(f"{reason}, and too few electors are here to tell that it was not decided")
         else:
-            self._held = await candidate(ctx, accepted.value, guests)
+            self._held = await verify_candidate(ctx, accepted.value, guests)
 
     def explain(self, error: Exception) -> str:
         return str(error)
@@ -137,8 +137,8 @@ class Leader:
         refused, groups = ctx.means.suspects.statements, ()
         if ctx.run.charter.quorum.spread:
             hosts, own = {guest.peer: guest.host for guest in self._forming.guests}, ctx.peer.announced().get(ctx.me)
-            groups = same_address(hosts, ctx.me, own.addresses if own else ())
-        sealed = ctx.peer.seal(roster_for(ctx.run, ctx.voter_set, ctx.round, self._ballot, joins, refused, groups))
+            groups = group_by_address(hosts, ctx.me, own.addresses if own else ())
+        sealed = ctx.peer.seal(build_roster(ctx.run, ctx.voter_set, ctx.round, self._ballot, joins, refused, groups))
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         empty = records.Value(
             run_id=ctx.run.id,
@@ -154,25 +154,25 @@ class Leader:
             documents=ctx.replica.rulebook.brings,
             amended_in=ctx.head.rules.since,
             service=service_after(ctx.voter_set.origin.service, roster, ()),
-            lengths=ctx.means.on_record(),
+            lengths=ctx.means.recorded_lengths(),
             ranges=ctx.aggregator.current_ranges(),
             step=ctx.head.step,
         )
         if roster.has_updates:
             return await self._reduce(roster, empty)
         if not is_record_needed(ctx, roster):
-            rest(ctx)
+            postpone_record(ctx)
             for guest in self._forming.guests:
-                guest.tell(wire.Refusal(NOT_NEEDED, _NO_UPDATE))
+                guest.send(wire.Refusal(NOT_NEEDED, _NO_UPDATE))
             raise ProtocolError(_NO_UPDATE)
         self._tell_roster(roster, sealed)
-        data = records.packed(empty)
+        data = records.pack_value(empty)
         return Candidate(data, records.value_digest(data), empty, (), unchanged(ctx.head))
 
     def _tell_roster(self, roster: Roster, sealed: wire.Sealed) -> None:
-        self._ctx.open.seated(roster)
+        self._ctx.open_round.seated(roster)
         seated = [guest for guest in self._forming.guests if guest.peer in roster.index]
-        self._ctx.broadcast.tell_all(seated, wire.RosterClosed(sealed))
+        self._ctx.broadcast.send_to_all(seated, wire.RosterClosed(sealed))
         self._told.update(seated)
 
     async def _reduce(self, roster: Roster, empty: records.Value) -> Candidate:
@@ -212,7 +212,7 @@ class Leader:
             step=ctx.replica.step_for(run, roster, contributors, is_rejected=verdict.is_rejected),
         )
         value = msgspec.structs.replace(value, lengths=await ctx.means.summary(value, roster, encoded))
-        data = records.packed(value)
+        data = records.pack_value(value)
         results = () if verdict.is_rejected else encoded
         return Candidate(data, records.value_digest(data), value, results, verdict.successor)
 
@@ -224,7 +224,7 @@ class Leader:
         """
         present = {self._ctx.me, *(guest.peer for guest in self._forming.guests)}
         after = VoterSet.after(self._ctx.run, roster, self._ctx.voter_set, service)
-        return after.may_thin or after.has_quorum(present | self._forming.promises.keys())
+        return after.allows_minority or after.has_quorum(present | self._forming.promises.keys())
 
     # --- deciding -----------------------------------------------------------------------------------------------------
 
@@ -238,7 +238,7 @@ class Leader:
         proposal = ctx.peer.seal(wire.Proposal(ctx.run.id, ctx.round, self._ballot, held.digest))
         guests: list[FollowerConnection] = []
         if roster.ballot == self._ballot:
-            await hold(ctx, held)
+            await save_results(ctx, held)
             guests = self._propose(proposal, held)
             await self._confirm(held, guests, until_s)
         own_vote = await vote(ctx, self._ballot, held)
@@ -271,9 +271,9 @@ class Leader:
             left_s = until_s - monotonic_s()
             if left_s <= 0 or not await ctx.followers.changed.wait_within(left_s):
                 raise AttemptError("too few votes came back in time")
-            await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
+            await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(guests))
         voters = sorted(voter_set.voters & votes.keys())
-        counted = voters if voter_set.may_thin else voter_set.first_quorum(voters)
+        counted = voters if voter_set.allows_minority else voter_set.first_quorum(voters)
         self._decided = tuple(votes[peer] for peer in counted), roster, guests
 
     async def commit(self) -> Committed:
@@ -284,12 +284,12 @@ class Leader:
         outcome = await commit(ctx, record, held, [])
         # A committee decides before most guests have answered. They read the proposal first.
         brief = wire.encode(records.Record(records.VALUE_LEFT_OUT, certificate, voter_set.restarts))
-        ctx.broadcast.tell_all(guests, wire.Committed(brief))
+        ctx.broadcast.send_to_all(guests, wire.Committed(brief))
         told = set(guests)
         without = [guest for guest in self._forming.guests if guest not in told]
         here = {ctx.me, *(guest.peer for guest in (*guests, *without))}
         others = (voter_set.voters | ctx.peer.announced().keys()) - here
-        ctx.broadcast.tell_record(record, roster, without, sorted(others))
+        ctx.broadcast.send_record(record, roster, without, sorted(others))
         return outcome
 
     def _propose(self, proposal: wire.Sealed, held: Candidate) -> list[FollowerConnection]:
@@ -299,8 +299,8 @@ class Leader:
         late = [guest for guest in guests if guest not in self._told]
         if seated and spreading.are_many(len(late)):
             late = sorted(late, key=lambda guest: guest.peer not in ctx.voter_set.voters)[: spreading.FEW]
-        ctx.broadcast.tell_all(seated, wire.Propose(proposal, records.without_roster(held.encoded)))
-        ctx.broadcast.tell_all(late, wire.Propose(proposal, held.encoded))
+        ctx.broadcast.send_to_all(seated, wire.Propose(proposal, records.without_roster(held.encoded)))
+        ctx.broadcast.send_to_all(late, wire.Propose(proposal, held.encoded))
         return sorted((*seated, *late), key=lambda guest: guest.peer)
 
     async def _confirm(self, held: Candidate, guests: list[FollowerConnection], until_s: float) -> None:

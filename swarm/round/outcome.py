@@ -110,7 +110,7 @@ class TrainerLink(Protocol):
         """Asks for the update after the current step."""
         ...
 
-    def train_on(self) -> bool:
+    def keep_training(self) -> bool:
         """Lets a trainer that waits for this round's result make more steps. False if it is at work already."""
         ...
 
@@ -130,7 +130,7 @@ class NoTrainer:
     def hurry(self) -> None:
         return None
 
-    def train_on(self) -> bool:
+    def keep_training(self) -> bool:
         return False
 
     def start_over(self) -> None:

@@ -11,7 +11,7 @@ A member without held-out data, or with other results than the leader's, answers
 No peer can check a vote: it is a member's word about its own data. It takes more than half of them to reject a base.
 
 An elector also objects to a value if it is in the roster and was not asked about the candidate, or if it has objected
-to the value before. An objection stands for as many attempts as `told_votes.stands` says. After that it stands against
+to the value before. An objection stands for as many attempts as `direct_votes.objection_applies` says. After that it stands against
 the value's own leader only, since voters may have decided the value. A peer never objects to one that it has voted for.
 """
 
@@ -29,14 +29,14 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import Signal
-from swarm.round.deadlines import DeadlineBook, Phase
+from swarm.round.deadlines import AdaptiveDeadlines, Phase
 from swarm.round.followers import FollowerConnection
 from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import ComputedState
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
 from swarm.round.spreading import Broadcast
-from swarm.round.told_votes import ToldVotes, stands
+from swarm.round.told_votes import DirectVotes, objection_applies
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.storage.head import Successor, unchanged
 
@@ -45,7 +45,7 @@ _ON_ITS_WAY = 0.5
 
 
 @dataclass(frozen=True)
-class Verdict:
+class QualityOutcome:
     """The members' votes on a candidate and what follows from them, as a value states it."""
 
     candidate: bytes
@@ -56,7 +56,7 @@ class Verdict:
 
 
 @dataclass(frozen=True)
-class Word:
+class QualityAnswer:
     """A vote on a candidate, or that there is none, with the gate's permit."""
 
     frame: wire.CastQuality | wire.NoQuality
@@ -65,28 +65,28 @@ class Word:
 
 class QualityFloor:
     def __init__(
-        self, peer: LocalPeer, replica: Replica, broadcast: Broadcast, book: DeadlineBook, changed: Signal
+        self, peer: LocalPeer, replica: Replica, broadcast: Broadcast, book: AdaptiveDeadlines, changed: Signal
     ) -> None:
         """`changed` fires whenever a guest or a member has answered."""
         self._peer, self._replica, self._broadcast, self._book, self._changed = peer, replica, broadcast, book, changed
-        self.told_votes = ToldVotes()
+        self.direct_votes = DirectVotes()
 
     async def put_to_members(
         self, roster: Roster, guests: Sequence[FollowerConnection], held: ComputedState, scorer: Scorer | None
-    ) -> Verdict:
+    ) -> QualityOutcome:
         """The leader's half: collects the roster's votes and counts them. Without a quality floor it asks no member."""
         if isinstance(self._replica.run.charter.quality, NoFloor):
-            return Verdict(b"", (), False, held.successor)
+            return QualityOutcome(b"", (), False, held.successor)
         candidate = held.successor.state_digest
         votes = await self._collect(roster, guests, held, scorer)
         found = tally_of(self._replica.run, roster, votes, base=self._replica.head.state_digest, candidate=candidate)
         successor = unchanged(self._replica.head) if found.is_rejected else held.successor
-        return Verdict(candidate, votes, found.is_rejected, successor)
+        return QualityOutcome(candidate, votes, found.is_rejected, successor)
 
-    async def own_word(self, scored: ComputedState | None, candidate: bytes, scorer: Scorer | None) -> Word:
+    async def own_answer(self, scored: ComputedState | None, candidate: bytes, scorer: Scorer | None) -> QualityAnswer:
         """This peer's signed vote on a candidate, or `NoQuality` if it has no results, no held-out data or no
         permit."""
-        nothing = Word(wire.NoQuality(self._replica.round, candidate))
+        nothing = QualityAnswer(wire.NoQuality(self._replica.round, candidate))
         rule = self._replica.run.charter.quality
         if scored is None or scored.successor.is_released or scorer is None or isinstance(rule, NoFloor):
             return nothing
@@ -109,17 +109,17 @@ class QualityFloor:
             accepts=said.accepts,
             change_percent=said.change_percent if self._peer.gate.may_report_loss_change else None,
         )
-        return Word(wire.CastQuality(self._peer.seal(vote)), permit)
+        return QualityAnswer(wire.CastQuality(self._peer.seal(vote)), permit)
 
-    def spread(self, word: Word, leader: PeerId) -> None:
+    def spread(self, word: QualityAnswer, leader: PeerId) -> None:
         """Sends this peer's vote to all electors but the leader, so that no leader can leave it out unseen."""
-        self.told_quality(self._peer.me, word.frame)
+        self.receive_vote(self._peer.me, word.frame)
         electors = self._replica.voter_set.voters - self._replica.voter_set.undialable - {self._peer.me, leader}
         self._peer.in_background(self._peer.push(sorted(electors), word.frame, word.permit))
 
-    def told_quality(self, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
+    def receive_vote(self, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
         """Takes a quality vote from its author. Raises ProtocolError for a vote that is not the author's own."""
-        self.told_votes.note(self._replica.run, self._replica.round, author, word)
+        self.direct_votes.note(self._replica.run, self._replica.round, author, word)
         self._changed.fire()
 
     async def _collect(
@@ -133,7 +133,7 @@ class QualityFloor:
         began_s, candidate = monotonic_s(), held.successor.state_digest
         for guest in guests:
             guest.quality = None
-        self._broadcast.tell_all(guests, wire.AskQuality(held.chunk_digests, candidate))
+        self._broadcast.send_to_all(guests, wire.AskQuality(held.chunk_digests, candidate))
         least_s = began_s + self._replica.run.charter.deadlines.floor_s
         until_s = began_s + self._book.of_run(self._replica.run, Phase.SCORE, roster.ballot.attempt)
         scoring = asyncio.create_task(self._say_own(held, scorer))
@@ -153,12 +153,12 @@ class QualityFloor:
                 scoring.result()
         finally:
             scoring.cancel()
-        votes = dict(self.told_votes.votes(roster, candidate))
+        votes = dict(self.direct_votes.votes(roster, candidate))
         votes |= {guest.peer: guest.quality.vote for guest in guests if isinstance(guest.quality, wire.CastQuality)}
         return tuple(self._good(roster, votes, candidate))
 
     async def _say_own(self, held: ComputedState, scorer: Scorer | None) -> None:
-        self.spread(await self.own_word(held, held.successor.state_digest, scorer), self._peer.me)
+        self.spread(await self.own_answer(held, held.successor.state_digest, scorer), self._peer.me)
 
     def _good(self, roster: Roster, votes: dict[PeerId, wire.Sealed], candidate: bytes) -> list[wire.Sealed]:
         """The valid votes, in order of peer id. A single bad vote would make the whole value invalid."""
@@ -190,11 +190,11 @@ class QualityFloor:
         if roster.ballot == ballot and not (isinstance(charter.quality, NoFloor) or value.is_empty):
             floor_s = charter.deadlines.floor_s
             until_s = max(asked_s + floor_s, monotonic_s() + _ON_ITS_WAY * floor_s)
-            while self.told_votes.unheard(roster, value) and (left_s := until_s - monotonic_s()) > 0:
+            while self.direct_votes.unheard(roster, value) and (left_s := until_s - monotonic_s()) > 0:
                 await self._changed.wait_within(left_s)
         reason = self.objection(ballot, encoded)
         if reason is not None:
-            self.told_votes.objected.add(value_digest(encoded))
+            self.direct_votes.objected.add(value_digest(encoded))
             raise ProtocolError(reason)
 
     def objection(self, ballot: wire.Ballot, encoded: bytes) -> str | None:
@@ -204,12 +204,12 @@ class QualityFloor:
         is_voted = accepted is not None and accepted.value == encoded
         run = self._replica.run_of(value)
         is_unscored = isinstance(run.charter.quality, NoFloor) or value.is_empty
-        if is_unscored or is_voted or not stands(roster.ballot, ballot):
+        if is_unscored or is_voted or not objection_applies(roster.ballot, ballot):
             return None
         is_its_own = roster.ballot.leader == ballot.leader
-        if is_its_own and self._peer.me in roster.index and not self.told_votes.was_put(value):
+        if is_its_own and self._peer.me in roster.index and not self.direct_votes.was_put(value):
             return "a proposal of a base that its leader has not put to the members"
-        if left_out := self.told_votes.left_out(run, roster, value):
+        if left_out := self.direct_votes.left_out(run, roster, value):
             return f"a proposal whose outcome would be the other one with the votes of {', '.join(left_out)}"
-        has_objected = value_digest(encoded) in self.told_votes.objected
+        has_objected = value_digest(encoded) in self.direct_votes.objected
         return "a proposal that this peer has objected to before" if has_objected else None

@@ -7,12 +7,12 @@ that failed attempts and competing values do not pile up.
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from swarm.chain.position import news_of
+from swarm.chain.position import newer_restart
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.schedule import kept_step, next_step
+from swarm.chain.schedule import next_step, step_without_results
 from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
@@ -41,7 +41,7 @@ DOUBT_S = 5.0
 
 
 @dataclass
-class News:
+class Inbox:
     """News from other peers; `changed` fires on each."""
 
     record: bytes | None = None
@@ -59,14 +59,14 @@ class News:
     """Whether a newcomer has asked for a piece of the state that was damaged."""
     changed: Signal = field(default_factory=Signal)
 
-    def told_ahead(self, head: int) -> None:
+    def note_peer_ahead(self, head: int) -> None:
         """Another peer says it has committed round `head`, the open one here or a later one."""
         if monotonic_s() < self.doubted_until_s:
             return
         self.known_head = max(self.known_head, head)
         self.changed.fire()
 
-    def told_better(self, peer: PeerId) -> None:
+    def note_better_chain(self, peer: PeerId) -> None:
         """Notes a peer whose chain parted from this one, and was verified as the better one."""
         self.better = peer
         self.changed.fire()
@@ -86,7 +86,7 @@ class Replica:
     store: Store
     acceptor: Acceptor
     head: Head
-    news: News = field(default_factory=News)
+    news: Inbox = field(default_factory=Inbox)
     archive: Archive = field(init=False)
     step_cpu_s: float = 0.0
     """Processor seconds of the last outer step, for benchmarks. No event has them: equal runs differ in them."""
@@ -132,7 +132,7 @@ class Replica:
         if not run.is_adaptive:
             return None
         if is_rejected or not bitmaps:
-            return kept_step(self.head.step, is_rejected=is_rejected)
+            return step_without_results(self.head.step, is_rejected=is_rejected)
         # Counted like the tokens of the trainers' decay, so that the fade keeps pace with it.
         tokens = limited(
             run.genesis.charter,
@@ -176,7 +176,7 @@ class Replica:
         self._successor = None
 
     @property
-    def has_news(self) -> bool:
+    def is_overtaken(self) -> bool:
         """Whether the open round is over elsewhere, or its term is."""
         return self.news.record is not None or self.is_behind or self.is_restart_due
 
@@ -189,29 +189,29 @@ class Replica:
         """Whether this peer knows of a restart. It is due at once, since this chain may never reach its round."""
         return bool(self.news.restarts)
 
-    def told_record(self, record: bytes) -> None:
+    def receive_record(self, record: bytes) -> None:
         """Takes a record from another peer. Raises ProtocolError if it is for the open round and not valid."""
         round_number = round_of(record)
         if round_number == self.round:
             self.head.mark.verify(self.run, record)
             if restarts := wire.decode(record, Record).restarts:  # its value can be read only in their term
-                self.told_restarts(restarts)
+                self.receive_restarts(restarts)
             self.news.record = record
             self.news.changed.fire()
         elif round_number > self.round:
-            self.news.told_ahead(round_number)
+            self.news.note_peer_ahead(round_number)
 
-    def told_restarts(self, documents: tuple[bytes, ...]) -> None:
+    def receive_restarts(self, documents: tuple[bytes, ...]) -> None:
         """Takes founders' restarts.
 
         Raises:
             ProtocolError: they are not valid, or another restart of the same term was taken.
         """
-        newest = news_of(self.run, documents, self.voter_set.term, load_restarts(self.store))
+        newest = newer_restart(self.run, documents, self.voter_set.term, load_restarts(self.store))
         told_term = ballot_term(self.run, read_restarts(self.news.restarts, self.run)) if self.news.restarts else 0
         if newest is None or ballot_term(self.run, newest) <= told_term:
             return
         self.news.restarts = documents
         if newest.round > self.head.round:
-            self.news.told_ahead(newest.round)
+            self.news.note_peer_ahead(newest.round)
         self.news.changed.fire()

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from swarm import events
-from swarm.chain.position import is_named
+from swarm.chain.position import is_named_by_restart
 from swarm.chain.quality import tally_of
 from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, read_restarts
@@ -28,8 +28,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import cancel_all, first_of, run_uninterrupted, wait_until_done
 from swarm.net.transport import StreamLostError
-from swarm.round.aggregation import crossed
-from swarm.round.asking import ask_around
+from swarm.round.aggregation import describe_crossing
+from swarm.round.asking import poll_voters
 from swarm.round.context import Context
 from swarm.round.follow import Follower
 from swarm.round.handover import takes_updates, until_due
@@ -107,8 +107,8 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
                 ctx.sink(events.RoundInDoubt(round=ctx.round, attempt=attempt))
             case None:
                 continue  # called away, or told of a record: look again
-        ctx.open.wanted_s, failures = None, failures + 1
-        await ask_around(ctx)
+        ctx.open_round.wanted_s, failures = None, failures + 1
+        await poll_voters(ctx)
         if _is_lost(ctx, trainer.offer, outcome):
             trainer.start_over()
         _look_for_quorum(ctx, trainer)
@@ -141,7 +141,7 @@ async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offe
     ballot = ctx.ballot(attempt)
     ctx.sink(events.AttemptStarted(round=ctx.round, attempt=attempt, leader=ballot.leader))
     role = (Leader if ballot.leader == ctx.me else Follower)(ctx, trainer, ballot, offer)
-    ctx.open.is_attempting = ctx.open.is_forming = True
+    ctx.open_round.is_attempting = ctx.open_round.is_forming = True
     rules = ctx.run.rules.in_force
     task = asyncio.create_task(take_part(role))
     try:
@@ -149,14 +149,14 @@ async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offe
             if ctx.news.record is not None or ctx.replica.is_restart_due:
                 return None
             # Mere claims of other peers do not stop an attempt that has its roster.
-            if ctx.open.is_forming and (ctx.replica.is_behind or ctx.news.called_attempt > attempt):
+            if ctx.open_round.is_forming and (ctx.replica.is_behind or ctx.news.called_attempt > attempt):
                 return None
-            if ctx.open.is_forming and ctx.run.rules.in_force != rules:
+            if ctx.open_round.is_forming and ctx.run.rules.in_force != rules:
                 return None
             await first_of(wait_until_done(task), ctx.news.changed.wait())
         return task.result()
     finally:
-        ctx.open.is_attempting = ctx.open.is_forming = False
+        ctx.open_round.is_attempting = ctx.open_round.is_forming = False
         await cancel_all(task)
 
 
@@ -172,7 +172,7 @@ async def _from_news(ctx: Context) -> Committed | None:
     except StreamLostError as error:
         ctx.sink(events.RoundAborted(round=ctx.round, attempt=0, reason=str(error)))
         await asyncio.sleep(_LONGEST_BACKOFF_S)  # the peer that pushed the record will push it again at once
-        ctx.news.told_ahead(ctx.round)  # a catch-up downloads the state instead, or pauses the trainer
+        ctx.news.note_peer_ahead(ctx.round)  # a catch-up downloads the state instead, or pauses the trainer
     return None
 
 
@@ -204,7 +204,7 @@ async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: floa
             contributors=tuple(decided.roster.peers[participant] for participant in sorted(decided.counted)),
             empty=tuple(decided.roster.peers[participant] for participant in sorted(decided.counted - decided.trained)),
             voters=len(ctx.voter_set.voters),
-            crossed=crossed(ctx.run, decided),
+            crossed=describe_crossing(ctx.run, decided),
             is_thin=ctx.voter_set.is_thin,
             state_digest=ctx.head.state_digest.hex(),
             seconds=seconds,
@@ -229,23 +229,23 @@ def _rejection(ctx: Context, decided: Decided, attempt: int, seconds: float) -> 
 
 def _look_for_quorum(ctx: Context, trainer: TrainerLink) -> None:
     """Reports a missing quorum, and sends a trainer on that waits for this round's result."""
-    missing = ctx.open.island.missing(ctx.voter_set)
+    missing = ctx.open_round.island.missing(ctx.voter_set)
     if not missing:
         return
     voter_set, trains = ctx.voter_set, ctx.run.charter.quorum.island and not ctx.peer.is_auxiliary
-    if not ctx.open.island.is_said:
-        ctx.open.island.is_said = True
+    if not ctx.open_round.island.was_reported:
+        ctx.open_round.island.was_reported = True
         ctx.sink(
             events.IslandBegan(
                 round=ctx.round,
                 present=float(voter_set.vote_weights.count(voter_set.voters - missing)),
-                needed=voter_set.vote_weights.all / 2,
+                needed=voter_set.vote_weights.total / 2,
                 missing=tuple(sorted(missing)),
                 trains=trains,
             )
         )
-    if trains and trainer.offer is not None and trainer.train_on():
-        ctx.open.island.updates += 1
+    if trains and trainer.offer is not None and trainer.keep_training():
+        ctx.open_round.island.updates += 1
 
 
 def _is_lost(ctx: Context, offer: Offer | None, outcome: Aborted | InDoubt) -> bool:
@@ -276,7 +276,7 @@ async def take_restart(ctx: Context) -> bool:
     if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
         ctx.news.restarts = ()  # a record has brought it meanwhile
         return True
-    if not is_named(ctx.run, documents, ctx.head.mark):
+    if not is_named_by_restart(ctx.run, documents, ctx.head.mark):
         return False
     mark = ctx.head.mark.restarted(ctx.run, documents)
     await ctx.replica.store.save_restarts(encode_restarts(mark.voter_set.restarts))

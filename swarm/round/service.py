@@ -12,10 +12,10 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
-from swarm.round.asking import ask_documents, told_documents
+from swarm.round.asking import ask_documents, receive_documents
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
-from swarm.round.joining import check_accepted, with_value
+from swarm.round.joining import check_accepted, fetch_voted_value
 from swarm.round.replica import MAX_ATTEMPT
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
@@ -52,21 +52,21 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.GetResults():
             await _give_results(ctx, stream, request, region)
         case wire.PushRestarts(documents):
-            ctx.replica.told_restarts(documents)
+            ctx.replica.receive_restarts(documents)
         case wire.GetRestarts():
             # A founder must learn of a restart that this peer still waits for, to sign a later one.
             await stream.send(wire.RestartsAre(ctx.news.restarts or load_restarts(ctx.replica.store)))
         case wire.PushDocuments(documents):
-            told_documents(ctx, documents)
+            receive_documents(ctx, documents)
         case wire.CallToAttempt():
             _take_call(ctx, request, stream.remote)
         case wire.CastQuality() | wire.NoQuality():
-            ctx.quality.told_quality(stream.remote, request)
+            ctx.quality.receive_vote(stream.remote, request)
         case wire.PushRecord(record):
-            ctx.replica.told_record(record)
+            ctx.replica.receive_record(record)
         case wire.FetchFrom():
             if request.round > ctx.round:
-                ctx.news.told_ahead(request.round)
+                ctx.news.note_peer_ahead(request.round)
             elif stream.remote in ctx.voter_set.peers:  # strangers must not send this peer to dial others
                 await ctx.broadcast.take_record(stream.remote, request)
         case wire.GetPassed():
@@ -80,17 +80,17 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
 
 def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
     ballot = call.ballot
-    if (call.round, ballot.term) != (ctx.round, ctx.voter_set.term) or caller in ctx.others.outdated():
+    if (call.round, ballot.term) != (ctx.round, ctx.voter_set.term) or caller in ctx.attendance.outdated():
         return
     _check_ballot(ctx, ballot)
     if caller != ballot.leader:
         raise ProtocolError("a call to an attempt by another peer than its leader")
     ctx.call_to(ballot.attempt)
-    if ballot.attempt >= ctx.open.attempt:
+    if ballot.attempt >= ctx.open_round.attempt:
         if call.awaits_steps and ctx.peer.makes_steps:
-            ctx.open.wanted_s = None
+            ctx.open_round.wanted_s = None
         else:
-            ctx.open.want()
+            ctx.open_round.want()
         ctx.news.changed.fire()
 
 
@@ -105,7 +105,7 @@ async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed)
     if is_outdated(ctx.run.charter, join.release):
         return wire.Refusal("upgrade", f"this run goes on with Tapestry {ONE_PROTOCOL}: upgrade this machine")
     if join.round == ctx.round and stream.remote in ctx.voter_set.voters:
-        join = await with_value(ctx, join, stream.remote)
+        join = await fetch_voted_value(ctx, join, stream.remote)
     if join.ballot.term < ctx.voter_set.term:
         return wire.RestartsAre(load_restarts(ctx.replica.store))
     if join.ballot.term > ctx.voter_set.term:
@@ -115,7 +115,7 @@ async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed)
         record = ctx.broadcast.last_record_for(stream.remote) if join.round == ctx.head.round else None
         return record or wire.Refusal("ahead", f"round {join.round} is over")
     if join.round > ctx.round:
-        ctx.news.told_ahead(join.round - 1)
+        ctx.news.note_peer_ahead(join.round - 1)
         return wire.Refusal("behind", f"this peer is still at round {ctx.round}")
     if join.base_digest != ctx.head.state_digest:
         return wire.Refusal("other_base", "this peer stands on another base")
@@ -126,8 +126,8 @@ async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed)
     _check_ballot(ctx, join.ballot)
     if join.ballot.leader != ctx.me:
         raise ProtocolError("a join for another leader")
-    if join.ballot.attempt < ctx.open.attempt:
-        return wire.Refusal("late", f"this peer is in attempt {ctx.open.attempt} already")
+    if join.ballot.attempt < ctx.open_round.attempt:
+        return wire.Refusal("late", f"this peer is in attempt {ctx.open_round.attempt} already")
     is_voter = stream.remote in ctx.voter_set.voters
     vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
     if len(sealed.payload) > _MAX_JOIN_BYTES + vote_bytes + len(join.verdicts or b""):

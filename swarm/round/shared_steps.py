@@ -13,7 +13,7 @@ from swarm import events
 from swarm.chain.records import Record, Value, value_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
@@ -71,16 +71,16 @@ class EarlyStep:
         return ComputedState(digests, results, successor)
 
 
-def helpers_in(roster: Roster, me: PeerId) -> list[PeerId]:
+def result_sources(roster: Roster, me: PeerId) -> list[PeerId]:
     """Holders beside the leader, other ones for every peer. A leader's home link cannot serve all late peers."""
     auxiliary = [participant.peer for participant in roster.participants if participant.is_auxiliary]
     others = [participant.peer for participant in roster.participants if participant.dialable]
     if len(others) <= _OTHERS:
         others = roster.peers  # relays carry the bytes of the others
-    return few_of(auxiliary, _AUXILIARY, me) + few_of(others, _OTHERS, me)
+    return sample_peers(auxiliary, _AUXILIARY, me) + sample_peers(others, _OTHERS, me)
 
 
-async def complete(
+async def collect_results(
     *,
     run: Run,
     value: Value,
@@ -163,7 +163,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
         sink=ctx.sink,
         inspector=inspector,
     )
-    ctx.others.saw_roster(roster)
+    ctx.attendance.saw_roster(roster)
     ctx.aggregator.reduction = reduction
     ctx.news.changed.fire()
     return reduction
@@ -184,7 +184,7 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
     ctx.sink(events.Reduced(round=roster.round, attempt=roster.ballot.attempt, chunks=chunks, reduce_s=took_s))
 
 
-async def candidate(
+async def verify_candidate(
     ctx: Context, encoded: bytes, holders: Sequence[PeerId], early: EarlyStep | None = None
 ) -> Candidate:
     """Checks a value, gets its missing results, and computes the state that it leads to.
@@ -210,14 +210,14 @@ async def candidate(
         results, successor = own.results, own.successor
     else:
         first = 0 if are_many(len(roster.participants)) else 1  # all late peers of a large run would ask the same one
-        results = await complete(
+        results = await collect_results(
             run=ctx.replica.run_of(value),
             value=value,
             digest=digest,
             reduction=ctx.aggregator.reduction,
             archive=ctx.replica.archive,
             caller=ctx.peer.caller,
-            holders=[*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]],
+            holders=[*holders[:first], *result_sources(roster, ctx.me), *holders[first:]],
         )
         successor = await ctx.replica.compute(results, peers, value.step)
     if successor.state_digest != value.state_digest:
@@ -226,7 +226,7 @@ async def candidate(
         reason = (
             "it leads to another state than this peer has computed twice; if no other peer says so, suspect this one"
         )
-        ctx.hardware.name(roster.ballot.leader, reason, is_repaired=False)
+        ctx.hardware.report_fault(roster.ballot.leader, reason, is_repaired=False)
         raise ProtocolError(
             f"round {value.round} leads to state {successor.state_digest.hex()[:16]} here and to "
             f"{value.state_digest.hex()[:16]} at its leader: one of the two machines does not compute as it should"
@@ -236,11 +236,11 @@ async def candidate(
     return Candidate(encoded, digest, value, results, successor)
 
 
-async def hold(ctx: Context, held: Candidate) -> None:
+async def save_results(ctx: Context, held: Candidate) -> None:
     """Saves the results of a value, and gives them to peers that ask."""
-    if not held.value.keeps_base and ctx.open.proposed is not held.encoded:
+    if not held.value.keeps_base and ctx.open_round.proposed is not held.encoded:
         await ctx.replica.store.save_results(held.value.round, held.digest, held.results)
-    ctx.open.proposed = held.encoded
+    ctx.open_round.proposed = held.encoded
 
 
 async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Sealed | None:
@@ -252,7 +252,7 @@ async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Seale
         ProtocolError: a result has a length that no honest owner makes.
     """
     await ctx.means.check(held.encoded, held.results)
-    await hold(ctx, held)
+    await save_results(ctx, held)
     if ctx.is_voter and not await ctx.replica.acceptor.accept(held.value.round, ballot, held.encoded):
         return None
     return ctx.peer.seal(wire.Vote(run_id=ctx.run.id, round=held.value.round, ballot=ballot, value_digest=held.digest))
@@ -268,7 +268,7 @@ async def commit(ctx: Context, record: bytes, held: Candidate | None, holders: S
     decided = ctx.head.mark.verify(ctx.run, record)
     if held is None or held.digest != decided.digest:
         encoded = wire.decode(record, Record).value
-        held = await candidate(ctx, encoded, [*holders, *decided.roster.peers])
+        held = await verify_candidate(ctx, encoded, [*holders, *decided.roster.peers])
         with suppress(ProtocolError):  # a quorum has decided: all that is left is to name its leader
             await ctx.means.check(held.encoded, held.results)
         if not held.value.keeps_base:

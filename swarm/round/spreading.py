@@ -54,7 +54,7 @@ _PASSED = wire.RosterClosed | wire.AskQuality | wire.Propose | wire.Committed
 
 
 @dataclass
-class Held:
+class CachedFrame:
     data: bytes
     digest: bytes
     most_copies: float = math.inf
@@ -62,19 +62,19 @@ class Held:
     """The peers that have got a copy."""
 
 
-class Passing:
+class FrameCache:
     """Holds the last long frames by their digests, gives them to peers that ask, and fetches them from others."""
 
     def __init__(self, caller: Caller, sink: events.Sink) -> None:
         self._caller = caller
         self._sink = sink
-        self._held: dict[bytes, Held] = {}
+        self._held: dict[bytes, CachedFrame] = {}
         self._changed = Signal()
         self._fetching = Counter[bytes]()
 
-    def hold(self, data: bytes) -> Held:
+    def hold(self, data: bytes) -> CachedFrame:
         digest = blake3.blake3(data).digest()
-        held = self._held[digest] = self._held.pop(digest, None) or Held(data, digest)
+        held = self._held[digest] = self._held.pop(digest, None) or CachedFrame(data, digest)
         while len(self._held) > _HELD or sum(len(each.data) for each in self._held.values()) > _HELD_BYTES:
             del self._held[next(iter(self._held))]
         self._changed.fire()
@@ -142,7 +142,7 @@ def holders_for(leader: PeerId, forwarders: Sequence[PeerId], leaves: Sequence[P
 
     def below(parent: PeerId, peer: PeerId, above: Sequence[PeerId]) -> None:
         if parent != leader:
-            others = (*drawn(above, _OTHERS, peer), *drawn(roots, _ROOTS, peer))
+            others = (*draw_peers(above, _OTHERS, peer), *draw_peers(roots, _ROOTS, peer))
             found[peer] = list(dict.fromkeys((parent, *others, leader)))
 
     for place, peer in enumerate(forwarders[FAN_OUT:], FAN_OUT):
@@ -153,7 +153,7 @@ def holders_for(leader: PeerId, forwarders: Sequence[PeerId], leaves: Sequence[P
     return found
 
 
-def drawn(peers: Sequence[PeerId], most: int, salt: str) -> list[PeerId]:
+def draw_peers(peers: Sequence[PeerId], most: int, salt: str) -> list[PeerId]:
     """`most` different peers, or all, in an order that depends on `salt`."""
     left, number = list(peers), int.from_bytes(hashlib.sha256(f"{salt}/{most}".encode()).digest())
     found: list[PeerId] = []
@@ -171,7 +171,7 @@ def is_long(data: bytes) -> bool:
     return len(data) > SHORT_BYTES
 
 
-def _notice(round_number: int, held: Held, holders: Sequence[PeerId], wait_s: float) -> wire.FetchFrom:
+def _notice(round_number: int, held: CachedFrame, holders: Sequence[PeerId], wait_s: float) -> wire.FetchFrom:
     return wire.FetchFrom(round_number, held.digest, len(held.data), tuple(holders), wait_s)
 
 
@@ -184,13 +184,13 @@ def _wait_s(run: Run, sent_bytes: int) -> float:
 class Broadcast:
     def __init__(self, peer: LocalPeer, replica: Replica) -> None:
         self._peer, self._replica = peer, replica
-        self.passing = Passing(peer.caller, peer.sink)
+        self.cache = FrameCache(peer.caller, peer.sink)
 
-    def tell_all(self, guests: Sequence[FollowerConnection], frame: wire.Frame) -> None:
+    def send_to_all(self, guests: Sequence[FollowerConnection], frame: wire.Frame) -> None:
         """Sends a frame to the guests, along a tree if they are many and the frame is long."""
         notices: dict[PeerId, wire.FetchFrom] = {}
         if are_many(len(guests)) and is_long(data := wire.encode(frame)):
-            held = self.passing.hold(data)
+            held = self.cache.hold(data)
             held.most_copies = FEW
             voters = self._few_voters()
             leaves = [guest.peer for guest in guests if not guest.participant.dialable and guest.peer not in voters]
@@ -202,7 +202,7 @@ class Broadcast:
                 peer: _notice(self._replica.round, held, holders[peer], wait_s) for peer in holders.keys() - voters
             }
         for guest in guests:
-            guest.tell(notices.get(guest.peer, frame))
+            guest.send(notices.get(guest.peer, frame))
 
     def _few_voters(self) -> frozenset[PeerId]:
         """A committee, which gets every frame from the leader: its votes must not hang on strangers."""
@@ -225,10 +225,10 @@ class Broadcast:
     def pass_on(self, frame: wire.Frame) -> None:
         """Holds a leader's frame for the peers that ask this one."""
         if self._peer.is_dialable and isinstance(frame, _PASSED):
-            self.passing.hold(wire.encode(frame))
+            self.cache.hold(wire.encode(frame))
 
     async def give(self, stream: AuditedStream, request: wire.GetPassed) -> None:
-        await self.passing.give(stream, request.digest, _LONGEST_WAIT_S + self._replica.run.pass_s)
+        await self.cache.give(stream, request.digest, _LONGEST_WAIT_S + self._replica.run.pass_s)
 
     async def fetched(self, notice: wire.FetchFrom) -> wire.LeaderFrame | None:
         """The frame that a notice names; None if no holder gives it.
@@ -240,10 +240,10 @@ class Broadcast:
         if not (is_in_range and len(notice.holders) <= MAX_HOLDERS):
             raise ProtocolError("a notice of a frame beyond the limits")
         holders = [peer for peer in notice.holders if peer != self._peer.me]
-        data = await self.passing.fetch(notice.digest, notice.size, holders, min(notice.wait_s, _LONGEST_WAIT_S))
+        data = await self.cache.fetch(notice.digest, notice.size, holders, min(notice.wait_s, _LONGEST_WAIT_S))
         return None if data is None else wire.decode(data, _PASSED)
 
-    def tell_record(
+    def send_record(
         self, record: bytes, roster: Roster, guests: Sequence[FollowerConnection], others: Sequence[PeerId]
     ) -> None:
         """Sends a leader's new record to guests that lack its value, and pushes it to peers that are no guests."""
@@ -253,11 +253,11 @@ class Broadcast:
             peers = (
                 {*(guest.peer for guest in guests), *others} - self._few_voters() - self._replica.voter_set.witnesses
             )
-            held = self.passing.hold(wire.encode(whole))
+            held = self.cache.hold(wire.encode(whole))
             notices = self._to_participants(held, roster, peers)
             held.most_copies = FEW
         for guest in guests:
-            guest.tell(notices.get(guest.peer, whole))
+            guest.send(notices.get(guest.peer, whole))
 
         async def push() -> None:
             await all_of(*(self._peer.push([peer], notices.get(peer, pushed)) for peer in others))
@@ -271,7 +271,7 @@ class Broadcast:
         if record is None:
             return None
         whole = wire.Committed(record)
-        held = self.passing.hold(wire.encode(whole))
+        held = self.cache.hold(wire.encode(whole))
         if len(held.given | {peer}) <= FEW:
             held.given.add(peer)
             return whole
@@ -285,9 +285,9 @@ class Broadcast:
         try:
             frame = await self.fetched(notice)
             if isinstance(frame, wire.Committed):
-                self._replica.told_record(frame.record)
+                self._replica.receive_record(frame.record)
             elif notice.round == self._replica.round:
-                self._replica.news.told_ahead(notice.round)
+                self._replica.news.note_peer_ahead(notice.round)
         except ProtocolError as error:
             self._peer.sink(events.FrameRefused(peer=teller, reason=str(error)))
 
@@ -295,9 +295,11 @@ class Broadcast:
         """Whether this peer should do something now that all peers could do, and that a few suffice for."""
         me = self._peer.me
         peers = sorted({me, *self._peer.announced(), *dict(self._replica.voter_set.origin.service)})
-        return me in self._few_voters() or len(peers) <= FEW or me in drawn(peers, FEW, f"{me}/{monotonic_s()}")
+        return me in self._few_voters() or len(peers) <= FEW or me in draw_peers(peers, FEW, f"{me}/{monotonic_s()}")
 
-    def _to_participants(self, held: Held, roster: Roster, peers: Collection[PeerId]) -> dict[PeerId, wire.FetchFrom]:
+    def _to_participants(
+        self, held: CachedFrame, roster: Roster, peers: Collection[PeerId]
+    ) -> dict[PeerId, wire.FetchFrom]:
         """Refers peers to dialable seats of a record's roster. These hold it once they have computed its state."""
         participants = [
             participant.peer
@@ -310,5 +312,5 @@ class Broadcast:
             _wait_s(self._replica.run, len(held.data) * (1 + len(peers) // len(participants)))
             + self._replica.run.pass_s
         )
-        asked = {peer: drawn(participants, MAX_HOLDERS - 1, f"{peer}/{monotonic_s()}") for peer in peers}
+        asked = {peer: draw_peers(participants, MAX_HOLDERS - 1, f"{peer}/{monotonic_s()}") for peer in peers}
         return {peer: _notice(roster.round, held, [*holders, self._peer.me], wait_s) for peer, holders in asked.items()}

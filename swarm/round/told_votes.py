@@ -23,13 +23,13 @@ _CANDIDATES_KEPT = 4
 """For each author, since the attempts of one round may have different candidates."""
 
 
-def stands(first: wire.Ballot, again: wire.Ballot) -> bool:
+def objection_applies(first: wire.Ballot, again: wire.Ballot) -> bool:
     """Whether an objection stands against a value whose roster is of ballot `first`, when it is proposed in `again`."""
     is_near = again.leader == first.leader or again.attempt - first.attempt <= _PATIENCE
     return again.term == first.term and is_near
 
 
-class ToldVotes:
+class DirectVotes:
     """The quality votes that one peer was told, one round at a time. An author's first vote on a candidate counts."""
 
     def __init__(self) -> None:

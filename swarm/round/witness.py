@@ -20,7 +20,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
-from swarm.round.told_votes import ToldVotes, stands
+from swarm.round.told_votes import DirectVotes, objection_applies
 from swarm.storage.stored_chain import StoredChain
 
 Elsewhere = wire.NeedRecords | wire.RecordIs | wire.Refusal
@@ -35,7 +35,7 @@ class Witness:
     identity: Identity
     acceptor: Acceptor
     chain: StoredChain
-    told_votes: ToldVotes = field(default_factory=ToldVotes)
+    direct_votes: DirectVotes = field(default_factory=DirectVotes)
     """Quality votes that members have told this witness directly."""
 
     async def learn(self, record: bytes) -> None:
@@ -44,7 +44,7 @@ class Witness:
 
     def hear(self, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
         """Keeps a member's vote on a candidate base. Raises ProtocolError for a vote that is not the member's own."""
-        self.told_votes.note(self.run, self.chain.mark.round + 1, author, word)
+        self.direct_votes.note(self.run, self.chain.mark.round + 1, author, word)
 
     async def restart(self, documents: tuple[bytes, ...]) -> None:
         """Follows a founders' restart to another electorate. Raises ProtocolError for one that is not valid here."""
@@ -84,7 +84,7 @@ class Witness:
         if not roster.vote_weights.is_majority(voted) and not is_again:
             return wire.Refusal("too_few_holders", "no more than half of the roster's voices are for this value")
         run = self.run.under(rules_after(self.chain.mark.rules, value))
-        if stands(roster.ballot, proposal.ballot) and self.told_votes.left_out(run, roster, value):
+        if objection_applies(roster.ballot, proposal.ballot) and self.direct_votes.left_out(run, roster, value):
             return wire.Refusal("votes_left_out", "its outcome would be the other one with all its quality votes")
         if not await self.acceptor.accept(proposal.round, proposal.ballot, request.value):
             return wire.Refusal("promised", "a later attempt has this witness's promise")

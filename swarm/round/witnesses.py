@@ -69,7 +69,7 @@ async def _ask(
                         break
                     await local.push([witness], wire.PushRecord(record))
             case wire.RecordIs(record):
-                replica.told_record(record)
+                replica.receive_record(record)
                 return None
             case _:
                 return answer

@@ -13,7 +13,7 @@ from itertools import chain, pairwise, zip_longest
 
 from swarm import events
 from swarm.chain.held_out import loss_near
-from swarm.chain.position import kept_digest
+from swarm.chain.position import stored_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
@@ -171,7 +171,7 @@ class History:
         """The older checkpoints that are worth keeping if `more` were here too, the most valuable first."""
         rounds = sorted({*self._store.snapshots(), *more}, reverse=True)
         older, losses = {*self._older(), *more}, dict[int, float]()
-        digests = {number: kept_digest(self._store.load_record, number) for number in rounds}
+        digests = {number: stored_digest(self._store.load_record, number) for number in rounds}
         for number, digest in digests.items():
             if digest in self._losses:
                 losses[number] = self._losses[digest]

@@ -9,7 +9,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from swarm.chain.position import ChainPosition, kept_digest, kept_mark, kept_state
+from swarm.chain.position import ChainPosition, stored_digest, stored_position, stored_state_digest
 from swarm.chain.records import value_in
 from swarm.chain.run import Run
 from swarm.clock import WallClock, monotonic_s
@@ -95,7 +95,7 @@ def _damaged_ranges(run: Run, store: Store, last: int) -> int | None:
     first = last if run.secure is None else max(1, last - run.fragments.count + 1)
     with suppress(ProtocolError):  # `_head_at` refuses a damaged last record
         for number in reversed(range(first, last)):
-            if kept_digest(store.load_record, number) != value_in(store.load_record(number + 1) or b"").previous:
+            if stored_digest(store.load_record, number) != value_in(store.load_record(number + 1) or b"").previous:
                 return number
     return None
 
@@ -109,7 +109,7 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
     found, grid = await store.fetch_snapshot(round_number), run.fragments.whole
     if found is None or not _is_whole(run, found):
         return None
-    mark = kept_mark(run, store.load_record, round_number)
+    mark = stored_position(run, store.load_record, round_number)
     if mark is None:
         return None
     try:
@@ -200,11 +200,11 @@ class Restorer:
     def _offer(self, number: int) -> wire.Restorable:
         times = self._store.written_at(number)
         age_s = max(0.0, self._wall_clock() - min(times)) if times else None
-        return wire.Restorable(number, kept_digest(self._store.load_record, number) or b"", age_s)
+        return wire.Restorable(number, stored_digest(self._store.load_record, number) or b"", age_s)
 
     async def _is_sound(self, number: int) -> bool:
         run, store = self._run, self._store
-        wanted = kept_state(run, store.load_record, number)
+        wanted = stored_state_digest(run, store.load_record, number)
         files = (wanted, *store.written_at(number))
         if wanted is None or number not in store.snapshots():
             return False

@@ -11,7 +11,15 @@ from functools import lru_cache
 
 import msgspec
 
-from swarm.chain.position import ChainPosition, check_batch, is_named, kept_end, kept_mark, kept_rules, news_of
+from swarm.chain.position import (
+    ChainPosition,
+    check_batch,
+    is_named_by_restart,
+    newer_restart,
+    stored_end,
+    stored_position,
+    stored_rules,
+)
 from swarm.chain.records import Decided, Record, Value, round_of, value_digest
 from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run
@@ -54,9 +62,9 @@ class StoredChain:
         self.store = store
         self._lock = asyncio.Lock()
         self.start = start or ChainPosition.genesis(run)
-        self.mark = start or kept_end(run, store.load_record)
+        self.mark = start or stored_end(run, store.load_record)
         documents = () if start else load_restarts(store)
-        if documents and is_named(run, documents, self.mark):
+        if documents and is_named_by_restart(run, documents, self.mark):
             self.mark = self.mark.restarted(run, documents)
 
     async def load(self, start: ChainPosition) -> None:
@@ -122,7 +130,7 @@ class StoredChain:
             ProtocolError: a restart is not valid, names an unknown record, or has no term above the one in force.
         """
         async with self._lock:
-            newest = news_of(self.run, documents, self.mark.voter_set.term, load_restarts(self.store))
+            newest = newer_restart(self.run, documents, self.mark.voter_set.term, load_restarts(self.store))
             if newest is None or newest.round > self.mark.round:
                 return  # nothing new, or records are missing: after them, the restart is told again
             if (named := self.at(newest.round)) is None:
@@ -146,7 +154,7 @@ class StoredChain:
 
     def saved_at(self, round_number: int) -> ChainPosition | None:
         """As `at`, by the records alone: a restart that no record carries yet does not count."""
-        return kept_mark(self.run, self.store.load_record, round_number)
+        return stored_position(self.run, self.store.load_record, round_number)
 
     def after(self, mark: ChainPosition) -> Decided | None:
         """The record that follows a point, verified again; None if it is damaged."""
@@ -229,5 +237,5 @@ class Archive:
     def _decided(self, data: bytes) -> Decided:
         encoded = wire.decode(data, Record).value
         value = wire.decode(encoded, Value)
-        run = self._run.under(kept_rules(self._run, self._store.load_record, value))
+        run = self._run.under(stored_rules(self._run, self._store.load_record, value))
         return Decided(data, value_digest(encoded), value, read_roster(value.roster, run, value.base_digest))

@@ -16,7 +16,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
-from swarm.chain.position import ChainPosition, kept_digest
+from swarm.chain.position import ChainPosition, stored_digest
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
@@ -206,7 +206,7 @@ class ChainClient:
 
     def _is_stored(self, status: wire.Status) -> bool:
         is_within = 0 <= status.head <= self.stored.mark.round
-        return is_within and kept_digest(self.stored.store.load_record, status.head) == status.head_digest
+        return is_within and stored_digest(self.stored.store.load_record, status.head) == status.head_digest
 
     def _grew(self, size_bytes: int) -> None:
         self._end = None

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from swarm.chain.position import kept_state
+from swarm.chain.position import stored_state_digest
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
@@ -172,7 +172,7 @@ class Donor:
     async def _hold(self, round_number: int, head: Head) -> _Held | wire.Missing | wire.Refusal:
         """The state after a round of this peer's chain, with its leaves, or the answer if it cannot be given."""
         is_head = round_number == head.round
-        digest = head.state_digest if is_head else kept_state(self._run, self._store.load_record, round_number)
+        digest = head.state_digest if is_head else stored_state_digest(self._run, self._store.load_record, round_number)
         if digest is None:
             return wire.Missing()
         async with self._holding:  # many newcomers come at once, and the state is hashed once

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from swarm.chain.position import ChainPosition, kept_chain
+from swarm.chain.position import ChainPosition, walk_stored_chain
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.storage.stored_chain import StoredChain
@@ -85,7 +85,7 @@ async def find_fork(
         if ours is None or item.value.round > our_round or ours != ChainPosition.after(run, item):
             break
         at, shared = ours, shared + 1
-    kept = islice(kept_chain(run, chain.store.load_record, at), max(0, our_round - at.round))
+    kept = islice(walk_stored_chain(run, chain.store.load_record, at), max(0, our_round - at.round))
     fork = Fork(run, at, tuple(decided for _, decided in kept), tuple(theirs[shared:]))
     if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
         return fork

@@ -18,7 +18,7 @@ from benchmarks.home.day import DAY_S, MINUTE_S, Setup
 from benchmarks.home.log import Log
 from benchmarks.home.machine import Machine
 from swarm import events
-from swarm.chain.position import kept_digest
+from swarm.chain.position import stored_digest
 from swarm.charter import restart as restarts
 from swarm.clock import monotonic_s
 
@@ -38,12 +38,12 @@ def main() -> None:
         async def roll_back() -> None:
             await asyncio.sleep(AT_S)
             ctx = machines[0]._engine.ctx
-            record, charter = kept_digest(ctx.replica.store.load_record, PAST).hex(), ctx.run.genesis.charter
+            record, charter = stored_digest(ctx.replica.store.load_record, PAST).hex(), ctx.run.genesis.charter
             restart = restarts.new_restart(
                 charter, term=1, round_number=PAST, record=record, electors=[("", ctx.me)], witnesses=()
             )
             unsigned = restarts.SignedRestart(restart=replace(restart, undoes=ctx.head.round - PAST))
-            ctx.replica.told_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))
+            ctx.replica.receive_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))
 
         await asyncio.gather(live(machines, log, end_s, say), roll_back())
 

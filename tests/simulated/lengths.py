@@ -158,7 +158,7 @@ class Fleet:
         )
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
         for server in range(SERVERS):
-            context(sim, server).replica.told_restarts((restarts.encode(signed),))
+            context(sim, server).replica.receive_restarts((restarts.encode(signed),))
         await until(lambda: context(sim, 0).voter_set.term > 0)
         return number
 

@@ -14,7 +14,7 @@ from peers.machine.needs import Needs, needs_of
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
 from swarm.charter.manifest import Charter
-from swarm.compat.charters import seated_servers
+from swarm.compat.charters import auxiliary_server_ids
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import AddressScope
@@ -68,7 +68,7 @@ def has_lost_state(start: StartingNode) -> bool:
 def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     """Raises a TapestryError, with the remedy, if the node can have neither role."""
     beside = start.path.with_name
-    if start.passport is None and start.me not in seated_servers(start.charter):
+    if start.passport is None and start.me not in auxiliary_server_ids(start.charter):
         return False
     store = DiskStore(start.state, read_only=True)
     has_state = bool(store.snapshots())

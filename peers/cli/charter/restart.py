@@ -164,7 +164,7 @@ def _marks(rules: Charter, state: Path, round_number: int | None) -> "tuple[Chai
     Also returns the chain's end, the newest rules, and the next term, which is later than that of any round. Raises
     CharterError if the run is over by the newest charter in the folder, since an amendment may have moved its end.
     """
-    from swarm.chain.position import ChainPosition, kept_chain
+    from swarm.chain.position import ChainPosition, walk_stored_chain
     from swarm.chain.restarts import next_term
     from swarm.chain.run import Run
     from swarm.storage.documents import DocumentStore
@@ -172,7 +172,9 @@ def _marks(rules: Charter, state: Path, round_number: int | None) -> "tuple[Chai
     from swarm.storage.store import DiskStore
 
     last = found = ChainPosition.genesis(Run(rules))
-    for last, _ in kept_chain(Run(rules), record_reader(state)):  # one at a time: a long chain does not fit into memory
+    for last, _ in walk_stored_chain(
+        Run(rules), record_reader(state)
+    ):  # one at a time: a long chain does not fit into memory
         if round_number is None or last.round <= round_number:
             found = last
     if round_number is not None and found.round != round_number:

@@ -22,7 +22,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter, Corpus
 from swarm.charter.needs import stated
 from swarm.clock import unix_s
-from swarm.compat.charters import least_release, passports_end_s
+from swarm.compat.charters import min_release, passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
 
 if TYPE_CHECKING:
@@ -266,7 +266,7 @@ def _with_rate(charter: Charter, rate: float) -> Charter:
 
 def _readable(charter: Charter, option: str) -> Charter:
     """Raises CharterError if the oldest release that the run admits could not read the charter."""
-    admitted, needed = least_release(charter) or growing.FIRST, stated(charter).needs or growing.FIRST
+    admitted, needed = min_release(charter) or growing.FIRST, stated(charter).needs or growing.FIRST
     if growing.is_newer(needed, admitted):
         raise CharterError(
             f"{option} needs peers of release {needed}, and this run admits those of {admitted}: "

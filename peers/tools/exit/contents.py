@@ -29,7 +29,7 @@ from peers.tools.build.manifest import WORK_FOLDER
 from peers.tools.exit.manifest import BUILDS_FOLDER, STATE_FOLDER
 from swarm.charter.model import Model
 from swarm.errors import LineageError
-from swarm.node.training.spending import MARK
+from swarm.node.training.spending import WATERMARK_FILE
 from swarm.printable import shell_word
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -39,7 +39,7 @@ from swarm.sovereignty.sessions import TRAINED_NAME
 from swarm.storage.disk import disk_errors, read_file
 from swarm.storage.policies import POLICIES_NAME
 
-_REPLACED = ("charter.toml", "acceptor", "restarts", "spent", MARK, f"trainer/{ACCOUNT}")
+_REPLACED = ("charter.toml", "acceptor", "restarts", "spent", WATERMARK_FILE, f"trainer/{ACCOUNT}")
 _WRITTEN_ONCE = ("snapshots", "records", "results")
 _READ_BYTES = 1 << 20
 _OWNER_ONLY = 0o600

@@ -36,7 +36,7 @@ from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
 from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError, UsageError
 from swarm.identity.key import Identity
-from swarm.node.training.spending import MARK, SpentMark
+from swarm.node.training.spending import WATERMARK_FILE, SpentMark
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import read_file, replace_file
@@ -180,9 +180,11 @@ def privacy_of(run: Run, state: Path) -> PrivacySpent | None:
     """
     charges = read_charges(state / "trainer" / ACCOUNT)
     try:
-        mark = None if (data := read_file(state / MARK)) is None else msgspec.json.decode(data, type=SpentMark)
+        mark = (
+            None if (data := read_file(state / WATERMARK_FILE)) is None else msgspec.json.decode(data, type=SpentMark)
+        )
     except msgspec.DecodeError:
-        raise StateError(f"{state / MARK} is damaged: what privacy was spent is unknown") from None
+        raise StateError(f"{state / WATERMARK_FILE} is damaged: what privacy was spent is unknown") from None
     if not charges and mark is None:
         return None
     delta = run.charter.privacy.delta

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from peers.data.shards.own import erase, is_packed
 from peers.tools.lineage.history import read_run
-from swarm.chain.position import ChainPosition, kept_chain, kept_mark
+from swarm.chain.position import ChainPosition, stored_position, walk_stored_chain
 from swarm.chain.run import Run
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import StateError, UsageError
@@ -170,7 +170,7 @@ def _read_history(run: Run, state: Path) -> _History:
     rounds: list[Round] = []
     end = ChainPosition.genesis(run)
     peers_by_member: dict[str, set[PeerId]] = defaultdict(set)
-    for position, decided in kept_chain(run, record_reader(state)):
+    for position, decided in walk_stored_chain(run, record_reader(state)):
         end = position
         rounds.append(as_round(decided))
         for participant in decided.roster.participants:
@@ -230,7 +230,7 @@ def _next_steps(dataset: str, trails: Sequence[Trail]) -> Iterator[str]:
 
 def _plan_restart(run: Run, state: Path, round_number: int, history: _History, trainers: Collection[PeerId]) -> Restart:
     """Plans a restart from a round that `state` can restore. Raises StateError if that round's record is damaged."""
-    position = kept_mark(run, record_reader(state), round_number)
+    position = stored_position(run, record_reader(state), round_number)
     if position is None:
         raise StateError(f"the record of round {round_number} in {state} is damaged")
     voters = _restart_voters(position, history, trainers)

@@ -21,7 +21,7 @@ from peers.tools.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, rend
 from peers.tools.page.page import Page, SourceStatus, refresh_interval_s
 from peers.tools.page.server import Server
 from swarm.chain.run import Run
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.clock import monotonic_s, unix_s
 from swarm.errors import NetworkError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -117,7 +117,9 @@ class Mirror:
                 await entrance.look()
                 self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
                 self._widened = with_servers(self._invite, known) if known else self._widened
-        others = few_of([peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}")
+        others = sample_peers(
+            [peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}"
+        )
         await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *others])))
         if not chain.donors:
             raise NetworkError("no peer of the run answers")

@@ -15,7 +15,7 @@ import msgspec
 
 from swarm.chain.held_out import loss_in
 from swarm.chain.participant import Standing
-from swarm.chain.position import kept_digest, kept_rules
+from swarm.chain.position import stored_digest, stored_rules
 from swarm.chain.records import Decided, Record, Value, rules_after, value_digest
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import read_roster
@@ -70,7 +70,7 @@ class Records:
 
     def has(self, number: int, digest: bytes) -> bool:
         """Whether a record is on the folder's chain."""
-        return number <= self.last_round and kept_digest(self.store.load_record, number) == digest
+        return number <= self.last_round and stored_digest(self.store.load_record, number) == digest
 
     def after(self, number: int, digest: bytes) -> Iterator[Round]:
         """The rounds that follow a record, until one is missing or damaged."""
@@ -92,7 +92,7 @@ class Records:
         data = self.store.load_record(number) if number else None
         if data is None:
             return self.run.rules
-        return kept_rules(self.run, self.store.load_record, wire.decode(wire.decode(data, Record).value, Value))
+        return stored_rules(self.run, self.store.load_record, wire.decode(wire.decode(data, Record).value, Value))
 
     def saved_s(self, number: int) -> float | None:
         """When this machine got a record, in Unix seconds."""
@@ -123,7 +123,7 @@ class Records:
         claims = {
             place: participant.tokens
             for place, participant in enumerate(participants)
-            if participant.contributes and roster.earned[participant.peer]
+            if participant.contributes and roster.credited_tokens[participant.peer]
         }
         tokens = counted(charter, list(claims.values()))
         # Equal weights say nothing about work, so the claims divide such a round.
@@ -132,7 +132,11 @@ class Records:
         for place in decided.trained:
             participant = roster.participants[place]
             country = participant.passport.payload.jurisdiction if participant.passport else ""
-            credit = min(roster.earned[participant.peer], tokens * weights[place] // whole) if place in claims else 0
+            credit = (
+                min(roster.credited_tokens[participant.peer], tokens * weights[place] // whole)
+                if place in claims
+                else 0
+            )
             shares.append(
                 Share(participant.peer, credit, participant.member, country, roster.standing[participant.peer])
             )

@@ -15,7 +15,7 @@ from statistics import median_high, median_low
 from typing import NoReturn
 
 from swarm import events
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import CharterError, NetworkError, PassportError
 from swarm.identity.peer_id import PeerId
@@ -64,7 +64,7 @@ class ClockCheck:
     async def check(self, caller: Caller, peers: Sequence[PeerId]) -> int:
         """Asks a few of `peers` at once and ignores slow ones. Returns how many answered."""
         self._checks += 1
-        few = few_of([peer for peer in peers if peer != caller.peer_id], MAX_ASKED, f"clock/{self._checks}")
+        few = sample_peers([peer for peer in peers if peer != caller.peer_id], MAX_ASKED, f"clock/{self._checks}")
         answers = await asyncio.gather(*(self._ahead_of(caller, peer) for peer in few))
         ahead_s = [answer for answer in answers if answer is not None]
         if ahead_s:

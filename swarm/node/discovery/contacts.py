@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NoReturn
 from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.errors import TapestryError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -74,7 +74,7 @@ class Contacts:
                 dialled.update(new)
             if number % _REDIAL_EVERY == 0:
                 lost = list(entries.keys() - await self.transport.connected())
-                await asyncio.gather(*map(self.dial, few_of(lost, _REMEMBERED_AT_ONCE, f"{number}")))
+                await asyncio.gather(*map(self.dial, sample_peers(lost, _REMEMBERED_AT_ONCE, f"{number}")))
             await self.book.save()
             await asyncio.sleep(_CONNECT_EVERY_S)
         raise AssertionError("counting has no end")
@@ -86,7 +86,7 @@ class Contacts:
             await asyncio.sleep(max(_ENTER_EVERY_S, rest_s(self.engine.run_now) / _ENTRIES_A_REST))
             ways = {} if self.engine.is_sampled else self.book.ways()  # a sample lacks most peers that are there
             known = {self.transport.peer_id, *self.engine.announced()}
-            met = few_of([peer for peer in ways if peer not in known], _REMEMBERED_AT_ONCE, f"{number}")
+            met = sample_peers([peer for peer in ways if peer not in known], _REMEMBERED_AT_ONCE, f"{number}")
             await asyncio.gather(
                 *(connects(self.transport, addresses) for addresses in by_peer(self.joins).values()),
                 *(connects(self.transport, ways[peer]) for peer in met),

@@ -84,7 +84,7 @@ class Naming:
             has_counted = ctx is not None and self._read_records(ctx)
             with suppress(StateError):  # the rounds report a full disk, and the next turn tries again
                 await self._book.save()
-            outdated = () if ctx is None else ctx.others.outdated()  # they keep no names, and may refuse the frame
+            outdated = () if ctx is None else ctx.attendance.outdated()  # they keep no names, and may refuse the frame
             keepers = (keeper for keeper in keepers_of(self._run, self._roster) if keeper not in outdated)
             due = [keeper for keeper in keepers if self._is_due(keeper, has_counted)]
             await asyncio.gather(*(self._tell(caller, keeper) for keeper in due))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from swarm.clock import WallClock, monotonic_s
-from swarm.compat.charters import least_release, stated_release
+from swarm.compat.charters import min_release, stated_release
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -129,7 +129,7 @@ class Presence:
             dialable=mine.is_dialable,
             relays=mine.relays,
             # The first release would pass over an entry with this field.
-            is_proxied=mine.is_proxied and bool(least_release(charter)),
+            is_proxied=mine.is_proxied and bool(min_release(charter)),
             release=stated_release(charter),
             round=self.open_round(),
             tokens=mine.tokens,

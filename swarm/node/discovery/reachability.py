@@ -19,7 +19,7 @@ from typing import NoReturn, Protocol
 from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import AddressScope, host_of, port_of, scope_of, tcp_address, widest_first
@@ -172,8 +172,8 @@ class Reaching:
             # If no peer answered the last time, the relays are not preferred.
             relays = before.relays if self._answered else ()
             others = [peer for peer in dict.fromkeys(askable()) if peer not in (*relays, self.transport.peer_id)]
-            far = few_of([peer for peer in others if is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
-            near = few_of([peer for peer in others if not is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
+            far = sample_peers([peer for peer in others if is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
+            near = sample_peers([peer for peer in others if not is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
             if await self.ask([*relays, *far, *near][:ASKED_AT_ONCE]) != before:
                 changed(self.reach)
         raise AssertionError("counting has no end")
@@ -216,7 +216,7 @@ class Reaching:
         # A success from the internet stands until a peer answers otherwise. Announcers that never dial cost nothing.
         stands = self._has_public_answer and self.reach.is_dialable and not far
         self._has_public_answer = stands or any(answer.is_from_internet for answer in far)
-        behind = () if self._has_public_answer else few_of(list(self._behind_nat), ASKED_AT_ONCE, "")
+        behind = () if self._has_public_answer else sample_peers(list(self._behind_nat), ASKED_AT_ONCE, "")
         arrived = [peer for peer in behind if self._behind_nat[peer]]
         far += (await self._answers(arrived)).values()
         if far or behind:

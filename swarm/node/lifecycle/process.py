@@ -27,7 +27,7 @@ from swarm.charter.documents import read_document
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import process_began_s, process_s, unix_s
-from swarm.compat.charters import least_release
+from swarm.compat.charters import min_release
 from swarm.corpora.uploading import HOSTED_NAME, HostedCorpora
 from swarm.errors import CharterError, ProtocolError
 from swarm.governance.board import BOARD_NAME
@@ -156,7 +156,7 @@ class Node:
             shared = SharedVectors.lay_out(
                 config.shared_fd, run.fragments, config.placement, config.file_fd, self._state
             )
-            private = None if self._private is None else self._private.of_trainer(charter)
+            private = None if self._private is None else self._private.link_settings(charter)
             link = await NodeEnd.open(
                 config.control_fd, shared, charter_bytes.decode(), charter.model.schema_digest, self._reports, private
             )
@@ -204,12 +204,12 @@ class Node:
         payload = passport.payload
         budget = None if self._private is None else self._private.budget(run.charter)
         gate = session.make_gate(self._config, run, payload.region, self._ledger, budget)
-        self._reports.judged_by(gate)
+        self._reports.attach_gate(gate)
         if self._config.has_trainer:
             session.begin(self._config, self._ledger, store, payload.member, self._sink)
         self._services.open(gate, run, self._identity.peer_id, payload.region)
         self._stack.push_async_callback(self._services.close)
-        door = AuditedTransport(transport, self._ledger, gate.protocol_permit, least_release(run.charter))
+        door = AuditedTransport(transport, self._ledger, gate.protocol_permit, min_release(run.charter))
         caller = Caller(door, lambda: wire.Hello(run.id, engine.passport.encoded()))
         relayed = RelayedTransport(transport, caller, self._identity, run.id)
         relayed.lost = reaching.doubt
@@ -340,9 +340,13 @@ class Node:
             await link.hello
         await engine.come_up()
         if self._private is not None:
-            await self._private.heed_records(engine.load_record, engine.head.round, self._identity.peer_id)
+            await self._private.recover_from_records(engine.load_record, engine.head.round, self._identity.peer_id)
         await engine.run(link, self._config.max_rounds)
-        if self._hosting is not None and self._hosting.stays and (ended := handover.ended(engine.ctx)) is not None:
+        if (
+            self._hosting is not None
+            and self._hosting.stays
+            and (ended := handover.run_ended_event(engine.ctx)) is not None
+        ):
             engine.checkpoints.keep_state(engine.head)
             self._sink(ended)
             await self._rounds(engine, link)

@@ -81,7 +81,7 @@ class Stopping:
             reason = LAST_ROUND if rounds.done() else "asked to stop"
             assert engine.ctx is not None, "it has started"
             if rounds.done():
-                ended = handover.ended(engine.ctx)
+                ended = handover.run_ended_event(engine.ctx)
             else:
                 await self._hand_over(engine, rounds, watching)
             if ended is not None:
@@ -90,7 +90,7 @@ class Stopping:
                 await cancel_all(rounds)
                 await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
             if (ended and ended.is_final) or handover.ends_as_planned(engine.ctx):
-                await self.unless_asked(handover.stay(engine.ctx), watching)
+                await self.unless_asked(handover.stay_for_stragglers(engine.ctx), watching)
         finally:
             await cancel_all(*tasks)
             last = engine.head.round
@@ -104,7 +104,7 @@ class Stopping:
             await asyncio.wait((handing,), timeout=_AT_ONCE_S)
             if not handing.done():
                 self.is_handing_over = True
-                self._sink(events.HandOverBegan(limit_s=handover.limit_s(engine.run_now)))
+                self._sink(events.HandOverBegan(limit_s=handover.handover_limit_s(engine.run_now)))
                 await asyncio.wait((handing, *needed), return_when=asyncio.FIRST_COMPLETED)
                 self._sink(events.HandOverEnded(seconds=process_s() - began_s))
             if handing.done():

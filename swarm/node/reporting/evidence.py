@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm import events
-from swarm.chain.voter_set import few_of
+from swarm.chain.voter_set import sample_peers
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
@@ -68,7 +68,7 @@ class Evidence:
     def round_ended(self, round_number: int, peers: Collection[PeerId]) -> None:
         """Notes that a head is due; `peers` can be asked to keep it."""
         self._round = round_number
-        self._peers = tuple(few_of(sorted(set(peers) - {self._me}), MAX_SHOWN, f"{self._me}/{round_number}"))
+        self._peers = tuple(sample_peers(sorted(set(peers) - {self._me}), MAX_SHOWN, f"{self._me}/{round_number}"))
         self._is_due.set()
 
     async def run(self, caller: Caller) -> None:

@@ -19,7 +19,14 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from swarm import events
-from swarm.chain.participant import MIN_AUDITED, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
+from swarm.chain.participant import (
+    MIN_TRAINERS_FOR_CHECKS,
+    Standing,
+    Verdict,
+    newest_verdicts,
+    pack_verdicts,
+    verdict_key,
+)
 from swarm.chain.records import Decided
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
@@ -112,7 +119,7 @@ def audit_bytes(run: Run, chunks: int) -> float:
 
 
 class Examiner:
-    """`swarm.round.aggregation.Examiner`. `run` lasts as long as the node."""
+    """`swarm.round.aggregation.SpotChecker`. `run` lasts as long as the node."""
 
     def __init__(self, ctx: Context, text: Text, random: Random) -> None:
         self._ctx, self._text, self._random = ctx, text, random
@@ -190,7 +197,7 @@ class Examiner:
             for participant in sorted(group)
             if roster.participants[participant].verdicts is not None and plan.owned(participant)
         )
-        if len(givers) < MIN_AUDITED or next(examiners, None) != own:
+        if len(givers) < MIN_TRAINERS_FOR_CHECKS or next(examiners, None) != own:
             return None
         chunks = self._random.sample(owned := plan.owned(own), min(len(owned), most_chunks(ctx.run)))
         self._random.shuffle(givers)
@@ -199,7 +206,7 @@ class Examiner:
         tokens = {
             roster.peers[participant]: count
             for participant in givers
-            if (count := roster.earned[roster.peers[participant]])
+            if (count := roster.credited_tokens[roster.peers[participant]])
         }
         self._sample = _Sample(roster, tokens, tuple(sorted(chunks)), parts)
 

@@ -26,7 +26,7 @@ _MAX_DESCRIPTORS = 253
 _READ_BYTES = 64 * 1024
 
 
-class Budget:
+class ByteBudget:
     """A token bucket of bytes."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -55,7 +55,7 @@ class ControlSocket:
         self._socket = control
         self._socket.setblocking(False)
         self._lines = asyncio.StreamReader(limit=max_line_bytes)
-        self._budget = Budget(clock)
+        self._budget = ByteBudget(clock)
         self._loop = asyncio.get_running_loop()
         self._unsent = bytearray()
         self._open = True

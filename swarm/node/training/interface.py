@@ -52,7 +52,7 @@ class Trainer(Protocol):
         """Ends the inner steps until the next `begin`, because their base is stale. No update comes meanwhile."""
         ...
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         """Lets a trainer that waits for a base make steps meanwhile: they go into its next update."""
         ...
 

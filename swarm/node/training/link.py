@@ -23,7 +23,7 @@ from swarm.node.training import messages
 from swarm.node.training.control import ControlSocket
 from swarm.node.training.interface import Update
 from swarm.node.training.shared_vectors import SharedVectors
-from swarm.node.training.spending import Private
+from swarm.node.training.spending import PrivacySettings
 from swarm.round.scorer import Losses
 from swarm.storage.head import Head
 from swarm.vector import turns
@@ -100,7 +100,7 @@ class NodeEnd:
     shared: SharedVectors
     schema_digest: str
     on_message: Callable[[messages.FromTrainer], None]
-    private: Private | None = None
+    private: PrivacySettings | None = None
 
     def __post_init__(self) -> None:
         self._update: asyncio.Future[Update] | None = None
@@ -135,7 +135,7 @@ class NodeEnd:
         charter: str,
         schema_digest: str,
         on_message: Callable[[messages.FromTrainer], None],
-        private: Private | None = None,
+        private: PrivacySettings | None = None,
     ) -> "NodeEnd":
         """Takes the socket over and sends the trainer the charter. `private` is set for differential privacy."""
         control = ControlSocket(socket.socket(fileno=control_fd), messages.MAX_REPORT_BYTES)
@@ -184,7 +184,7 @@ class NodeEnd:
                 self._drop_older_bases()
             self.on_message(message)
 
-    async def _withhold(self, message: messages.FromTrainer, private: Private) -> messages.FromTrainer:
+    async def _withhold(self, message: messages.FromTrainer, private: PrivacySettings) -> messages.FromTrainer:
         """Removes private figures from a report. An update without a good receipt is emptied, too."""
         if isinstance(message, messages.UpdateMade):
             receipt = await private.spending.confirm(message.receipt)
@@ -192,7 +192,7 @@ class NodeEnd:
             if receipt is None:
                 await turns.clear(self.shared.update_F)  # else the residual would carry it into the next update
             message = msgspec.structs.replace(message, receipt=receipt)
-        return messages.withheld(message, private.step_tokens)
+        return messages.without_private_figures(message, private.step_tokens)
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
@@ -252,7 +252,7 @@ class NodeEnd:
         self._releases += 1
         self._write(messages.Release())
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         self._write(messages.GoOn())
 
     def finish(self) -> None:

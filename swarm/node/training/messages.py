@@ -223,7 +223,7 @@ FromTrainer = (
 FromNode = Begin | Base | Release | GoOn | Score | Finish | Stop
 
 
-def withheld(message: FromTrainer, step_tokens: int) -> FromTrainer:
+def without_private_figures(message: FromTrainer, step_tokens: int) -> FromTrainer:
     """Removes figures that depend on private records: no loss, no pace, and tokens as the charter plans them."""
     match message:
         case Progress(step=steps) | UpdateMade(steps=steps):

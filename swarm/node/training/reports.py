@@ -39,7 +39,7 @@ class Reports:
         """Announces the trainer's progress, once there is an engine."""
         self._gate: Gate | None = None
 
-    def judged_by(self, gate: Gate) -> None:
+    def attach_gate(self, gate: Gate) -> None:
         """Tells the gate how far the trainer is isolated, now and when its launcher has said more."""
         self._gate = gate
         gate.set_isolation(self._isolation[0])

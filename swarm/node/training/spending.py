@@ -28,7 +28,7 @@ from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Budget, Receipt, Spent, budget_of
 from swarm.storage.disk import read_file, replace_file
 
-MARK = "privacy-spent.json"
+WATERMARK_FILE = "privacy-spent.json"
 """In the state folder, which the trainer cannot write."""
 _READS_CONVERSATION = "0.9"
 
@@ -45,7 +45,7 @@ class Spending:
 
     def __init__(self, state: Path, say: Callable[[str], None]) -> None:
         """Reads the mark, if there is one. Raises StateError when it cannot be read."""
-        self._path = state / MARK
+        self._path = state / WATERMARK_FILE
         self._say = say
         self._is_said = False
         self._most = SpentMark(0, 0.0)
@@ -91,7 +91,7 @@ class Spending:
 
 
 @dataclass(frozen=True)
-class Private:
+class PrivacySettings:
     """The values that a node needs to withhold private figures of its trainer."""
 
     spending: Spending
@@ -113,7 +113,7 @@ class PrivateTraining:
         """The budget that the gate holds every update's receipt to."""
         return budget_of(self._rules, charter.privacy.delta)
 
-    def of_trainer(self, charter: Charter) -> Private:
+    def link_settings(self, charter: Charter) -> PrivacySettings:
         """Settings with which the link withholds figures.
 
         Raises:
@@ -127,9 +127,9 @@ class PrivateTraining:
             )
         step_tokens = charter.training.batch_size * charter.training.sequence_length
         self._spending = Spending(self._state, lambda text: self._sink(events.Note(text=text)))
-        return Private(self._spending, step_tokens)
+        return PrivacySettings(self._spending, step_tokens)
 
-    async def heed_records(self, load_record: LoadRecord, head: int, me: PeerId) -> None:
+    async def recover_from_records(self, load_record: LoadRecord, head: int, me: PeerId) -> None:
         """Counts at least the privacy that this peer has stated on record: this state folder may be an older copy.
 
         Raises StateError when the mark cannot be written.

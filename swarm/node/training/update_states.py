@@ -9,14 +9,14 @@ from swarm.node.training.interface import Update
 NOT_READY = "it was not ready when the round was committed"
 NOT_IN_ROSTER = "the round's roster was closed without it"
 TOO_OLD = "three rounds in a row were committed without it"
-ISLAND = "it was made while this peer was cut off"
+PARTITIONED = "it was made while this peer was cut off"
 TOO_LARGE = "it is above the charter's norm bound"
 SPENT = "its self-mask had gone out when its secure sum failed"
 DAMAGED = "a bit of its base had flipped"
 RESTARTED = "the round counted one from before this peer's restart"
 TAKEN_BACK = "founders have taken back the rounds that it was made on"
 LEFT = "this peer left before the next round"
-NO_ROOM = "the disk has no room for it"
+DISK_FULL = "the disk has no room for it"
 UNKNOWN = "rounds went by without this peer, and nobody can say what they counted"
 
 
@@ -29,7 +29,7 @@ class Asked:
 
 
 class Unasked(Enum):
-    """The trainer owes no update. It goes from `HANDED_OVER` to `Asked` and back, or to `ISLAND` until a round ends."""
+    """The trainer owes no update. It goes from `HANDED_OVER` to `Asked` and back, or to `PARTITIONED` until a round ends."""
 
     HANDED_OVER = auto()
     ISLAND = auto()

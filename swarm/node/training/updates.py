@@ -27,11 +27,11 @@ from swarm.node.training.interface import Trainer
 from swarm.node.training.round_length import step_budget
 from swarm.node.training.update_states import (
     DAMAGED,
-    ISLAND,
+    DISK_FULL,
     LEFT,
-    NO_ROOM,
     NOT_IN_ROSTER,
     NOT_READY,
+    PARTITIONED,
     RESTARTED,
     SPENT,
     TAKEN_BACK,
@@ -54,7 +54,7 @@ from swarm.vector.grid import Readable
 MAX_MISSED = 3
 
 
-def most_missed(run: Run) -> int:
+def max_missed_rounds(run: Run) -> int:
     """Rounds in a row that may be committed before a peer's uncounted steps are dropped: three for each fragment."""
     return MAX_MISSED * run.fragments.count
 
@@ -149,7 +149,7 @@ class UpdateTracker:
         round_number, update, self._state = self._state.round, self._state.update.result(), Unasked.HANDED_OVER
         self._budget.step_s = update.step_s
         if self._steps is not Steps.KEPT:
-            limit_s = (most_missed(self.run) - 1) * self.run.charter.training.round_seconds
+            limit_s = (max_missed_rounds(self.run) - 1) * self.run.charter.training.round_seconds
             self._budget.warn_if_slow(round_number, limit_s)
             return
         fragment, x_F = self._fragment(round_number), update.update_N
@@ -162,12 +162,12 @@ class UpdateTracker:
                 self._drop(round_number, self._carried[fragment], TOO_LARGE)
                 self._steps = Steps.DIVERGED
 
-    def train_on(self) -> bool:
+    def keep_training(self) -> bool:
         """Lets a trainer make more steps while no round can come. Returns False if the trainer is at work already."""
         if self._state is not Unasked.HANDED_OVER:
             return False
         self._state = Unasked.ISLAND
-        self._trainer.go_on()
+        self._trainer.keep_training()
         return True
 
     async def replace_offer(self, head: Head, lost: Offer) -> Offer:
@@ -268,7 +268,7 @@ class UpdateTracker:
             text = f"round {decided.value.round}: what is left over of this peer's update is dropped: {error}"
             self._sink(events.Note(text=text, is_warning=True))
         self._left_out = self._left_out + 1 if decided.has_left_out(self._me) else 0
-        if self._left_out >= most_missed(self.run):
+        if self._left_out >= max_missed_rounds(self.run):
             self._left_out = 0
             self._forget_all()
             self._say(decided.value.round, offer.tokens, TOO_OLD, kept=False)
@@ -323,14 +323,16 @@ class UpdateTracker:
         elif self._is_too_old:
             self._drop(round_number, offer.tokens, TOO_OLD)
         elif await self._keep(round_number, offer.x_N, offer.tokens):
-            self._say(round_number, offer.tokens, ISLAND if self._state is Unasked.ISLAND else NOT_IN_ROSTER, kept=True)
+            self._say(
+                round_number, offer.tokens, PARTITIONED if self._state is Unasked.ISLAND else NOT_IN_ROSTER, kept=True
+            )
 
     async def _keep(self, round_number: int, x_F: Readable, tokens: int) -> bool:
         """Makes whole updates the residual of a round's fragment. False if the disk refuses, and they are dropped."""
         try:
             await self._residual.keep(self._fragment(round_number), x_F)
         except StateError:
-            self._drop(round_number, tokens, NO_ROOM)
+            self._drop(round_number, tokens, DISK_FULL)
             return False
         self._carried[self._fragment(round_number)] = tokens
         return True
@@ -341,7 +343,7 @@ class UpdateTracker:
             self._state = Unasked.HANDED_OVER
             if self._steps is Steps.KEPT and not self._carries:
                 self._steps = Steps.DROPPED
-            self._say(round_number, tokens, ISLAND, kept=self._steps is Steps.KEPT)
+            self._say(round_number, tokens, PARTITIONED, kept=self._steps is Steps.KEPT)
 
     def drop_all(self, round_number: int, tokens: int) -> None:
         """Drops all uncounted steps: the head has jumped far from the base that they were made on."""
@@ -391,7 +393,7 @@ class UpdateTracker:
 
     @property
     def _is_too_old(self) -> bool:
-        return self._missed >= most_missed(self.run)
+        return self._missed >= max_missed_rounds(self.run)
 
     @property
     def _carries(self) -> bool:

@@ -16,8 +16,8 @@ import pytest
 from peers.data.fingerprint import CACHE_NAME, data_used
 from peers.tools.lineage.weights import is_base
 from swarm import events
-from swarm.chain.position import kept_chain
-from swarm.chain.records import Record, Value, packed
+from swarm.chain.position import walk_stored_chain
+from swarm.chain.records import Record, Value, pack_value
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.net import invite, wire
@@ -91,7 +91,7 @@ def test_kept_names_are_signed_by_the_peers(stored: Stored, peer: Path) -> None:
 
 def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: Stored, state: Path) -> None:
     store = DiskStore(state)
-    chain = list(kept_chain(stored.run, store.load_record))
+    chain = list(walk_stored_chain(stored.run, store.load_record))
     assert {mark.round: mark.state_digest.hex() for mark, _ in chain} == stored.committed(state.name)
     assert len(chain) == len(list((state / "records").iterdir()))
     assert chain[-1][0].rules.epoch == 1
@@ -115,7 +115,7 @@ def test_what_is_written_today_is_what_the_release_reads(state: Path) -> None:
         assert joins and votes
         signed = [value.roster.payload, *(sealed.payload for sealed in (*roster.joins, *record.votes))]
         assert [wire.encode(frame) for frame in (roster, *joins, *votes)] == signed
-        assert record.value in (wire.encode(value), packed(value)), "0.10 introduced the packed form"
+        assert record.value in (wire.encode(value), pack_value(value)), "0.10 introduced the packed form"
         assert wire.encode(record) == data
 
 
@@ -140,7 +140,7 @@ def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path, pl
 def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
     store = DiskStore(state)
     acceptor = Acceptor(store)
-    decided = {mark.round: mark.digest for mark, _ in kept_chain(stored.run, store.load_record)}
+    decided = {mark.round: mark.digest for mark, _ in walk_stored_chain(stored.run, store.load_record)}
     last, newest = max(decided), acceptor.state.round
     votes = {number: vote for number in decided if (vote := acceptor.accepted_in(number)) is not None}
     assert votes and all(blake3.blake3(vote.value).digest() == decided[number] for number, vote in votes.items())

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from benchmarks.home import charters
 from swarm.chain.committee import service_after
 from swarm.chain.position import ChainPosition
-from swarm.chain.records import Record, Value, packed, value_digest
+from swarm.chain.records import Record, Value, pack_value, value_digest
 from swarm.chain.roster import Roster, read_join
 from swarm.chain.run import Run
-from swarm.chain.voter_set import VoterSet, roster_for
+from swarm.chain.voter_set import VoterSet, build_roster
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.signing import SignedCharter, sign_charter
@@ -79,7 +79,7 @@ class OldRun:
             ballot = mark.voter_set.ballot(run.id, number, 1)
             listed = wire.Roster(run.id, number, ballot, tuple(sealed for sealed, _ in joined))
             if not keeps_joins:
-                listed = roster_for(run, mark.voter_set, number, ballot, joined)
+                listed = build_roster(run, mark.voter_set, number, ballot, joined)
             joins = tuple(
                 wire.seal(keys[peer], replace(first[peer], round=number, ballot=ballot, base_digest=mark.state_digest))
                 for peer in (sealed.author for sealed in listed.joins)
@@ -101,7 +101,7 @@ class OldRun:
                 state_digest=self._state if number in stops else made_up[-32:],
                 service=service_after(mark.voter_set.service, roster, [everyone]),
             )
-            encoded = packed(value)
+            encoded = pack_value(value)
             vote = wire.Vote(run.id, number, ballot, value_digest(encoded))
             voters: list[Identity] = [keys[peer] for peer in sorted(mark.voter_set.voters)]
             yield wire.encode(Record(encoded, tuple(wire.seal(key, vote) for key in voters)))

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
-from swarm.chain.participant import vote_weights
+from swarm.chain.participant import assign_vote_weights
 from swarm.identity.peer_id import PeerId
 
 JOIN_SHARE = 0.6
@@ -55,7 +55,7 @@ class Stand:
     def has_quorum(self, left: Set[str]) -> bool:
         """Whether these electors commit, with the witness that is always there."""
         peers = [PeerId(name) for name in self.electors]
-        counted = vote_weights(peers, [WITNESS], {PeerId(name): member for name, member in self.members.items()})
+        counted = assign_vote_weights(peers, [WITNESS], {PeerId(name): member for name, member in self.members.items()})
         return counted.is_majority({*(PeerId(name) for name in left), WITNESS})
 
 

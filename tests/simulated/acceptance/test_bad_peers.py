@@ -158,7 +158,7 @@ def test_forged_amendment() -> None:
 
 def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that signs several rosters of one attempt gets no quorum in it. The next leader's attempt decides."""
-    tell, told = FollowerConnection.tell, set[PeerId]()
+    tell, told = FollowerConnection.send, set[PeerId]()
 
     async def main() -> None:
         sim = Simulation(make_charter(6, regions=REGIONS[:1]), seed=17, rounds=3)
@@ -176,7 +176,7 @@ def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
                 told.add(self.peer)
             tell(self, frame)
 
-        monkeypatch.setattr(FollowerConnection, "tell", two_faced)
+        monkeypatch.setattr(FollowerConnection, "send", two_faced)
         for number in range(6):
             await sim.start(number)
         await sim.until_round(3)

@@ -19,7 +19,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from swarm import events
-from swarm.chain.position import kept_chain
+from swarm.chain.position import walk_stored_chain
 from swarm.chain.records import Record, Value, value_digest
 from swarm.charter.manifest import Admission, Charter, Quorum, RateDecay, SecureSum, Weights
 from swarm.charter.needs import stated
@@ -151,7 +151,7 @@ class AnyRulesSchedule(ClockedSchedule):
         sim = self.sim
         checks.check_bugs(sim)
         chains = [
-            [decided for _, decided in kept_chain(sim.run_info, peer.store.load_record)]
+            [decided for _, decided in walk_stored_chain(sim.run_info, peer.store.load_record)]
             for number, peer in sim.peers.items()
             if number != WITNESS
         ]

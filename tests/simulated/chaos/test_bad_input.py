@@ -23,7 +23,7 @@ from swarm.reduce import exchange as exchanges
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import Reduction
-from swarm.round.deadlines import DeadlineBook, Phase
+from swarm.round.deadlines import AdaptiveDeadlines, Phase
 from swarm.storage.head import Head
 from tests.long import LONG, lab_after, long_after
 from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
@@ -232,7 +232,7 @@ def test_a_peer_that_joins_and_gives_nothing_for_ever_costs_a_deadline(monkeypat
         assert {event.peer for event in late if "did not come within" in event.reason} == {peer_identity(ROGUE).peer_id}
         for number in HONEST:
             for event in sim.peers[number].of(events.Reduced):  # the first guess of the deadline is the longest
-                assert event.reduce_s <= DeadlineBook().of_run(sim.run_info, Phase.REDUCE, event.attempt) + 1
+                assert event.reduce_s <= AdaptiveDeadlines().of_run(sim.run_info, Phase.REDUCE, event.attempt) + 1
         await check_without_rogue(sim, least=3)
 
     with memoised():

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.committee import barred
+from swarm.chain.committee import barred_owners
 from swarm.charter.manifest import Charter, Mean
 from swarm.charter.needs import stated
 from swarm.reduce.guarded_sum import GuardedSum
@@ -48,7 +48,7 @@ def test_a_wrong_mean_is_a_proof_and_never_reaches_the_base(leads: bool, factor:
         step_N = context(sim, 0).head.base_N[:] - before_N
         await more_rounds(sim, 1)
         if factor != 1:
-            assert barred(sim.decided(0, 5).value.service).keys() == {peer} and owned(sim, number) == 0
+            assert barred_owners(sim.decided(0, 5).value.service).keys() == {peer} and owned(sim, number) == 0
             assert all(named(sim, each) == {peer} for each in sim.peers) and counted(sim, 0) == {1, 2, 3}
         await end(sim)
         return step_N
@@ -85,7 +85,7 @@ def test_an_owner_that_signs_false_products_loses_its_chunks_but_is_not_barred(f
                 assert owned(sim, number) == 0
         assert all(warned(sim, each, DISPUTE) for each in {1, 2, 3} - {number})
         assert set().union(*(named(sim, each) for each in sim.peers)) == {sim.peers[number].id}
-        assert not barred(sim.decided(0, sim.committed(0)).value.service)
+        assert not barred_owners(sim.decided(0, sim.committed(0)).value.service)
         await end(sim)
 
     run_virtual(main())

@@ -155,8 +155,8 @@ def test_a_slow_machine_counts_now_and_then_or_is_told_that_it_cannot_help(step_
 def test_a_laptop_that_sleeps_in_a_vote_is_named_and_counts_again_when_it_wakes() -> None:
     async def main() -> None:
         sim = await home_run(3)
-        await until(lambda: any(context(sim, n).open.proposed for n in voters(sim, 0) - {0}), 0.001)
-        laptop = next(n for n in voters(sim, 0) - {0} if context(sim, n).open.proposed)
+        await until(lambda: any(context(sim, n).open_round.proposed for n in voters(sim, 0) - {0}), 0.001)
+        laptop = next(n for n in voters(sim, 0) - {0} if context(sim, n).open_round.proposed)
         sim.network.freeze(sim.peers[laptop].id)
         await more_rounds(sim, 4, 0)
         assert laptop not in voters(sim, 0)

@@ -7,11 +7,11 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.position import last_mark
+from swarm.chain.position import last_position
 from swarm.charter.epochs import Rules
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
-from swarm.round.asking import told_documents
+from swarm.round.asking import receive_documents
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 
@@ -60,10 +60,10 @@ def test_an_amendment_and_a_revocation_take_effect_between_rounds_and_records_ve
         assert len({sim.decided(n, at + 4).value.state_digest for n in range(4)}) == 1
 
         # An auditor has the charter and the records, and nothing else.
-        mark = last_mark(sim.run_info, sim.peers[2].store.load_record)
+        mark = last_position(sim.run_info, sim.peers[2].store.load_record)
         assert mark.round >= at + 4 and mark.rules == in_force(sim, 2) and mark.rules.epoch == 1
         # The revoked peer takes along all it has: its own chain verifies without the others.
-        assert last_mark(sim.run_info, sim.peers[4].store.load_record).round >= at
+        assert last_position(sim.run_info, sim.peers[4].store.load_record).round >= at
         sim.check()
         await sim.finish()
 
@@ -122,7 +122,7 @@ def test_rules_that_only_one_peer_holds_when_a_round_forms_are_exchanged_and_the
         await sim.until_round(2)
         engine = sim.peers[first].engine
         assert engine is not None and engine.ctx is not None
-        told_documents(engine.ctx, [amendment(sim.run_info.rules, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5})])
+        receive_documents(engine.ctx, [amendment(sim.run_info.rules, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5})])
         await sim.until_round(6, within_s=60)
         assert [in_force(sim, number).epoch for number in range(3)] == [1] * 3
         sim.check()

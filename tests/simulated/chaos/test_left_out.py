@@ -21,7 +21,7 @@ from swarm.net import wire
 from swarm.round import joining
 from swarm.round.followers import FollowerConnection
 from swarm.round.outcome import ComputedState
-from swarm.round.quality import QualityFloor, Verdict
+from swarm.round.quality import QualityFloor, QualityOutcome
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
 from swarm.sovereignty.gate import ActivePolicy
@@ -60,7 +60,7 @@ class Rogue:
         guests: Sequence[FollowerConnection],
         held: ComputedState,
         scorer: Scorer | None,
-    ) -> Verdict:
+    ) -> QualityOutcome:
         if floor._peer.me != self.me:
             return await self._honest(floor, roster, guests, held, scorer)
         self.led, self._replica = self.led + 1, floor._replica
@@ -69,10 +69,10 @@ class Rogue:
             await self._honest(floor, roster, guests, held, scorer)
         elif self._asks:
             for guest in guests:
-                guest.tell(wire.AskQuality(held.chunk_digests, candidate))
-        word = await floor.own_word(held, candidate, scorer)
+                guest.send(wire.AskQuality(held.chunk_digests, candidate))
+        word = await floor.own_answer(held, candidate, scorer)
         assert isinstance(word.frame, wire.CastQuality)
-        return Verdict(candidate, (word.frame.vote,), False, held.successor)
+        return QualityOutcome(candidate, (word.frame.vote,), False, held.successor)
 
 
 def hurried(made: Charter) -> Charter:
@@ -199,7 +199,7 @@ def test_a_word_that_is_not_its_authors_is_refused_and_keeps_nobody_from_voting(
             vote = wire.QualityVote(sim.run_info.id, ctx.round, ctx.head.state_digest, bytes(32), False, 101)
         sealed = wire.seal(peer_identity(2) if bad == "another's" else author, vote)
         with pytest.raises(ProtocolError, match="quality vote"):
-            ctx.quality.told_quality(author.peer_id, wire.CastQuality(sealed))
+            ctx.quality.receive_vote(author.peer_id, wire.CastQuality(sealed))
         await sim.finish()
 
     run_virtual(main())

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.committee import barred
+from swarm.chain.committee import barred_owners
 from swarm.chain.participant import BARRED_ROUNDS
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
@@ -86,7 +86,7 @@ def test_a_wrong_result_is_refused_and_its_owner_barred(leads: bool, factor: flo
         await sim.until_round(5, within_s=2 * ROUND_S + 3)
         assert fault.struck and is_sound(sim, 0, 4) and counted(sim, 0, 4) == {1, 2, 3}
         assert sim.decided(0, 4).roster.ballot.attempt == (2 if leads else 1)
-        assert barred(sim.decided(0, 5).value.service) == {peer: BARRED_ROUNDS - 1}
+        assert barred_owners(sim.decided(0, 5).value.service) == {peer: BARRED_ROUNDS - 1}
         assert owned(sim, number) == 0
         for each, other in sim.peers.items():
             assert named(sim, each) == {peer} == {event.peer for event in other.of(events.OwnerBarred)}
@@ -120,7 +120,11 @@ def test_unproven_volunteers_replace_the_only_proven_owner_in_the_first_round(fa
         server = peer_identity(0).peer_id
         fault.factors[server] = 1000.0
         sim = await home_run(2)
-        assert is_sound(sim, 1, 1) and named(sim, 1) == {server} and server in barred(sim.decided(1, 1).value.service)
+        assert (
+            is_sound(sim, 1, 1)
+            and named(sim, 1) == {server}
+            and server in barred_owners(sim.decided(1, 1).value.service)
+        )
         await sim.start(3)  # without any history of its own
         await until(lambda: 3 in counted(sim, 0))
         assert named(sim, 3) == set() and [event.peer for event in sim.peers[3].of(events.OwnerBarred)] == [server]
@@ -153,7 +157,7 @@ def test_an_owner_that_hides_its_length_is_refused_but_no_record_bars_it(fault: 
         with hiding():
             await more_rounds(sim, 2)
         assert is_sound(sim, 0, 4) and named(sim, 0) == {sim.peers[number].id}
-        assert owned(sim, number) == 0 and not barred(sim.decided(0, 5).value.service)
+        assert owned(sim, number) == 0 and not barred_owners(sim.decided(0, 5).value.service)
         await end(sim)
 
     run_virtual(main())
@@ -201,9 +205,9 @@ def test_a_wrong_mean_blames_no_owner_above_or_below(layout: str, spoils: str, f
         lost = {
             event.peer for peer in sim.peers.values() for event in peer.of(events.PeerLost) if event.role == "owner"
         }
-        assert lost <= {sim.peers[number].id} and barred(sim.decided(0, first + 1).value.service).keys() == named(
-            sim, 0
-        )
+        assert lost <= {sim.peers[number].id} and barred_owners(
+            sim.decided(0, first + 1).value.service
+        ).keys() == named(sim, 0)
         assert max(result_lengths(sim, 0, first)) < 0.2 and is_sound(sim, 0, first + 1)
         await end(sim)
 

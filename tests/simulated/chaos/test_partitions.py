@@ -13,9 +13,9 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.position import last_mark
+from swarm.chain.position import last_position
 from swarm.charter.manifest import Admission, Charter, Quorum
-from swarm.node.training.update_states import ISLAND
+from swarm.node.training.update_states import PARTITIONED
 from swarm.sync.forks import weight_of
 from tests.long import LONG, lab_after
 from tests.simulated.chaos.checks import check_bugs
@@ -49,7 +49,7 @@ def tops(sim: Simulation) -> dict[int, int]:
 def records_of(sim: Simulation, number: int) -> dict[int, bytes]:
     """Digests of the records on a peer's disk, which must verify from the charter."""
     store = sim.peers[number].store
-    last = last_mark(sim.run_info, store.load_record).round
+    last = last_position(sim.run_info, store.load_record).round
     assert store.load_record(last + 1) is None
     return {round_number: sim.decided(number, round_number).digest for round_number in range(1, last + 1)}
 
@@ -135,7 +135,7 @@ def test_who_is_cut_off_with_its_update_in_a_roster_trains_on_beside_it() -> Non
         assert [event.updates for event in sim.peers[0].of(events.IslandEnded)] == [1]
         late = [(event.round, event.kept, event.reason) for event in sim.peers[0].of(events.UpdateLate)]
         assert IDS[0] in sim.decided(1, opened).roster.peers, "it may have been counted"
-        assert late == [(opened, True, ISLAND)], "what was made beside it, and nothing twice"
+        assert late == [(opened, True, PARTITIONED)], "what was made beside it, and nothing twice"
         assert caught_up.to_round <= healed + 3 and IDS[0] in sim.decided(1, caught_up.to_round + 1).roster.peers
         await sim.finish()
         sim.check()

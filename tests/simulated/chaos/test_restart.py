@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.position import last_mark
+from swarm.chain.position import last_position
 from swarm.chain.records import Record
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Founders
@@ -92,7 +92,7 @@ def test_a_lost_majority_comes_back_by_the_founders_and_not_without_them() -> No
         assert sim.peers[2].engine is not None
         await sim.finish()
         sim.check()
-        mark = last_mark(sim.run_info, sim.peers[5].store.load_record)
+        mark = last_position(sim.run_info, sim.peers[5].store.load_record)
         assert (mark.round, mark.voter_set.term) == (sim.committed(5), 1), "a newcomer verifies it all"
 
     run_virtual(main())
@@ -185,7 +185,7 @@ def test_a_round_that_founders_take_back_is_not_the_next_one_again() -> None:
         await asyncio.sleep(20)
         await sim.until_round(max(sim.committed(number) for number in range(5)) + 1)
         found = [sim.decided(number, stood) for number in range(5)]
-        marks = [last_mark(sim.run_info, sim.peers[number].store.load_record) for number in range(5)]
+        marks = [last_position(sim.run_info, sim.peers[number].store.load_record) for number in range(5)]
         assert {mark.voter_set.term for mark in marks} == {1}
         assert len({decided.digest for decided in found}) == 1 and taken != found[0].digest
         await sim.finish()

@@ -37,7 +37,7 @@ class Rogue:
         self.passport = passports.encode(passport)
 
     async def send(self, number: int, frame: wire.Frame) -> Stream:
-        stream = await self._transport.open(self._sim.peers[number].id)
+        stream = await self._transport.open_round(self._sim.peers[number].id)
         await stream.send(wire.encode(wire.Hello(self._sim.run_info.id, self.passport)))
         await stream.send(wire.encode(frame))
         return stream
@@ -158,10 +158,10 @@ def test_only_its_leader_calls_to_an_attempt_and_only_a_limited_number_ahead() -
         await Rogue(sim).send(0, wire.CallToAttempt(ctx.round, ctx.ballot(5)))
         await until(lambda: bool(sim.peers[0].of(events.FrameRefused)))
         assert ctx.news.called_attempt <= 1
-        ctx.told_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
-        assert ctx.news.called_attempt == ctx.open.attempt + MAX_STEP
-        ctx.told_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
-        assert ctx.news.called_attempt == ctx.open.attempt + MAX_STEP
+        ctx.receive_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
+        assert ctx.news.called_attempt == ctx.open_round.attempt + MAX_STEP
+        ctx.receive_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
+        assert ctx.news.called_attempt == ctx.open_round.attempt + MAX_STEP
         await sim.finish()
 
     run_virtual(main())

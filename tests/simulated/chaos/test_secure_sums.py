@@ -297,7 +297,7 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
 
     async def main() -> None:
         sim = Simulation(wide_charter(True), seed=17, rounds=2)
-        tell, lies = FollowerConnection.tell, list[int]()
+        tell, lies = FollowerConnection.send, list[int]()
 
         def equivocate(self: FollowerConnection, frame: wire.Frame) -> None:
             if isinstance(frame, wire.RosterClosed) and not lies_before(self) and int(self.peer[-1], 36) % 2:
@@ -314,7 +314,7 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
         def lies_before(guest: FollowerConnection) -> bool:
             return guest.join.round != 1 or guest.join.ballot.attempt > 1
 
-        monkeypatch.setattr(FollowerConnection, "tell", equivocate)
+        monkeypatch.setattr(FollowerConnection, "send", equivocate)
         await started(sim, WIDE_PEERS)
         tap = Tap(sim)
         sim.network.on_frame = tap.on_frame

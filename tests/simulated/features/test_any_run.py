@@ -23,7 +23,7 @@ from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.observer.rollback import GoneError
-from swarm.round.joining import sealed_join
+from swarm.round.joining import make_signed_join
 from swarm.storage.head import Head
 from swarm.storage.stored_chain import load_restarts
 from swarm.telemetry.warnings import not_upgraded
@@ -223,7 +223,7 @@ def test_a_member_is_cut_off_with_the_only_vote_for_a_secure_sum_and_returns(mon
 
         sim.network.on_frame = cut_before_the_votes
         await until(lambda: context(sim, voter.number).replica.acceptor.accepted_in(3) is not None)
-        await until(lambda: context(sim, other.number).open.attempt > 4)
+        await until(lambda: context(sim, other.number).open_round.attempt > 4)
         sim.network.on_frame = None
         sim.network.heal()
         await rounds_of_updates(sim, 2, within_s=600)
@@ -339,7 +339,7 @@ def test_a_witness_of_an_earlier_release_is_named_and_holds_a_rollback_back() ->
         rollback._chain.donors[witness] = old
         with pytest.raises(StateError, match=f"cannot follow a rollback: {witness}"):
             await rollback.plan(1, or_earlier=True)
-        context(sim, 0).told_status(witness, old)
+        context(sim, 0).receive_status(witness, old)
         await until(lambda: any(note.text == not_upgraded([witness]) for note in sim.peers[0].of(events.Note)))
         await end(sim)
 
@@ -352,7 +352,7 @@ def test_a_join_of_an_earlier_release_is_told_to_upgrade() -> None:
         await sim.until_round(1)
         ctx = context(sim, 0)
         with patch("swarm.round.joining.stated_release", lambda charter: ""):
-            old = sealed_join(ctx, ctx.ballot(1), None)
+            old = make_signed_join(ctx, ctx.ballot(1), None)
         with pytest.raises(ProtocolError, match="upgrade this machine"):
             await ctx.peer.caller.ask(sim.peers[1].id, wire.JoinRound(old), wire.Waiting, wire.MAX_REQUEST_BYTES, 3.0)
         await end(sim)

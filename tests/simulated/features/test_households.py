@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
-from swarm.chain.committee import committee
+from swarm.chain.committee import choose_committee
 from swarm.chain.roster import sites_of
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Quorum
 from swarm.charter.needs import stated
 from swarm.errors import ProtocolError
-from swarm.round.followers import same_address
+from swarm.round.followers import group_by_address
 from tests.simulated.home import ROUND_S, end, home_run, more_rounds, voters
 from tests.simulation import REGIONS, clocked, make_charter
 from tests.unit.state.test_committee import roster_of
@@ -77,7 +77,7 @@ def test_a_large_run_survives_the_loss_of_its_server_and_another_voter() -> None
 def test_the_choice(kinds: list[str], groups: list[tuple[int, ...]], chosen: str) -> None:
     roster = roster_of(*kinds)
     roster = dataclasses.replace(roster, sites=sites_of(Run(charter()), roster.participants, groups))
-    assert "".join(participant.peer for participant in committee(roster, ())) == chosen
+    assert "".join(participant.peer for participant in choose_committee(roster, ())) == chosen
 
 
 @pytest.mark.parametrize("groups", [[()], [(0,)], [(0, 0)], [(0, 3)], [(-1, 0)], [(0, 1), (1, 2)], None])
@@ -96,4 +96,4 @@ def test_a_roster_with_impossible_groups_is_refused(groups: list[tuple[int, ...]
     ],
 )
 def test_groups_by_address(own: str, hosts: list[str], groups: tuple[tuple[int, ...], ...]) -> None:
-    assert same_address({str(number): host for number, host in enumerate(hosts, 1)}, "0", [own]) == groups
+    assert group_by_address({str(number): host for number, host in enumerate(hosts, 1)}, "0", [own]) == groups

@@ -11,7 +11,7 @@ from benchmarks.shared_work import memoised
 from peers.founding.pacing import BESIDE
 from peers.founding.presets import FROM_SCRATCH
 from swarm import events
-from swarm.chain.committee import barred
+from swarm.chain.committee import barred_owners
 from swarm.chain.lengths import MAX_REACHES
 from swarm.charter.manifest import Charter, Mean, Outer
 from swarm.charter.needs import stated
@@ -128,7 +128,7 @@ def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) ->
             await fleet.rounds(1)
             assert await gain() > usual * (0.5 if kinds == "noise" else 0.9)
             service = context(sim, 0).voter_set.service
-            assert barred(service).keys() == fault.struck and bool(fault.struck) == ("means" in kinds)
+            assert barred_owners(service).keys() == fault.struck and bool(fault.struck) == ("means" in kinds)
             for number, kind in faults.items():
                 assert warned(sim, number, "changed no weight") == (kind == "zeros")
                 if kind in ("zeros", "huge") or sim.peers[number].id in fault.struck:

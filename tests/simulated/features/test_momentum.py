@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
-from swarm.chain.position import kept_chain, kept_end
+from swarm.chain.position import stored_end, walk_stored_chain
 from swarm.charter.manifest import MIN_SHARE, QualityVotes, RateDecay
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
@@ -97,11 +97,11 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
         assert all(state(context(sim, number).head) == state(server.head) for number in sim.peers)
 
         load = sim.peers[3].store.load_record
-        assert kept_end(sim.run_info, load).step == step_of(sim)
+        assert stored_end(sim.run_info, load).step == step_of(sim)
         assert TokensOnRecord(sim.charter, load).at(server.head.round, server.head.record_digest) == step_of(sim).tokens
         await sim.finish()
         check_bugs(sim)
-        check_replay(sim, [decided for _, decided in kept_chain(sim.run_info, load)])
+        check_replay(sim, [decided for _, decided in walk_stored_chain(sim.run_info, load)])
 
     with memoised():
         run_virtual(main())

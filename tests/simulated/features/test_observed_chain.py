@@ -160,7 +160,7 @@ def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
         stood, watching = sim.committed(0), Watching(Run(sim.charter))
         await sim.until_round(stood + 5, 1, 2)  # the look eight rounds back begins with shared records
         await watching.until_level(sim, 1)
-        context(sim, 0).replica.told_restarts((restart(sim, stood, 0, 0),))
+        context(sim, 0).replica.receive_restarts((restart(sim, stood, 0, 0),))
         await sim.until_round(watching.chain.mark.round + 1, 0)
         assert not await watching.follow(giving(records_of(sim, 0), most=1))
         assert [each.round for each in watching.told if isinstance(each, Parted)] == [stood]

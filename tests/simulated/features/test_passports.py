@@ -8,7 +8,7 @@ from swarm.charter import passport as passports
 from swarm.charter.passport import RUN_END
 from swarm.errors import CharterError, PassportError
 from swarm.node.membership import OVERTIME_S
-from swarm.round.asking import told_documents
+from swarm.round.asking import receive_documents
 from swarm.round.local_peer import VOLUNTEER_S
 from tests.governing import amendment, changed, revocation
 from tests.simulated.home import ROUND_S, context, counted, end, more_rounds, until
@@ -38,7 +38,7 @@ def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> 
     async def main() -> None:
         sim = await run_of(40)
         first = sim.committed(0) + 1
-        told_documents(
+        receive_documents(
             context(sim, 1), [amendment(sim.run_info.rules, MEMBER_KEYS[:1], run={"expires": CREATED_S + 99 * DAY_S})]
         )
         for _ in range(8):
@@ -63,7 +63,7 @@ def test_a_volunteer_that_slept_past_its_passport_and_the_first_end_of_the_run_i
     async def main() -> None:
         sim = await run_of(40)
         sim.network.partition([sim.peers[3].id], [sim.peers[number].id for number in range(3)])
-        told_documents(
+        receive_documents(
             context(sim, 1), [amendment(sim.run_info.rules, MEMBER_KEYS[:1], run={"expires": CREATED_S + 99 * DAY_S})]
         )
         await more_rounds(sim, 2, 0, 1, 2)
@@ -87,12 +87,12 @@ def test_a_ban_outlasts_renewals_and_starts() -> None:
             revocation(sim.run_info.id, keys[1], MEMBER_KEYS[:1], passport=of_passport),
         ]
         for number in range(4):
-            told_documents(context(sim, number), bans[1:])
+            receive_documents(context(sim, number), bans[1:])
         await more_rounds(sim, 2, 0, 1, 2)
         sim.skipped_s += 20 * DAY_S
         await more_rounds(sim, 1, 0, 1, 2)
         assert passports.digest(context(sim, 3).peer.passport.signed()) == of_passport
-        told_documents(context(sim, 2), bans[:1])
+        receive_documents(context(sim, 2), bans[:1])
         await until(lambda: ended(sim, 2))
         assert all(isinstance(ended(sim, number), PassportError) for number in (2, 3))
         sim.kill(2)

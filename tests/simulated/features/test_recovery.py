@@ -8,12 +8,12 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.position import kept_chain, kept_mark
+from swarm.chain.position import stored_position, walk_stored_chain
 from swarm.chain.restarts import ballot_term
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.restart import Restart
-from swarm.compat.charters import least_release
+from swarm.compat.charters import min_release
 from swarm.errors import NetworkError, StateError
 from swarm.net import wire
 from swarm.net.calls import Caller
@@ -46,7 +46,7 @@ def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
 
 async def recover(sim: Simulation, through: int, *, anyway: bool = False) -> Plan:
     passport = passports.volunteer(VISITOR, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), least_release(sim.charter))
+    door = strangers_door(sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), min_release(sim.charter))
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
     recovery = Recovery(entrance_of(sim, caller, through), lambda text: None)
     try:
@@ -118,7 +118,7 @@ def test_a_restart_whose_record_nobody_gives_holds_until_the_next() -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
         stood = sim.committed(0)
-        context(sim, 0).replica.told_restarts((signed(sim, replace(naming(sim, 0), round=9, record="a" * 64)),))
+        context(sim, 0).replica.receive_restarts((signed(sim, replace(naming(sim, 0), round=9, record="a" * 64)),))
         await asyncio.sleep(3 * ROUND_S)
         assert sim.committed(0) == stood
         assert (await recover(sim, 0)).restart.term == 2
@@ -151,7 +151,7 @@ def test_lost_voters_that_return_give_up_their_later_records(lost_rounds: int, t
         await sim.until_round(restart.round + 3, 2)
         if terms == 2:  # it names a record that the lost voters have never seen
             restart = naming(sim, 2, term=2)
-            context(sim, 2).replica.told_restarts((signed(sim, restart),))
+            context(sim, 2).replica.receive_restarts((signed(sim, restart),))
         sim.network.heal()
         returned = [await sim.start(0, trains=False), await sim.start(1)]
         await until(lambda: all(peer.of(events.ChainSwitched) for peer in returned))
@@ -171,8 +171,8 @@ def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> No
         while (ballot_term(sim.run_info, naming(sim, 0)) > ballot_term(sim.run_info, early)) != later_wins:
             await more_rounds(sim, 1, 0, 1)  # another record gives another digest
         later = naming(sim, 0)
-        context(sim, 2).replica.told_restarts((signed(sim, early),))
-        context(sim, 0).replica.told_restarts((signed(sim, later),))
+        context(sim, 2).replica.receive_restarts((signed(sim, early),))
+        context(sim, 0).replica.receive_restarts((signed(sim, later),))
         await asyncio.sleep((sim.run_info.kept_rounds + 4) * ROUND_S)
         assert min(sim.committed(2) - early.round, sim.committed(0) - later.round) > sim.run_info.kept_rounds
         sim.network.heal()
@@ -188,12 +188,14 @@ def test_a_point_long_after_a_restart_is_read_from_few_records(kind: str, most: 
         store, read = (await sim.start(0)).store, list[int]()
         for term in (1, 2):
             await more_rounds(sim, 2)
-            context(sim, 0).replica.told_restarts((signed(sim, naming(sim, 0, term)),))
+            context(sim, 0).replica.receive_restarts((signed(sim, naming(sim, 0, term)),))
         await sim.until_round(24)
         await end(sim)
-        for mark, _ in kept_chain(sim.run_info, store.load_record):
+        for mark, _ in walk_stored_chain(sim.run_info, store.load_record):
             read.clear()
-            assert kept_mark(sim.run_info, lambda at: read.append(at) or store.load_record(at), mark.round) == mark
+            assert (
+                stored_position(sim.run_info, lambda at: read.append(at) or store.load_record(at), mark.round) == mark
+            )
             assert len(read) <= most
 
     run_virtual(main())

@@ -19,7 +19,7 @@ from swarm.node.training.update_states import TAKEN_BACK
 from swarm.observer.rollback import GoneError
 from swarm.observer.visit import ModelDownload
 from swarm.round.acceptor import Acceptor
-from swarm.round.asking import told_documents
+from swarm.round.asking import receive_documents
 from swarm.storage.history import History, room_for_rounds
 from swarm.storage.resume import Restorer
 from swarm.sync.partial import Target
@@ -72,7 +72,7 @@ async def all_follow(sim: Simulation, winner: Restart) -> None:
 
 def govern(sim: Simulation, document: proposal.Document) -> None:
     ctx = context(sim, 0)
-    assert told_documents(ctx, [epochs.encode(proposal.signed(document, ctx.run.rules, MEMBER_KEYS[0]))])
+    assert receive_documents(ctx, [epochs.encode(proposal.signed(document, ctx.run.rules, MEMBER_KEYS[0]))])
 
 
 def ban(sim: Simulation, number: int) -> None:

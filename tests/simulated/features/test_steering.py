@@ -21,7 +21,7 @@ from swarm.charter.manifest import Founders
 from swarm.errors import CharterError, PassportError, StateError, UsageError
 from swarm.observer.steering import ConflictError
 from swarm.round import handover
-from swarm.round.asking import told_documents
+from swarm.round.asking import receive_documents
 from tests.governing import amendment, changed
 from tests.long import LAB, LONG
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
@@ -108,7 +108,7 @@ def test_three_voters_with_three_amendments_of_one_epoch_agree_and_forget_the_lo
         rules = sim.run_info.rules
         rivals = [amendment(rules, MEMBER_KEYS[:1], training={"inner_lr": n / 100}) for n in (1, 2, 3, 4)]
         for number, rival in enumerate(rivals):
-            told_documents(context(sim, number), [rival])
+            receive_documents(context(sim, number), [rival])
         await more_rounds(sim, 3)
         (winner,) = {context(sim, number).head.rules.digest for number in sim.peers}
         for peer in sim.peers.values():
@@ -242,7 +242,7 @@ def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
         with patch.object(handover, "ALONE_S", 60.0):
             await sim.start(2, dialable=False)
             await until(lambda: has_ended(sim, 2))
-        ended = handover.ended(context(sim, 2))
+        ended = handover.run_ended_event(context(sim, 2))
         assert ended is not None and not ended.is_final and "no other peer answers" in ended.reason
         await sim.finish()
 

@@ -13,7 +13,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.participant import Participant, pack
+from swarm.chain.participant import Participant, pack_entries
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -98,7 +98,7 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
             asked.append(stream.remote)
             await fault(sim, bad, stream)
 
-        context(sim, bad).broadcast.passing.give = give
+        context(sim, bad).broadcast.cache.give = give
         began_s = monotonic_s()
         await more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
         assert asked and counted(sim, 0) >= set(range(1, 13)) - {bad}
@@ -117,12 +117,12 @@ def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() 
         sim = await crowd(12)
         liars = [number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != context(sim, 0).ballot(1).leader]
         for number in liars:
-            context(sim, number).broadcast.passing.give = lambda stream, *_: _lies(sim, 0, stream)
+            context(sim, number).broadcast.cache.give = lambda stream, *_: _lies(sim, 0, stream)
         leader = next(context(sim, number) for number in {0, 3, 6, 9, 12} - set(liars))
         round_number = leader.round
         await sim.until_round(round_number, *voters(sim, 0))
         assert sim.decided(0, round_number).roster.ballot.leader == leader.me
-        assert max(len(held.given) for held in leader.broadcast.passing._held.values()) == 4
+        assert max(len(held.given) for held in leader.broadcast.cache._held.values()) == 4
         await sim.until_round(round_number)
         await end(sim)
 
@@ -185,7 +185,7 @@ def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie
         victim = max({3, 4, 5} - voters(sim, 0))
 
         def forged(participants: Sequence[Participant]) -> bytes:
-            return pack(
+            return pack_entries(
                 replace(participant, **lie) if participant.peer == peer_identity(victim).peer_id else participant
                 for participant in participants
             )

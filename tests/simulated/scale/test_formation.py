@@ -14,7 +14,7 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S
 from swarm.round.deadlines import Phase
-from swarm.round.joining import sealed_join
+from swarm.round.joining import make_signed_join
 from tests.long import LONG, long_after
 from tests.simulation import CREATED_S, SimPeer, Simulation, make_charter, peer_identity
 
@@ -202,7 +202,7 @@ async def joining_twice(sim: Simulation) -> None:
     table = leader.engine.ctx.followers
     while all(guest.peer != member.id for guest in table.at(ctx.round, ctx.ballot(1))):  # noqa: ASYNC110 - virtual time
         await asyncio.sleep(0.01)
-    join = sealed_join(ctx, ctx.ballot(1), None)
+    join = make_signed_join(ctx, ctx.ballot(1), None)
     stream = await ctx.peer.caller.open(leader.id, wire.JoinRound(join), 3.0)
     await asyncio.sleep(0.2)
     stream.close()
@@ -226,7 +226,7 @@ async def joining_and_leaving(sim: Simulation) -> None:
         await asyncio.sleep(0.05)
     own = visitor.engine.ctx
     leader = leader_of(sim, own.round) if sim.committed(0) == own.head.round else leader
-    stream = await own.peer.caller.open(leader.id, wire.JoinRound(sealed_join(own, own.ballot(1), None)), 3.0)
+    stream = await own.peer.caller.open(leader.id, wire.JoinRound(make_signed_join(own, own.ballot(1), None)), 3.0)
     await asyncio.sleep(0.06)
     stream.close()
     sim.kill(PEERS)

@@ -11,7 +11,7 @@ from peers.founding.presets import FROM_SCRATCH
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.lengths import MAX_REACHES
 from swarm.chain.run import Run
-from swarm.chain.schedule import kept_step, next_step
+from swarm.chain.schedule import next_step, step_without_results
 from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.hyperparameters import follow_outer_step
@@ -85,7 +85,7 @@ def test_the_base_does_not_coast_without_contributors_or_tokens() -> None:
 
 def test_a_rejection_drops_the_momentum_of_every_fragment_once() -> None:
     run = Run(replace(CHARTER, training=Training(fragments=4)))
-    step = kept_step(step_of(8), is_rejected=True)
+    step = step_without_results(step_of(8), is_rejected=True)
     assert [(step := step_of(8, step, run)).momentum > 0 for _ in range(5)] == [False] * 4 + [True]
 
 

@@ -15,7 +15,13 @@ import pytest
 from swarm.errors import ModelError
 from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training import messages
-from swarm.node.training.control import BUDGET_BYTES, BUDGET_BYTES_PER_BASE, BUDGET_BYTES_PER_S, Budget, ControlSocket
+from swarm.node.training.control import (
+    BUDGET_BYTES,
+    BUDGET_BYTES_PER_BASE,
+    BUDGET_BYTES_PER_S,
+    ByteBudget,
+    ControlSocket,
+)
 from swarm.node.training.link import NodeEnd, TrainerEnd
 from swarm.node.training.messages import MAX_REPORT_BYTES, Begin, Confined, Progress, TrainerHello
 from swarm.node.training.shared_vectors import SharedVectors
@@ -114,7 +120,7 @@ def test_a_message_longer_than_any_is_refused() -> None:
 
 def test_the_budget_fills_with_time_and_rounds_and_never_beyond_its_size() -> None:
     clock = ManualClock()
-    budget = Budget(clock)
+    budget = ByteBudget(clock)
     assert budget.spend(BUDGET_BYTES) and not budget.spend(1)
     clock.now_s += 2.0
     assert not budget.spend(2 * BUDGET_BYTES_PER_S + 1) and budget.spend(2 * BUDGET_BYTES_PER_S)

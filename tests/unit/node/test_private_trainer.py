@@ -18,9 +18,9 @@ from swarm.net import wire
 from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.interface import Update
 from swarm.node.training.link import NodeEnd
-from swarm.node.training.messages import FromTrainer, Progress, TrainerHello, UpdateMade, withheld
+from swarm.node.training.messages import FromTrainer, Progress, TrainerHello, UpdateMade, without_private_figures
 from swarm.node.training.shared_vectors import SharedVectors
-from swarm.node.training.spending import MARK, Private, PrivateTraining, Spending, newest_spending
+from swarm.node.training.spending import WATERMARK_FILE, PrivacySettings, PrivateTraining, Spending, newest_spending
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.grid import Fragments, Grid
@@ -35,11 +35,11 @@ def receipt(steps: int, update_steps: int = 3) -> Receipt:
 
 
 def test_reports_lose_what_depends_on_private_records() -> None:
-    told = withheld(Progress(2, 5, 1.25, 613, 99.5), STEP_TOKENS)
+    told = without_private_figures(Progress(2, 5, 1.25, 613, 99.5), STEP_TOKENS)
     assert told == Progress(2, 5, None, 5 * STEP_TOKENS, 0.0)
     made = UpdateMade(2, 613, 1.25, 5, 99.5, 0.1, receipt(5))
-    assert withheld(made, STEP_TOKENS) == UpdateMade(2, 5 * STEP_TOKENS, None, 5, 0.0, 0.1, receipt(5))
-    assert withheld(TrainerHello("ab"), STEP_TOKENS) == TrainerHello("ab")
+    assert without_private_figures(made, STEP_TOKENS) == UpdateMade(2, 5 * STEP_TOKENS, None, 5, 0.0, 0.1, receipt(5))
+    assert without_private_figures(TrainerHello("ab"), STEP_TOKENS) == TrainerHello("ab")
 
 
 def test_the_mark_outlives_restarts_and_refuses_an_account_that_was_put_back(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_the_mark_outlives_restarts_and_refuses_an_account_that_was_put_back(tmp
     assert confirm(receipt(17)) is None and "older copy" in said[0]  # at least 18 were made
     assert confirm(receipt(20)) is None, "more steps on a wrong account do not make it right"
     assert confirm(receipt(24)) == receipt(24)
-    (tmp_path / MARK).write_bytes(b"{")
+    (tmp_path / WATERMARK_FILE).write_bytes(b"{")
     with pytest.raises(StateError, match="damaged"):
         Spending(tmp_path, said.append)
 
@@ -68,13 +68,13 @@ def test_an_older_copy_of_the_whole_state_folder_is_held_to_what_is_on_record(tm
     records[2] = stating(chain[1], me, receipt(40).spent)
     said: list[events.AnyEvent] = []
     training = PrivateTraining(DpRules(epsilon=9.0, noise_multiplier=1.0, max_grad_norm=1.0), tmp_path, said.append)
-    spending = training.of_trainer(run.charter).spending
+    spending = training.link_settings(run.charter).spending
 
     async def main() -> None:
         assert await spending.confirm(receipt(4, 4)) == receipt(4, 4)
-        await training.heed_records(records.get, 3, peer_identity(0).peer_id)
+        await training.recover_from_records(records.get, 3, peer_identity(0).peer_id)
         assert await spending.confirm(receipt(5, 1)) is not None, "another peer's statement"
-        await training.heed_records(records.get, 3, me.peer_id)
+        await training.recover_from_records(records.get, 3, me.peer_id)
         spending.begin()
         assert await spending.confirm(receipt(6, 1)) is None
 
@@ -118,7 +118,7 @@ def test_an_update_without_a_good_receipt_reaches_nobody(tmp_path: Path) -> None
         ours, theirs = socket.socketpair()
         head = zero_head(Run(small_charter()))
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
-        private = Private(Spending(tmp_path, lambda _: None), STEP_TOKENS)
+        private = PrivacySettings(Spending(tmp_path, lambda _: None), STEP_TOKENS)
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", heard.append, private)
         listening = asyncio.create_task(end.listen())
         found: list[tuple[Update, float]] = []
@@ -147,9 +147,9 @@ def test_an_update_without_a_good_receipt_reaches_nobody(tmp_path: Path) -> None
 def test_a_unit_that_released_peers_cannot_read_is_refused_under_their_charters(tmp_path: Path) -> None:
     rules = DpRules(epsilon=1.0, noise_multiplier=1.0, max_grad_norm=1.0, unit="conversation")
     training = PrivateTraining(rules, tmp_path, lambda _: None)
-    assert training.of_trainer(msgspec.structs.replace(small_charter(), needs="0.9"))
+    assert training.link_settings(msgspec.structs.replace(small_charter(), needs="0.9"))
     with pytest.raises(PolicyError, match='write unit = "document"'):
-        training.of_trainer(msgspec.structs.replace(small_charter(), needs="0.8"))
+        training.link_settings(msgspec.structs.replace(small_charter(), needs="0.8"))
 
 
 def test_spending_is_published_and_its_end_is_said_once(tmp_path: Path) -> None:

@@ -23,18 +23,18 @@ from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.node.training.round_length import StepBudget
 from swarm.node.training.update_states import (
-    ISLAND,
+    DISK_FULL,
     LEFT,
-    NO_ROOM,
     NOT_IN_ROSTER,
     NOT_READY,
+    PARTITIONED,
     RESTARTED,
     SPENT,
     TOO_LARGE,
     TOO_OLD,
     UNKNOWN,
 )
-from swarm.node.training.updates import MAX_MISSED, UpdateTracker, most_missed
+from swarm.node.training.updates import MAX_MISSED, UpdateTracker, max_missed_rounds
 from swarm.round.outcome import Offer
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
@@ -88,7 +88,7 @@ class Stepper:
     async def release(self) -> None:
         pass
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         self.asked.append("go on")
 
     def finish(self) -> None:
@@ -237,7 +237,7 @@ def test_what_a_full_disk_cannot_keep_is_dropped_and_said_and_the_next_update_is
         stage = Stage()
         stage.residual._store = full_store(int8_slot_bytes(stage.run.grid))
         await stage.miss(1, await stage.offer(0, 4))
-        assert stage.said == [(1, 40, False, NO_ROOM)] and stage.work.carried_tokens == 0
+        assert stage.said == [(1, 40, False, DISK_FULL)] and stage.work.carried_tokens == 0
         offer = await stage.offer(1, 3)
         assert whole(offer.x_N[:8]) == [0] * 4 + [1] * 3 + [0] and offer.tokens == 30
         offer.ballots.add(BALLOT)
@@ -284,7 +284,7 @@ def test_what_all_owners_left_out_three_times_is_dropped(counted: int, left: int
 def test_each_fragment_may_be_missed_three_times() -> None:
     charter = make_charter(1)
     apart = msgspec.structs.replace(charter, training=Training(fragments=4, waits=False))
-    assert [most_missed(Run(made)) for made in (charter, apart)] == [MAX_MISSED, 4 * MAX_MISSED]
+    assert [max_missed_rounds(Run(made)) for made in (charter, apart)] == [MAX_MISSED, 4 * MAX_MISSED]
 
 
 def test_a_charter_that_drops_keeps_nothing_that_was_late() -> None:
@@ -310,10 +310,10 @@ def test_what_somebody_may_have_counted_is_dropped_and_later_steps_are_not() -> 
         await stage.miss(1)
         offer = await stage.offer(1, 5)
         offer.ballots.add(BALLOT)
-        assert stage.work.train_on() and not stage.work.train_on()
+        assert stage.work.keep_training() and not stage.work.keep_training()
         stage.trainer.step(4)
         await stage.work.end(2, offer, None, None, 40)
-        assert stage.said[1:] == [(2, 50, False, UNKNOWN), (2, 40, True, ISLAND)]
+        assert stage.said[1:] == [(2, 50, False, UNKNOWN), (2, 40, True, PARTITIONED)]
         coming = await stage.begin(30)
         stage.trainer.hand_over()
         offer = await coming
@@ -327,12 +327,12 @@ def test_steps_beside_an_offer_that_was_counted_are_the_next_update() -> None:
         stage = Stage()
         offer = await stage.offer(0, 5)
         offer.ballots.add(BALLOT)
-        assert stage.work.train_on()
+        assert stage.work.keep_training()
         stage.trainer.step(4)
         stage.work.hurry()
         assert stage.trainer.asked[1:] == ["go on"], "the round has its update"
         await stage.work.end(1, offer, stage.decided(1, with_me=True), None, 40)
-        assert stage.said == [(1, 40, True, ISLAND)]
+        assert stage.said == [(1, 40, True, PARTITIONED)]
         await stage.leave(np.zeros(N))
         coming = await stage.begin(1)
         stage.trainer.hand_over()

@@ -8,7 +8,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.chain.participant import VoteWeights, vote_weights
+from swarm.chain.participant import VoteWeights, assign_vote_weights
 from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 
@@ -25,7 +25,7 @@ def made(members: Mapping[str, int], witnesses: int, alone: int = 0) -> tuple[Vo
     known = peers_of(members)
     unknown = [PeerId(f"unknown{number}") for number in range(alone)]
     watching = [PeerId(f"witness{number}") for number in range(witnesses)]
-    return vote_weights([*known, *unknown], watching, known), [*known, *unknown, *watching]
+    return assign_vote_weights([*known, *unknown], watching, known), [*known, *unknown, *watching]
 
 
 @given(sizes, st.integers(0, 3), st.integers(0, 3), st.data())

@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding.pacing import with_codec
-from swarm.chain.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
-from swarm.chain.lengths import MAX_REACHES, Lengths, Limits, agree
-from swarm.chain.participant import BARRED_ROUNDS, MAX_REFUSED, convicted, read_refused
+from swarm.chain.committee import PROVEN_ROUNDS, barred_owners, refused_owners, service_after, unproven_volunteers
+from swarm.chain.lengths import MAX_REACHES, Lengths, MeanLimits, lengths_agree
+from swarm.chain.participant import BARRED_ROUNDS, MAX_REFUSED, convicted_owners, read_statements
 from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
@@ -38,12 +38,12 @@ def roster_of(round_number: int = 9, tokens: int = 1024, statements: tuple[wire.
 
 ROSTER = roster_of()
 ALL = ROSTER.bitmap(range(4))
-BEFORE = Limits(RUN, ROSTER, Lengths()).after([ALL] * 4, USUAL)
+BEFORE = MeanLimits(RUN, ROSTER, Lengths()).after([ALL] * 4, USUAL)
 
 
 def inspector(number: int, run: Run = RUN, roster: Roster = ROSTER, seen: list | None = None) -> Inspector:
     said = [] if seen is None else seen
-    limits = Limits(run, roster, BEFORE)
+    limits = MeanLimits(run, roster, BEFORE)
     return Inspector(run, roster, ReducePlan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: said.append(sealed))
 
 
@@ -91,7 +91,7 @@ def test_a_peer_that_passes_a_result_on_cannot_frame_its_maker() -> None:
     assert not seen
     with pytest.raises(ProtocolError):
         inspector(0, seen=seen).check(replace(good, data=result(5.0).data), IDS[1])
-    assert seen == [good.made] and not convicted(seen, 10)
+    assert seen == [good.made] and not convicted_owners(seen, 10)
 
 
 @pytest.mark.parametrize("codec", ["bfloat16", "int8", "int4", "int3", "int2"])
@@ -110,28 +110,28 @@ def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
 def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
     run = Run(replace(RUN.charter, model=replace(RUN.charter.model, config_json="{}")))
     roster, rate = roster_of(tokens=100 * 1024), run.charter.training.inner_lr
-    grown = Limits(run, roster, Lengths()).after([ALL] * 4, [5.0] * 4)
+    grown = MeanLimits(run, roster, Lengths()).after([ALL] * 4, [5.0] * 4)
     for before in (Lengths(), grown):
-        assert Limits(run, roster, before).most_rms(0, ALL) == pytest.approx(MAX_REACHES * 100 * rate)
+        assert MeanLimits(run, roster, before).most_rms(0, ALL) == pytest.approx(MAX_REACHES * 100 * rate)
 
 
 def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
-    limits = Limits(RUN, ROSTER, Lengths())
-    assert agree(limits.after([ALL] * 4, [rms * 1.1 for rms in USUAL]), BEFORE)
-    assert not agree(limits.after([ALL] * 4, [rms * 1.5 for rms in USUAL]), BEFORE)
+    limits = MeanLimits(RUN, ROSTER, Lengths())
+    assert lengths_agree(limits.after([ALL] * 4, [rms * 1.1 for rms in USUAL]), BEFORE)
+    assert not lengths_agree(limits.after([ALL] * 4, [rms * 1.5 for rms in USUAL]), BEFORE)
     for bent in (replace(BEFORE, reach=math.nan), replace(BEFORE, loose_until=99), replace(BEFORE, ratios=b"")):
-        assert not agree(bent, BEFORE)
+        assert not lengths_agree(bent, BEFORE)
 
 
 def test_only_a_proof_bars_its_author_and_only_for_a_while() -> None:
     roster = roster_of(10, statements=(statement(5.0), statement(0.01, by=2)))
     service = service_after(((IDS[1], 500),), roster, [ALL])
-    assert barred(service) == {IDS[1]: BARRED_ROUNDS - 1} and refused(roster, ()) == set(IDS[1:3])
+    assert barred_owners(service) == {IDS[1]: BARRED_ROUNDS - 1} and refused_owners(roster, ()) == set(IDS[1:3])
     for _ in range(BARRED_ROUNDS - 1):
-        assert refused(ROSTER, service) == {IDS[1]}
+        assert refused_owners(ROSTER, service) == {IDS[1]}
         service = service_after(service, ROSTER, [ALL])
-    assert not barred(service) and unproven(ROSTER, service) == {IDS[1]}
-    assert not barred(service_after(service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
+    assert not barred_owners(service) and unproven_volunteers(ROSTER, service) == {IDS[1]}
+    assert not barred_owners(service_after(service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
 
 
 def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
@@ -142,7 +142,7 @@ def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
         with pytest.raises(ProtocolError):
             suspects.hear(bad, set(IDS))
     with pytest.raises(ProtocolError, match="another run"):
-        read_refused((proof,), "other")
+        read_statements((proof,), "other")
 
 
 def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
@@ -151,7 +151,7 @@ def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
     suspects.hear((proof, older), {IDS[1]})
     assert suspects.statements == (proof,)
     late = roster_of(BARRED_ROUNDS, statements=(older,))
-    assert barred(service_after(((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}
+    assert barred_owners(service_after(((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}
 
 
 def test_service_takes_tokens_and_most_chunks() -> None:
@@ -166,7 +166,10 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
         return frozenset(IDS[int(number)] for number in numbers)
 
     service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
-    plan, failed = ReducePlan(ROSTER, 4, 2, owning=OwnerLimits.of(RUN, unproven(ROSTER, service), ids(bad))), set[int]()
+    plan, failed = (
+        ReducePlan(ROSTER, 4, 2, owning=OwnerLimits.of(RUN, unproven_volunteers(ROSTER, service), ids(bad))),
+        set[int](),
+    )
     while (participant := plan.owner(plan.root, 0, failed)) is not None:
         failed.add(participant)
     assert {IDS[participant] for participant in failed} == ids(owners)

@@ -9,7 +9,7 @@ import pytest
 from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.reduce.plan import ReducePlan
-from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, with_size
+from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, scaled_deadlines
 from tests.simulation import make_charter
 from tests.unit.reduce.test_plan import MBIT, roster_of
 
@@ -66,7 +66,7 @@ def test_what_a_plan_sends_over_each_link(
 def test_without_a_slowest_link_only_what_joins_have_learnt_counts() -> None:
     run = run_with(Deadlines())
     assert [limit_s(run, learnt_s, [MBIT] * PEERS) for learnt_s in (0.1, 7.0, 1e9)] == [2.0, 7.0, 60.0]
-    assert with_size(run, Phase.VOTE) is run.charter.deadlines
+    assert scaled_deadlines(run, Phase.VOTE) is run.charter.deadlines
 
 
 def test_links_that_nobody_has_measured_count_as_the_slowest() -> None:

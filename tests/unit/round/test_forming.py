@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.manifest import Deadlines
 from swarm.identity.peer_id import PeerId
-from swarm.round.deadlines import DeadlineBook, Phase, deadline_s
+from swarm.round.deadlines import AdaptiveDeadlines, Phase, deadline_s
 from swarm.round.forming import may_close
 
 RULE = Deadlines(floor_s=2.0, ceiling_s=60.0, mad_factor=6.0)
@@ -75,7 +75,7 @@ def test_with_nothing_observed_it_is_a_guess_or_the_ceiling() -> None:
 
 
 def test_phases_are_learnt_apart_and_old_observations_fade() -> None:
-    book = DeadlineBook()
+    book = AdaptiveDeadlines()
     for _ in range(40):
         book.observe(Phase.REDUCE, 50.0)
     for _ in range(32):
@@ -85,7 +85,7 @@ def test_phases_are_learnt_apart_and_old_observations_fade() -> None:
 
 
 def test_failed_attempts_wait_longer_up_to_the_ceiling() -> None:
-    book = DeadlineBook()
+    book = AdaptiveDeadlines()
     book.observe(Phase.VOTE, 1.0)
     limits = [book.limit_s(Phase.VOTE, attempt, RULE) for attempt in range(1, 12)]
     assert limits[:3] == [2.5, 3.75, 5.625]
@@ -94,4 +94,4 @@ def test_failed_attempts_wait_longer_up_to_the_ceiling() -> None:
 
 @pytest.mark.parametrize("attempt", [1_000, 2_000, 2**40])
 def test_hours_of_failed_attempts_still_have_a_deadline(attempt: int) -> None:
-    assert DeadlineBook().limit_s(Phase.JOIN, attempt, RULE) == 60.0
+    assert AdaptiveDeadlines().limit_s(Phase.JOIN, attempt, RULE) == 60.0

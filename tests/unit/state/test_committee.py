@@ -4,7 +4,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from swarm.chain.committee import committee, service_after, unproven
+from swarm.chain.committee import choose_committee, service_after, unproven_volunteers
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import Quorum
@@ -54,7 +54,7 @@ def roster_of(*kinds: str) -> Roster:
     ],
 )
 def test_three_vote_with_two_dialable_or_one(kinds: tuple[str, ...], chosen: str) -> None:
-    assert {participant.peer for participant in committee(roster_of(*kinds), ((PeerId("4"), 9),))} == set(chosen)
+    assert {participant.peer for participant in choose_committee(roster_of(*kinds), ((PeerId("4"), 9),))} == set(chosen)
 
 
 def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
@@ -62,7 +62,7 @@ def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
     before = ((PeerId("1"), 1), (PeerId("2"), 3), (PeerId("gone"), 1))
     after = service_after(before, roster, [roster.bitmap([1])])
     assert dict(after) == {"0": 1, "1": 2, "2": 1}
-    assert unproven(roster, after) == {"2"}
+    assert unproven_volunteers(roster, after) == {"2"}
 
 
 @pytest.mark.parametrize(("behind_nat", "new", "owned"), [(8, "", 47), (8, "12", 95), (48, "", 95)])

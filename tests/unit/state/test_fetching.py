@@ -9,7 +9,7 @@ from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.round.shared_steps import complete
+from swarm.round.shared_steps import collect_results
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES
@@ -72,7 +72,7 @@ def test_a_holder_that_stalls_is_not_waited_for_again_and_the_next_completes_a_v
         return True
 
     async def main() -> None:
-        results = await complete(
+        results = await collect_results(
             run=RUN,
             value=MADE.value,
             digest=MADE.digest,

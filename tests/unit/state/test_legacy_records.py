@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 from msgspec.structs import replace
 
-from swarm.chain.records import Record, Value, packed, value_digest
+from swarm.chain.records import Record, Value, pack_value, value_digest
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
 from swarm.charter.epochs import followed
@@ -35,7 +35,7 @@ class OldRound:
         leader = next(one for one in FLEET if one.peer_id == made.ballot.leader)
         sealed = roster_of(under, list(map(wire.seal, FLEET, joins)), leader, made.ballot, head)
         roster = read_roster(sealed, under, head.state_digest)
-        contributors = (roster.givers,) * len(made.value.contributors)
+        contributors = (roster.update_bitmap,) * len(made.value.contributors)
         return replace(made.value, roster=sealed, weights=roster.weights, contributors=contributors, service=())
 
     def verify(self, encoded: bytes) -> tuple[int, ...]:
@@ -68,7 +68,7 @@ def test_todays_fields_are_refused_in_such_a_value(changes: dict[str, object]) -
 def test_short_forms_are_refused_in_such_a_value() -> None:
     value = OLD.value()
     with pytest.raises(ProtocolError, match="short forms"):
-        OLD.verify(wire.with_fields(packed(value), weights=value.weights))
+        OLD.verify(wire.with_fields(pack_value(value), weights=value.weights))
 
 
 @pytest.mark.parametrize(

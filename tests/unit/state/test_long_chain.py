@@ -13,7 +13,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events, growing
 from swarm.chain import roster
-from swarm.chain.position import ChainPosition, check_batch, kept_mark
+from swarm.chain.position import ChainPosition, check_batch, stored_position
 from swarm.chain.records import Record
 from swarm.chain.run import Run
 from swarm.charter import restart as restarts
@@ -123,7 +123,7 @@ def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
     store = Counting(made)
     for most_reads in (10, 2):
         store.reads = 0
-        assert kept_mark(RUN, store.load_record, len(made)) == made[-1].after.mark and store.reads <= most_reads
+        assert stored_position(RUN, store.load_record, len(made)) == made[-1].after.mark and store.reads <= most_reads
 
 
 def test_a_state_folder_opens_without_a_listing_of_its_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

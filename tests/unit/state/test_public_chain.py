@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.chain.position import ChainPosition, check_batch, kept_chain
+from swarm.chain.position import ChainPosition, check_batch, walk_stored_chain
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
 
 
@@ -10,7 +10,7 @@ from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
 def test_certificates_give_the_voters_that_full_verification_gives(keeps_joins: bool) -> None:
     old = OldRun()
     records = list(old.records([5], keeps_joins=keeps_joins))
-    verified = list(kept_chain(old.run, dict(enumerate(records, 1)).get))
+    verified = list(walk_stored_chain(old.run, dict(enumerate(records, 1)).get))
     assert len(verified) == len(records)
     for count, (mark, decided) in enumerate(verified, 1):
         assert check_batch(old.run, ChainPosition.genesis(old.run), records[:count]) == (mark, ())

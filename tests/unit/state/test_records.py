@@ -112,7 +112,7 @@ def test_more_votes_than_electors_are_not_even_read() -> None:
 def test_witnesses_count() -> None:
     witness = peer_identity(90)
     voter_set = VoterSet(MADE.before.voter_set.peers, frozenset({witness.peer_id, peer_identity(91).peer_id}))
-    assert (voter_set.vote_weights.all, voter_set.is_thin) == (5, False)
+    assert (voter_set.vote_weights.total, voter_set.is_thin) == (5, False)
     assert verify(record_with(vote(FLEET[0]), vote(FLEET[1]), vote(witness)), voter_set).digest == MADE.digest
     with pytest.raises(ProtocolError, match="votes of 2 of 5 voices: no quorum"):
         verify(record_with(vote(FLEET[0]), vote(witness)), voter_set)
@@ -263,7 +263,7 @@ def test_the_next_electorate_is_the_roster_and_the_charters_witnesses() -> None:
     after = VoterSet.after(run, made.roster)
     assert after.peers == frozenset(one.peer_id for one in FLEET)
     assert after.witnesses == frozenset({peer_identity(90).peer_id})
-    assert (after.voters, after.vote_weights.all) == (after.peers | after.witnesses, len(FLEET) + 1)
+    assert (after.voters, after.vote_weights.total) == (after.peers | after.witnesses, len(FLEET) + 1)
 
 
 def test_a_value_goes_without_its_roster_and_is_whole_again_byte_for_byte() -> None:

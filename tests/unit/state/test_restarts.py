@@ -6,7 +6,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from swarm.chain.position import ChainPosition, kept_mark
+from swarm.chain.position import ChainPosition, stored_position
 from swarm.chain.records import Record
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
@@ -106,8 +106,8 @@ def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
         assert StoredChain(RUN, store).mark == chain.mark, "also after a crash"
         await chain.advance(INSTEAD.record)
         assert chain.mark.round == 2 and StoredChain(RUN, store).mark == chain.mark
-        assert kept_mark(RUN, store.load_record, 2) == chain.mark
-        assert kept_mark(RUN, store.load_record, 3) is None
+        assert stored_position(RUN, store.load_record, 2) == chain.mark
+        assert stored_position(RUN, store.load_record, 3) is None
 
     asyncio.run(main())
 
@@ -117,10 +117,10 @@ def test_where_whoever_is_there_may_go_on_more_than_half_of_those_decide() -> No
         small_charter(), quorum=Quorum(kind="available"), admission=Admission(kind="open")
     )
     run = Run(charter)
-    assert not VoterSet.genesis(run).may_thin, "a run begins together"
+    assert not VoterSet.genesis(run).allows_minority, "a run begins together"
     peers = frozenset(peer_identity(number).peer_id for number in range(5))
     a, b, c, d, e = sorted(peers)
-    thin, strict = VoterSet(peers, frozenset(), may_thin=True), VoterSet(peers, frozenset())
+    thin, strict = VoterSet(peers, frozenset(), allows_minority=True), VoterSet(peers, frozenset())
     assert thin.may_close({a}) and not strict.may_close({a, b})
     assert not thin.may_close({peer_identity(9).peer_id}), "somebody of the last round must be in it"
     assert thin.decides({a, b}, {a, b}) and not thin.decides({a}, {a, b})

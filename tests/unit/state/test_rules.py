@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from swarm.chain.position import kept_mark, last_mark
+from swarm.chain.position import last_position, stored_position
 from swarm.chain.records import Record, value_digest
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
@@ -95,9 +95,9 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
 
     made, store = asyncio.run(main())
     assert [one.value.epoch for one in made] == [0, 1, 1] and [one.value.amended_in for one in made] == [0, 0, 2]
-    mark = last_mark(RUN, store.load_record)
+    mark = last_position(RUN, store.load_record)
     assert (mark.round, mark.rules.epoch, mark.rules.since) == (3, 1, 2)
-    assert [kept_mark(RUN, store.load_record, number) for number in (1, 2, 3)] == [one.after.mark for one in made]
+    assert [stored_position(RUN, store.load_record, number) for number in (1, 2, 3)] == [one.after.mark for one in made]
     found = Archive(RUN, store).committed(3)
     assert found is not None and found.roster.peers == made[2].roster.peers
     start = made[0].after.mark

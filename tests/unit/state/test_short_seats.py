@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from swarm.chain.committee import service_after
-from swarm.chain.participant import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
+from swarm.chain.participant import SEAT_BYTES, allows_compact_entries, matches_join, pack_entries, unpack_entries
 from swarm.chain.position import ChainPosition, check_batch
-from swarm.chain.records import Record, Value, packed, value_digest
+from swarm.chain.records import Record, Value, pack_value, value_digest
 from swarm.chain.roster import read_join, read_roster
 from swarm.chain.run import Run
-from swarm.chain.voter_set import roster_for
+from swarm.chain.voter_set import build_roster
 from swarm.charter import passport as passports
 from swarm.charter.epochs import followed
 from swarm.charter.manifest import Admission, Quorum
@@ -65,7 +65,7 @@ class Table:
 
     @property
     def listed(self) -> wire.Roster:
-        return roster_for(self.run, self.mark.voter_set, self.mark.round + 1, self.ballot, self.joins)
+        return build_roster(self.run, self.mark.voter_set, self.mark.round + 1, self.ballot, self.joins)
 
     def read(self, listed: wire.Roster):
         return read_roster(wire.seal(self.keys[self.ballot.leader], listed), self.run, self.mark.state_digest)
@@ -90,7 +90,7 @@ class Table:
         )
 
     def record(self, listed: wire.Roster | None = None) -> bytes:
-        data, voters = packed(self.value(listed or self.listed)), self.mark.voter_set
+        data, voters = pack_value(self.value(listed or self.listed)), self.mark.voter_set
         vote = wire.Vote(self.run.id, self.mark.round + 1, self.ballot, value_digest(data))
         quorum = voters.first_quorum(sorted(voters.peers))
         return wire.encode(Record(data, tuple(wire.seal(self.keys[peer], vote) for peer in quorum)))
@@ -117,15 +117,15 @@ def test_a_short_seat_says_what_the_join_said() -> None:
         rates = {"up_bps": 20_000_000, "down_bps": 100_000_000, "reduce_s": pytest.approx(200.1)}
         unproven = {"passport": None, "valid_from_s": 0.0, "expires_s": math.inf, "is_short": True}
         short = replace(signed, **rates, **unproven, tokens_per_s=pytest.approx(3333.3))
-        assert participant == signed or (participant == short and says_the_same(participant, signed))
-        assert not says_the_same(replace(participant, tokens=1), signed)
+        assert participant == signed or (participant == short and matches_join(participant, signed))
+        assert not matches_join(replace(participant, tokens=1), signed)
 
 
 def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> None:
     table = Table(20, Table(20, Table(20).committed()).committed())
     table.joins = [join for join in table.joins if join[1].dialable]
     value = table.value(table.listed)
-    assert len(value.service) == 20 and wire.decode(packed(value), Value) == value
+    assert len(value.service) == 20 and wire.decode(pack_value(value), Value) == value
     first = Table(12)
     tokens = TokensOnRecord(RUN.charter, lambda _: first.record()).at(1, first.committed().digest)
     assert tokens == sum(participant.tokens for _, participant in first.joins)
@@ -135,7 +135,7 @@ def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> N
 def test_short_forms_that_do_not_fit_are_refused(forms: dict[str, object]) -> None:
     table = Table(12)
     with pytest.raises(ProtocolError, match="a value with"):
-        table.mark.read(RUN, wire.with_fields(packed(table.value(table.listed)), **forms))
+        table.mark.read(RUN, wire.with_fields(pack_value(table.value(table.listed)), **forms))
 
 
 def test_members_and_statements_of_privacy_keep_their_signatures() -> None:
@@ -151,7 +151,7 @@ def test_a_voter_of_this_round_or_the_next_cannot_have_a_short_seat() -> None:
     for table in (first, second):
         listed = table.listed
         for sealed in (sealed for sealed in listed.joins if sealed.author != peer_identity(0).peer_id):
-            short = listed.short_seats + pack([read_join(sealed, RUN)[1]])
+            short = listed.short_seats + pack_entries([read_join(sealed, RUN)[1]])
             lie = msgspec.structs.replace(listed, joins=tuple(set(listed.joins) - {sealed}), short_seats=short)
             with pytest.raises(ProtocolError, match="lacks the signed join of a voter"):
                 table.mark.verify(RUN, table.record(lie))
@@ -164,10 +164,10 @@ def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
     twice = msgspec.structs.replace(listed, short_seats=listed.short_seats + listed.short_seats[:SEAT_BYTES])
     with pytest.raises(ProtocolError, match="twice"):
         table.read(twice)
-    banned = unpack(listed.short_seats, RUN)[0].peer
+    banned = unpack_entries(listed.short_seats, RUN)[0].peer
     ban = revocation(RUN.id, banned, MEMBER_KEYS[:1])
     with pytest.raises(ProtocolError, match=f"{banned}, which may not take part"):
-        unpack(listed.short_seats, RUN.under(followed(RUN.rules, [ban], 1)))
+        unpack_entries(listed.short_seats, RUN.under(followed(RUN.rules, [ban], 1)))
 
 
 @pytest.mark.parametrize(
@@ -182,9 +182,9 @@ def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
     ],
 )
 def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> None:
-    good = pack([Table(2).joins[1][1]])
+    good = pack_entries([Table(2).joins[1][1]])
     with pytest.raises(ProtocolError, match="short seat"):
-        unpack(good[:place] + data + good[place + len(data) :], RUN)
+        unpack_entries(good[:place] + data + good[place + len(data) :], RUN)
 
 
 @pytest.mark.parametrize(
@@ -197,9 +197,9 @@ def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> Non
 )
 def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:
     other = Run(msgspec.structs.replace(RUN.charter, **changes))
-    assert has_short_seats(RUN) and not has_short_seats(other)
+    assert allows_compact_entries(RUN) and not allows_compact_entries(other)
     with pytest.raises(ProtocolError, match="signed joins only"):
-        unpack(Table(12).listed.short_seats, other)
+        unpack_entries(Table(12).listed.short_seats, other)
 
 
 @pytest.mark.parametrize("added", ["a stranger's vote", "a vote of a later term", "a field twice"])

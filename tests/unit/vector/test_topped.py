@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from swarm.chain.run import quantised
+from swarm.chain.run import max_quantised_norm
 from swarm.errors import ProtocolError
 from swarm.vector.fallback import few_bits as plain_few_bits
 from swarm.vector.few_bits import few_bits
@@ -107,7 +107,7 @@ def test_the_norm_bound_allows_what_grows_most() -> None:
     values = np.repeat(np.array([0.065, 1.91, 1.912], np.float32), (44, 174, 38))
     for codec in (Int2Block(256), Int3Block(256)):
         norm = float(np.linalg.norm(values))
-        assert codec.is_within(codec.encode(values), 256, quantised(codec, norm / 16))
+        assert codec.is_within(codec.encode(values), 256, max_quantised_norm(codec, norm / 16))
 
 
 @each_codec

@@ -20,7 +20,7 @@ from swarm.charter.manifest import Charter, Region
 from swarm.charter.rules import MAX_CHUNKS, MAX_PARAMETERS, check_charter
 from swarm.errors import CharterError
 from swarm.net import wire
-from swarm.round.deadlines import Phase, with_size
+from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.vector.digest import LEAF_BYTES
 from tests.unit.peers.founding.test_presets import founded
 
@@ -54,7 +54,7 @@ def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
     assert training.round_steps == int(training.round_seconds / plan["step_s"])
     needed_s = max(plan["link_s"], plan["node_s"]) / fragments
     assert needed_s < training.round_seconds and training.inner_steps > 90
-    assert 2 * needed_s < with_size(run, Phase.REDUCE).ceiling_s < 10 * training.round_seconds
+    assert 2 * needed_s < scaled_deadlines(run, Phase.REDUCE).ceiling_s < 10 * training.round_seconds
     assert run.pass_s > run.state_bytes / 1e9
     assert charter.deadlines.fastest_bps == max(10**9, link_mbit * 10**6)
     assert not clusters.warnings(charter, options)

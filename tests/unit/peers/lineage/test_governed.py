@@ -16,7 +16,7 @@ from peers.provenance import statement as statements
 from peers.provenance.statement import Lineage, Measure
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.measures import ACCEPTING, CHANGE, REJECTING
-from swarm.chain.position import last_mark
+from swarm.chain.position import last_position
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import QualityVotes
 from swarm.charter.restart import Restart, SignedRestart
@@ -56,7 +56,7 @@ async def restarted(sim: Simulation) -> None:
     assert engine is not None
     engine.restart((restarts.encode(document),))
     await sim.until_round(stood + 2, 0)
-    assert last_mark(sim.run_info, sim.peers[0].store.load_record).voter_set.term == 1
+    assert last_position(sim.run_info, sim.peers[0].store.load_record).voter_set.term == 1
 
 
 @pytest.mark.parametrize("play", [amended, restarted], ids=lambda play: play.__name__)

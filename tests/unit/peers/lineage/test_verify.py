@@ -22,7 +22,7 @@ from peers.tools.lineage.sign import NO_ACCOUNTANT
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import pre_authentication
-from swarm.node.training.spending import MARK, SpentMark
+from swarm.node.training.spending import WATERMARK_FILE, SpentMark
 from swarm.sovereignty.labels import Label
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
@@ -228,7 +228,7 @@ def test_private_data_without_a_protection_makes_no_shared_model(tmp_path: Path,
 def test_privacy_spent_is_at_least_the_nodes_mark(tmp_path: Path, key: Path) -> None:
     state = tmp_path / "private"
     make_state(state, label=Label.PRIVATE, rounds=1)
-    (state / MARK).write_bytes(msgspec.json.encode(SpentMark(40, 2.5)))
+    (state / WATERMARK_FILE).write_bytes(msgspec.json.encode(SpentMark(40, 2.5)))
     spent = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.privacy
     assert spent is not None and (spent.epsilon, spent.steps, spent.delta) == (2.5, 40, 1e-6)
     assert "epsilon 2.5" in tapestry("lineage", "show", state)
@@ -243,7 +243,7 @@ def test_privacy_spent_is_the_accounts_where_the_mark_says_less(
     account = Account(state / "trainer" / ACCOUNT)
     for noise_multiplier in (1.1, 1.1, 0.8):
         account.charge(noise_multiplier, 0.01)
-    (state / MARK).write_bytes(msgspec.json.encode(SpentMark(2, 0.001)))
+    (state / WATERMARK_FILE).write_bytes(msgspec.json.encode(SpentMark(2, 0.001)))
     spent = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.privacy
     assert spent is not None and spent.epsilon == epsilon_of(account.charges, 1e-6) > 0.001
     assert (spent.steps, spent.noise_multipliers, spent.accountant) == (3, (0.8, 1.1), accountant_name())

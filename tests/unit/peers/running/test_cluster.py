@@ -171,7 +171,7 @@ def test_a_gateways_sandbox_counts_for_site_at_most(reached: str, demanded: str,
     )
     seen, ledger, audit = [], Mock(), Disclosure()
     reports = Reports(seen.append, ledger, Mock(), None, is_gateway=True)
-    reports.judged_by(gate)
+    reports.attach_gate(gate)
     reports(messages.Confined(reached, ""))
     reports(messages.TrainerHello(""))
     denied = gate.precheck_update(
