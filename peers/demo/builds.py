@@ -21,7 +21,7 @@ from peers.demo.own_text import recipe
 from peers.demo.peer import Peer
 from peers.demo.result import LineageStage, Model, OwnLineage, OwnScore, OwnStage
 from peers.demo.settings import Settings
-from peers.tools.build.manifest import BuildRecord, Stage
+from peers.tools.build.manifest import BuildManifest, Stage
 from swarm.errors import TapestryError
 from swarm.sovereignty.labels import strictest
 
@@ -106,8 +106,8 @@ def _build(settings: Settings, peer: Peer, state0: Path, commands: Commands, bef
     signing = {"--identity": peer.key, "--tier": "consortium"}
     training = {"--recipe": recipe_file, "--sandbox": settings.sandbox}
     document = commands.run("build", "run", build, *typed(training | signing), before=before)
-    fields = {name: document[name] for name in BuildRecord.__struct_encode_fields__ if name in document}
-    record, lineage = msgspec.convert(fields, BuildRecord), None  # the command prints more than its record
+    fields = {name: document[name] for name in BuildManifest.__struct_encode_fields__ if name in document}
+    record, lineage = msgspec.convert(fields, BuildManifest), None  # the command prints more than its record
     if record.result is not None:
         if record.stages != record.accepted:  # a refusal ends the command before it signs
             commands.run("lineage", "sign", build, *typed(signing))

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from peers.models.vision_tower import loads_without_tower
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError, new_folder
-from peers.tools.build.manifest import Base, BuildRecord, write_manifest
+from peers.tools.build.manifest import Base, BuildManifest, write_manifest
 from peers.tools.build.quality_check import missing_held_out
 from peers.tools.build.sources import LabelledFolder, decide, held_out_files, own_languages, read_labelled_folder
 from peers.tools.lineage.base import VerifiedBase, verify_base, write_base
@@ -30,7 +30,7 @@ def begin_build(
     member: str,
     jurisdiction: str,
     warn: Callable[[str], None] = lambda text: None,
-) -> BuildRecord:
+) -> BuildManifest:
     """Makes the folder `build`, with the base of the state folder `source` after a round (None: the last one).
 
     Raises:
@@ -38,7 +38,7 @@ def begin_build(
         TapestryError: the base, the policy or the place is refused.
     """
     ground = read_labelled_folder(data, policy)
-    record = BuildRecord(
+    record = BuildManifest(
         code=running_version(),
         created=unix_s(),
         base=_NOT_YET,
@@ -62,7 +62,7 @@ def begin_build(
     return record
 
 
-def require_held_out(ground: LabelledFolder, record: BuildRecord) -> None:
+def require_held_out(ground: LabelledFolder, record: BuildManifest) -> None:
     """Refuses a policy without enough held-out text to judge any stage, before the first stage is run.
 
     Raises:

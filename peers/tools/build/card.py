@@ -6,7 +6,7 @@ The card leaves out the names of data sets that are not open, so that publishing
 from collections.abc import Sequence
 
 from peers.models.card import origin_line, origin_matter
-from peers.tools.build.manifest import BuildRecord, Stage, TaskScore, format_trained
+from peers.tools.build.manifest import BuildManifest, Stage, TaskScore, format_trained
 from peers.tools.build.quality_check import worst_retention
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
@@ -15,7 +15,7 @@ from swarm.sovereignty.lattice import join_all, restrictions_of
 _WORDS = {"cpt": "continued pre-training", "sft": "instruction tuning", "dpo": "preference alignment (DPO)"}
 
 
-def model_card(record: BuildRecord, name: str) -> str:
+def model_card(record: BuildManifest, name: str) -> str:
     """Markdown with the front matter that model libraries read."""
     stages = record.accepted
     last = stages[-1].evaluation
@@ -111,7 +111,7 @@ def _task_lines(scores: Sequence[TaskScore]) -> list[str]:
     )
 
 
-def _moved(record: BuildRecord) -> list[str]:
+def _moved(record: BuildManifest) -> list[str]:
     return [
         f"- {format_trained(stages).capitalize()} on the base of round {place.base.round} and re-applied to this one."
         for place, stages in record.moves

@@ -23,7 +23,7 @@ from peers.terminal.wrapping import print_line
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import Answered, Confined, Doing, FromWorker, Step
 from peers.tools.build.manifest import (
-    BuildRecord,
+    BuildManifest,
     Evaluation,
     LanguageScore,
     Stage,
@@ -103,7 +103,7 @@ def gauges(evaluation: Evaluation) -> str:
     ) + "".join(printable(f"; {score.name} {score.metric} {score.after:.3f}") for score in evaluation.tasks)
 
 
-def manifest_lines(record: BuildRecord) -> list[str]:
+def manifest_lines(record: BuildManifest) -> list[str]:
     lines = [f"Shared Base of round {record.base.round}, state {record.base.state}, run {record.base.run_id}"]
     lines += [f"rebased: {format_trained(stages)} on round {place.base.round}" for place, stages in record.moves]
     for stage in record.stages:
@@ -227,7 +227,7 @@ def show_check_result(judged: CheckResult, title: str, columns: dict[str, str], 
         raise BuildError(f"the gate refuses it: {'; '.join(judged.reasons)}")
 
 
-def report_unused_files(record: BuildRecord) -> dict[str, Any]:
+def report_unused_files(record: BuildManifest) -> dict[str, Any]:
     """Names the files that the build leaves out, and returns them for `--json`."""
     accounting = accounting_for(record)
     accounting.print_notes()

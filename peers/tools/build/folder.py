@@ -17,7 +17,7 @@ from peers.data.digests import matches_digest, weights_digest
 from peers.provenance.mark import MODEL_FOLDER
 from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
-from peers.tools.build.manifest import BuildRecord, Method, Result, Stage, read_manifest, write_manifest
+from peers.tools.build.manifest import BuildManifest, Method, Result, Stage, read_manifest, write_manifest
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -100,7 +100,7 @@ def place_stage(made: Path, method: Method, folder: Path) -> str:
     return weights_digest(folder)
 
 
-def place_model(build: Path, weights: Path, record: BuildRecord) -> BuildRecord:
+def place_model(build: Path, weights: Path, record: BuildManifest) -> BuildManifest:
     """Makes `weights` the build's model, with its card, and writes the record with it as the result.
 
     Raises:
@@ -121,7 +121,7 @@ def place_model(build: Path, weights: Path, record: BuildRecord) -> BuildRecord:
     return record
 
 
-def recover_manifest(build: Path) -> BuildRecord:
+def recover_manifest(build: Path) -> BuildManifest:
     """The build's record, after repairing what a crash in `place_model` left.
 
     Raises:
@@ -142,7 +142,7 @@ def recover_manifest(build: Path) -> BuildRecord:
     return record
 
 
-def with_stage(record: BuildRecord, stage: Stage) -> BuildRecord:
+def with_stage(record: BuildManifest, stage: Stage) -> BuildManifest:
     """The record with a stage at its end. A refused stage there is replaced."""
     return msgspec.structs.replace(record, stages=(*record.accepted, stage))
 

@@ -15,7 +15,7 @@ from peers.provenance import statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.folder import lock_build
 from peers.tools.build.manifest import Base as BaseRecord
-from peers.tools.build.manifest import BuildRecord, format_trained, read_manifest
+from peers.tools.build.manifest import BuildManifest, format_trained, read_manifest
 from peers.tools.build.manifest import Stage as StageRecord
 from peers.tools.build.sources import LabelledFolder, require_allowed
 from peers.tools.lineage.history import base_at, check_parents, find_round, read_run, spans_of
@@ -86,7 +86,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     return write_statement(build / MODEL_FOLDER, lineage, identity)
 
 
-def _check_files(build: Path, record: BuildRecord) -> None:
+def _check_files(build: Path, record: BuildManifest) -> None:
     if record.result is None or not record.accepted:
         raise LineageError(f"{build} has no result yet: no stage has become {MODEL_FOLDER}/")
     on_record = [(BASE_FOLDER, record.base.weights), (MODEL_FOLDER, record.result.digest)]
@@ -98,7 +98,7 @@ def _check_files(build: Path, record: BuildRecord) -> None:
         raise LineageError(str(error)) from None
 
 
-def _require_allowed(build: Path, record: BuildRecord) -> None:
+def _require_allowed(build: Path, record: BuildManifest) -> None:
     """Asks the policy in force now. Raises UsageError if its file is gone, and PolicyError if it forbids the use."""
     path = Path(record.policy)
     if not path.exists():
@@ -110,7 +110,7 @@ def _require_allowed(build: Path, record: BuildRecord) -> None:
         require_allowed(build, ground, (), record, "sign")
 
 
-def _parents(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step]) -> list[statement.Parent]:
+def _parents(build: Path, record: BuildManifest, run: Run, rounds: Sequence[Step]) -> list[statement.Parent]:
     """The Shared Base first, then the bases that stages were trained on before the build was rebased."""
 
     def shared(relation: statement.Relation, base: BaseRecord, more: str = "") -> statement.Parent:
@@ -134,7 +134,7 @@ def _parents(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step])
 
 
 def _relation(
-    build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step], place: BaseRecord
+    build: Path, record: BuildManifest, run: Run, rounds: Sequence[Step], place: BaseRecord
 ) -> statement.Relation:
     """The relation of a stage's earlier base to the chain now. Raises LineageError if the records do not tell."""
     if place.run_id != run.id:
@@ -181,7 +181,7 @@ def _measures(stage: StageRecord) -> tuple[statement.Measure, ...]:
     return tuple(scores)
 
 
-def _artefacts(build: Path, record: BuildRecord) -> dict[str, Artefact]:
+def _artefacts(build: Path, record: BuildManifest) -> dict[str, Artefact]:
     """Every data set of the stages by its id. Data sets that were signed before keep their ids. Raises StateError."""
     path = build / ARTEFACTS_NAME
     data = read_file(path)

@@ -220,7 +220,7 @@ class Rebased(_Part, frozen=True, kw_only=True):
     """The earlier base of the first stages, if some were already rebased then."""
 
 
-class BuildRecord(_Part, frozen=True, kw_only=True):
+class BuildManifest(_Part, frozen=True, kw_only=True):
     version: Literal[1] = RECORD_VERSION
     code: str
     """The version of this software that last wrote the record."""
@@ -279,7 +279,7 @@ class _Versioned(msgspec.Struct, frozen=True):
     version: int
 
 
-def read_manifest(build: Path) -> BuildRecord:
+def read_manifest(build: Path) -> BuildManifest:
     """The record of a build folder.
 
     Raises:
@@ -295,12 +295,12 @@ def read_manifest(build: Path) -> BuildRecord:
         version = msgspec.json.decode(data, type=_Versioned).version
         if version != RECORD_VERSION:
             raise StateError(f"{build / RECORD_NAME} is of version {version}; this program knows {RECORD_VERSION}")
-        return msgspec.json.decode(data, type=BuildRecord)
+        return msgspec.json.decode(data, type=BuildManifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise StateError(f"{build / RECORD_NAME} is damaged: {error}") from None
 
 
-def write_manifest(build: Path, record: BuildRecord) -> None:
+def write_manifest(build: Path, record: BuildManifest) -> None:
     """Replaces the record in one step, once every folder that it names is on disk. Raises StateError."""
     with disk_errors(build):
         folders = [path for path in build.iterdir() if path.is_dir() and path.name != WORK_FOLDER]

@@ -30,7 +30,7 @@ from peers.tools.build.manifest import (
     DECISIONS_NAME,
     WORK_FOLDER,
     Base,
-    BuildRecord,
+    BuildManifest,
     Evaluation,
     LanguageScore,
     Rebased,
@@ -55,7 +55,7 @@ _OWNER_ONLY = 0o600
 class CheckResult:
     """A model's scores, and the gate's reasons for refusing it; empty if it is accepted."""
 
-    record: BuildRecord
+    record: BuildManifest
     evaluation: Evaluation
     reasons: tuple[str, ...]
     isolation: str
@@ -145,7 +145,7 @@ def rebase(
 
 
 def _judged(
-    record: BuildRecord,
+    record: BuildManifest,
     job: Score | Rebase,
     work: Path,
     models: list[Path],
@@ -161,7 +161,7 @@ def _judged(
     return CheckResult(record, ended.done.evaluation, reasons, ended.isolation)
 
 
-def _finished(build: Path) -> tuple[BuildRecord, Result]:
+def _finished(build: Path) -> tuple[BuildManifest, Result]:
     """The record of a build with a model, after checking its weights. Raises BuildError or ModelError."""
     record = recover_manifest(build)
     if record.result is None:
@@ -171,7 +171,7 @@ def _finished(build: Path) -> tuple[BuildRecord, Result]:
     return record, record.result
 
 
-def _require_newer(build: Path, record: BuildRecord, source: Path, verified: VerifiedBase) -> None:
+def _require_newer(build: Path, record: BuildManifest, source: Path, verified: VerifiedBase) -> None:
     """Refuses a base on which the build could never be signed.
 
     The build's own base may be missing from the chain, after founders restarted the run or a partition healed. That is
@@ -206,7 +206,7 @@ def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Ver
             )
 
 
-def _moved(judged: CheckResult, result: Result, base: Base) -> BuildRecord:
+def _moved(judged: CheckResult, result: Result, base: Base) -> BuildManifest:
     """The record on the newer base, without a result. The first stage begins with it; the last has new scores."""
     record, found, reasons = judged.record, judged.evaluation, judged.reasons
     first, *rest = record.accepted
@@ -225,7 +225,7 @@ def _moved(judged: CheckResult, result: Result, base: Base) -> BuildRecord:
     )
 
 
-def _came_from(record: BuildRecord, result: Result, scores: tuple[LanguageScore, ...]) -> Rebased:
+def _came_from(record: BuildManifest, result: Result, scores: tuple[LanguageScore, ...]) -> Rebased:
     """The bases on which the stages were trained. Each stage is trained once, however often its build is rebased."""
     count, before = len(record.accepted), sum(len(stages) for _, stages in record.moves)
     earlier = record.rebased if before else None

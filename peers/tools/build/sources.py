@@ -19,7 +19,7 @@ from peers.privacy.extraction import Canary, read_canaries
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import CheckTask, Scoring
-from peers.tools.build.manifest import DECISIONS_NAME, BuildRecord, Stage, StageName, TaskLimits, read_manifest
+from peers.tools.build.manifest import DECISIONS_NAME, BuildManifest, Stage, StageName, TaskLimits, read_manifest
 from peers.tools.build.quality_check import missing_held_out
 from peers.tools.eval_tasks.task_files import require_harness, tasks_at
 from peers.tools.lineage.base import read_context_length
@@ -112,7 +112,7 @@ def read_labelled_folder(folder: Path, policy: Path) -> LabelledFolder:
     return LabelledFolder(folder, rules, label_folder(folder, rules))
 
 
-def accounting_for(record: BuildRecord) -> Accounting:
+def accounting_for(record: BuildManifest) -> Accounting:
     """The files of a build's data folder that no stage may train on or score with. Raises as `read_labelled_folder`."""
     folder = Path(record.data_folder)
     found = survey(folder, read_policy(Path(record.policy)))
@@ -120,7 +120,7 @@ def accounting_for(record: BuildRecord) -> Accounting:
     return accounting_of(folder, found, [file for file in found.labelled if not uses.isdisjoint(file.dataset.uses)])
 
 
-def decide(ground: LabelledFolder, names: Sequence[str], record: BuildRecord) -> Decision:
+def decide(ground: LabelledFolder, names: Sequence[str], record: BuildManifest) -> Decision:
     """Whether the policy allows a stage to train on these data sets, and the build to go on.
 
     The data of earlier stages is checked as well, by the policy as it is now.
@@ -149,7 +149,7 @@ def decide(ground: LabelledFolder, names: Sequence[str], record: BuildRecord) ->
 
 
 def require_allowed(
-    build: Path, ground: LabelledFolder, names: Sequence[str], record: BuildRecord, what: str
+    build: Path, ground: LabelledFolder, names: Sequence[str], record: BuildManifest, what: str
 ) -> Decision:
     """Decides, and adds the decision to the build's file.
 
@@ -167,13 +167,15 @@ def require_allowed(
     return decision
 
 
-def _trained_on(record: BuildRecord) -> list[tuple[Stage, str]]:
+def _trained_on(record: BuildManifest) -> list[tuple[Stage, str]]:
     """The data sets of all stages by name, each with the first stage that was trained on it."""
     found = {used.name: stage for stage in reversed(record.accepted) for used in stage.data}
     return [(stage, name) for name, stage in sorted(found.items())]
 
 
-def _broken_rule(dataset: Dataset, said: str, ground: LabelledFolder, record: BuildRecord) -> tuple[Reason, str] | None:
+def _broken_rule(
+    dataset: Dataset, said: str, ground: LabelledFolder, record: BuildManifest
+) -> tuple[Reason, str] | None:
     """The first rule that a data set breaks, with a sentence that calls the data set `said`."""
     if Use.SOVEREIGN_BUILD not in dataset.uses:
         uses = ", ".join(dataset.uses)
@@ -181,7 +183,7 @@ def _broken_rule(dataset: Dataset, said: str, ground: LabelledFolder, record: Bu
     return _not_here(dataset, said, ground, record)
 
 
-def _not_here(dataset: Dataset, said: str, ground: LabelledFolder, record: BuildRecord) -> tuple[Reason, str] | None:
+def _not_here(dataset: Dataset, said: str, ground: LabelledFolder, record: BuildManifest) -> tuple[Reason, str] | None:
     if dataset.privacy is Privacy.ENCLAVE:
         return Reason.PRIVACY_MISSING, f"{said} may be used in an attested enclave only; there is none here"
     bound = restrictions_of(dataset, ground.policy.isolation)
@@ -212,7 +214,7 @@ def training_files(ground: LabelledFolder, stage: StageName, names: Sequence[str
 
 
 def held_out_files(
-    ground: LabelledFolder, names: Sequence[str], record: BuildRecord, of_tasks: Collection[Path] = ()
+    ground: LabelledFolder, names: Sequence[str], record: BuildManifest, of_tasks: Collection[Path] = ()
 ) -> dict[str, tuple[DataFile, ...]]:
     """Text to score the build on, by language: evaluation data sets that no stage trains on, this one included.
 
@@ -227,7 +229,7 @@ def held_out_files(
 
 
 def not_held_out(
-    dataset: Dataset, ground: LabelledFolder, names: Sequence[str], record: BuildRecord
+    dataset: Dataset, ground: LabelledFolder, names: Sequence[str], record: BuildManifest
 ) -> tuple[Reason, str] | None:
     """The first rule that keeps the gate from scoring on a data set, before a stage trains on those in `names`."""
     if Use.EVALUATION not in dataset.uses:
@@ -237,14 +239,14 @@ def not_held_out(
     return _not_here(dataset, dataset.name, ground, record)
 
 
-def own_languages(ground: LabelledFolder, names: Sequence[str], record: BuildRecord) -> frozenset[str]:
+def own_languages(ground: LabelledFolder, names: Sequence[str], record: BuildManifest) -> frozenset[str]:
     """The languages that some stage trains on, including those of the data sets in `names`."""
     before = {score.language for stage in record.accepted for score in stage.evaluation.languages if score.is_own}
     return frozenset(before | {file.dataset.language for file in ground.labelled if file.dataset.name in names})
 
 
 def plan_scoring(
-    build: Path, record: BuildRecord, ground: LabelledFolder, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
+    build: Path, record: BuildManifest, ground: LabelledFolder, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
 ) -> Scoring:
     """The text, canaries and tasks for scoring a build, before a stage is trained on the data sets in `names`.
 
@@ -277,7 +279,7 @@ def scoring_files(scoring: Scoring) -> list[Path]:
     return [*(Path(file.name) for files in scoring.held_out.values() for file in files), *of_tasks]
 
 
-def _allowed(limits: TaskLimits, record: BuildRecord, ground: LabelledFolder, names: Sequence[str]) -> CheckTask:
+def _allowed(limits: TaskLimits, record: BuildManifest, ground: LabelledFolder, names: Sequence[str]) -> CheckTask:
     require_harness()
     task = tasks_at(Path(limits.task))[0]
     if task.has_code:

@@ -33,7 +33,7 @@ from peers.tools.build.folder import (
 from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, TrainStage
 from peers.tools.build.manifest import (
     WORK_FOLDER,
-    BuildRecord,
+    BuildManifest,
     Canaries,
     Method,
     Settings,
@@ -106,7 +106,7 @@ class StageOutcome:
     """A stage's outcome."""
 
     stage: Stage
-    record: BuildRecord
+    record: BuildManifest
     was_done: bool
     """Whether it was already on record as accepted."""
 
@@ -210,7 +210,7 @@ def _is_stage(stage: Stage, asked: StageRequest, used: Sequence[DataUsed]) -> bo
     return plan_of(stage, stage.data, stage.parent) == plan_of(asked, used, stage.parent)
 
 
-def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Plan) -> StageOutcome:
+def _settle(build: Path, record: BuildManifest, stage: Stage, out: Path, plan: Plan) -> StageOutcome:
     """Writes a judged stage to the record, and puts an accepted one in its place."""
     if stage.verdict == "refused":
         record = with_stage(record, stage)
@@ -227,7 +227,7 @@ def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Pla
     return StageOutcome(stage, record, was_done=False)
 
 
-def _parent(build: Path, record: BuildRecord) -> Path:
+def _parent(build: Path, record: BuildManifest) -> Path:
     """The folder of the model that the next stage begins with, checked by digest. Raises ModelError or BuildError."""
     require_digest(build / BASE_FOLDER, record.base.weights)
     if record.result is None and record.rebased is not None:

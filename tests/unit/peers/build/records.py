@@ -7,7 +7,7 @@ import numpy as np
 
 from peers.tools.build.manifest import (
     Base,
-    BuildRecord,
+    BuildManifest,
     Canaries,
     CanaryScore,
     Evaluation,
@@ -72,9 +72,9 @@ def stage(n: int = 1, parent: str = "base", **fields: object) -> Stage:
     return msgspec.structs.replace(made, **fields)
 
 
-def record(*stages: Stage, **fields: object) -> BuildRecord:
+def record(*stages: Stage, **fields: object) -> BuildManifest:
     base = Base(run_id="11" * 32, round=2, record="22" * 32, state="33" * 32, checkpoint="state", weights="base")
-    made = BuildRecord(
+    made = BuildManifest(
         code="0",
         created=0.0,
         base=base,

@@ -16,7 +16,7 @@ from peers.tools.build.folder import (
     recover_manifest,
     with_stage,
 )
-from peers.tools.build.manifest import BuildRecord, Canaries, Limits, Settings, read_manifest, write_manifest
+from peers.tools.build.manifest import BuildManifest, Canaries, Limits, Settings, read_manifest, write_manifest
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.stages import begin_or_resume, plan_of
 from swarm.errors import StateError, UsageError
@@ -28,7 +28,7 @@ class PowerCutError(Exception):
     """The machine went down."""
 
 
-def steps_of(build: Path, second: BuildRecord, monkeypatch: pytest.MonkeyPatch, stop_at: int) -> bool:
+def steps_of(build: Path, second: BuildManifest, monkeypatch: pytest.MonkeyPatch, stop_at: int) -> bool:
     """Places a second model, and stops the machine before step number `stop_at`. True if it got to the end."""
     left = stop_at
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from peers.data.fingerprint import data_used
-from peers.tools.build.manifest import BuildRecord
+from peers.tools.build.manifest import BuildManifest
 from peers.tools.build.sources import (
     LabelledFolder,
     decide,
@@ -29,7 +29,7 @@ def ground(member: Member) -> LabelledFolder:
     return read_labelled_folder(member.folder, member.folder / "policy.toml")
 
 
-def refused(member: Member, name: str, build: BuildRecord = FRESH) -> tuple[str, str]:
+def refused(member: Member, name: str, build: BuildManifest = FRESH) -> tuple[str, str]:
     decision = decide(ground(member), [name], build)
     assert decision.verdict == "denied"
     return decision.code, decision.reason
@@ -114,7 +114,7 @@ def test_a_policy_without_labels_is_no_ground(member: Member) -> None:
 
 
 def test_held_out_text_is_what_no_stage_has_trained_on(member: Member) -> None:
-    def languages(names: list[str], build: BuildRecord = FRESH) -> list[str]:
+    def languages(names: list[str], build: BuildManifest = FRESH) -> list[str]:
         return list(held_out_files(ground(member), names, build))
 
     assert languages([OWN]) == ["de", "fr"]

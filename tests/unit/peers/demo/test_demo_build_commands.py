@@ -15,7 +15,7 @@ from peers.demo.settings import Settings as PilotSettings
 from peers.tools.build.console import require_libraries
 from peers.tools.build.manifest import (
     Base,
-    BuildRecord,
+    BuildManifest,
     Canaries,
     CanaryScore,
     Evaluation,
@@ -71,7 +71,7 @@ def stage(n: int, verdict: Any, after: float) -> Stage:
 
 
 def record(*stages: Stage) -> dict[str, Any]:
-    found = BuildRecord(
+    found = BuildManifest(
         code="1",
         created=0.0,
         base=Base(run_id="run", round=3, record="", state="", checkpoint="", weights=""),

@@ -12,7 +12,7 @@ from peers.demo.ground import Ground, lay_out
 from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, recipe, scored_text
 from peers.demo.settings import HELD_OUT_BYTES, Settings
 from peers.tools.build.examples import read_preferences
-from peers.tools.build.manifest import Base, BuildRecord
+from peers.tools.build.manifest import Base, BuildManifest
 from peers.tools.build.recipe import read_recipe
 from peers.tools.build.sources import decide, held_out_files, own_languages, read_labelled_folder
 from swarm.errors import PolicyError
@@ -96,8 +96,8 @@ def test_the_build_is_allowed_its_recipe_at_home_and_nowhere_else(ground: Ground
     place = read_labelled_folder(member.own, member.own / "policy.toml")
     base = Base(run_id="", round=1, record="", state="", checkpoint="", weights="")
 
-    def record(jurisdiction: str) -> BuildRecord:
-        return BuildRecord(
+    def record(jurisdiction: str) -> BuildManifest:
+        return BuildManifest(
             code="",
             created=0.0,
             base=base,

@@ -15,7 +15,7 @@ from peers.provenance import statement as statements
 from peers.provenance.statement import STATE_DIGEST
 from peers.tools.build.manifest import (
     Base,
-    BuildRecord,
+    BuildManifest,
     Canaries,
     CanaryScore,
     Evaluation,
@@ -123,7 +123,7 @@ def build(state: Path, key: Path, tmp_path: Path) -> Path:
         weights=weights_digest(folder / "base"),
     )
     first = stage(folder, 1, "cpt", base.weights)
-    record = BuildRecord(
+    record = BuildManifest(
         code="0",
         created=0.0,
         base=base,
