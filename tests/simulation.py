@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from benchmarks.memory_network import Link, MemoryDHT, MemoryNetwork
-from peers.founding.presets import FROM_SCRATCH
+from peers.founding.presets import FROM_SCRATCH_OUTER
 from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
@@ -137,7 +137,7 @@ def clocked(
 
 def adaptive(charter: Charter, decay: RateDecay | None = None) -> Charter:
     """The charter with the outer step of `tapestry found`."""
-    run = Run(msgspec.structs.replace(charter, outer=FROM_SCRATCH, lr_decay=decay or charter.lr_decay))
+    run = Run(msgspec.structs.replace(charter, outer=FROM_SCRATCH_OUTER, lr_decay=decay or charter.lr_decay))
     digest = state_digest(run.grid, base_zero(run.grid.elements), run.rule.zero_state(run.grid.elements)).hex()
     model = msgspec.structs.replace(charter.model, state_digest=digest)
     return stated(msgspec.structs.replace(run.charter, model=model))

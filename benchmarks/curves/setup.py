@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from benchmarks.scaling.jobs import Size
-from peers.founding.pacing import BESIDE, SHORT
+from peers.founding.pacing import OVERLAPPED_OUTER, SHORT_RUN_OUTER
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Nesterov, Reduce, Training
 
 CodecName = Literal["float32", "bfloat16", "int8", "int4", "int2"]
@@ -179,9 +179,9 @@ class Way(msgspec.Struct, frozen=True, kw_only=True):
 
 
 WAYS = (
-    Way(name="waiting", waits=True, fragments=1, outer=SHORT),
-    Way(name="waiting, lr 1.4 alone", waits=True, fragments=1, outer=BESIDE),
-    Way(name="beside, whole model", waits=False, fragments=1, outer=BESIDE),
-    Way(name="beside, 4 parts", waits=False, fragments=4, outer=BESIDE),
+    Way(name="waiting", waits=True, fragments=1, outer=SHORT_RUN_OUTER),
+    Way(name="waiting, lr 1.4 alone", waits=True, fragments=1, outer=OVERLAPPED_OUTER),
+    Way(name="beside, whole model", waits=False, fragments=1, outer=OVERLAPPED_OUTER),
+    Way(name="beside, 4 parts", waits=False, fragments=4, outer=OVERLAPPED_OUTER),
 )
 """`charter new` writes the first for small models and the last for large ones."""

@@ -19,7 +19,7 @@ from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME
 from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
 from benchmarks.harness import Machine, Say, fingerprint
 from peers.demo.settings import PILOT_MODEL
-from peers.founding.hyperparameters import usual_recipe
+from peers.founding.hyperparameters import usual_optimizer_settings
 from peers.machine.accelerator import Choice, Device, MemoryMode, Precision
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory
 from peers.machine.discovery import find
@@ -179,7 +179,9 @@ def run(
 
 def with_each_optimizer(training: Training) -> list[Training]:
     return [
-        msgspec.structs.replace(training, recipe=usual_recipe("diloco", optimizer, training.inner_steps, None))
+        msgspec.structs.replace(
+            training, recipe=usual_optimizer_settings("diloco", optimizer, training.inner_steps, None)
+        )
         for optimizer in ("adamw", "muon")
     ]
 
@@ -264,7 +266,7 @@ def state_bytes(optimiser: torch.optim.Optimizer) -> int:
 def sample_model(device: Device) -> tuple[str, Training, str]:
     """A model with a real vocabulary: SmolLM2-135M's sizes on an accelerator, and the pilot's layers on a CPU."""
     config = PILOT_MODEL | {"vocab_size": WORDS}
-    training = Training(recipe=usual_recipe("diloco", "adamw", Training().inner_steps, None))
+    training = Training(recipe=usual_optimizer_settings("diloco", "adamw", Training().inner_steps, None))
     if device.kind != "cpu":
         config = SMOLLM2
         training = msgspec.structs.replace(training, sequence_length=2048, batch_size=8)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from peers.cli.arguments import compact_json
+from peers.cli.arguments import read_compact_json
 from peers.models.hub import CONFIG_NAME
 from peers.models.locate import resolve
 
@@ -33,4 +33,4 @@ def read_config(model: str) -> str:
     path = Path(model)
     if not path.is_file():
         path = resolve(model, weights=False).folder / CONFIG_NAME
-    return compact_json(path, "--model")
+    return read_compact_json(path, "--model")

@@ -17,10 +17,10 @@ import torch
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME, read_config
 from benchmarks.device.stepping import BOUNDARY, documents, fill_weights, limit_memory, seconds_of
 from benchmarks.harness import BenchError, Machine, Say, available_memory_bytes, fingerprint
-from peers.founding.default_model import run_of_config
+from peers.founding.default_model import planned_run_for_config
 from peers.founding.hyperparameters import gpu_seconds
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_settings
+from peers.founding.presets import with_home_link_settings
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Choice, Device
 from peers.machine.device import probe
 from peers.machine.discovery import find
@@ -28,7 +28,7 @@ from peers.machine.drivers import allocator_settings
 from peers.machine.needs import needs_of
 from peers.machine.resources import spare_cores
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import counted, in_bytes, in_percent, in_words
+from peers.terminal.figures import format_count, format_large_number, format_percent, in_bytes
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Charter
@@ -126,8 +126,8 @@ def run(model: str | None, choice: Choice, threads: int | None, say: Say) -> Doc
 def planned_run(config_json: str, device: Device) -> Charter:
     """Return the run that `found` plans for peers with this kind of device, with AdamW as for an open model."""
     tflops = CPU_TFLOPS if device.kind == "cpu" else GPU_TFLOPS
-    draft = run_of_config(config_json, "adamw")
-    return with_settings(draft, RunOptions(tflops=tflops, inner_optimizer="adamw"))
+    draft = planned_run_for_config(config_json, "adamw")
+    return with_home_link_settings(draft, RunOptions(tflops=tflops, inner_optimizer="adamw"))
 
 
 def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
@@ -185,10 +185,10 @@ def _measure(step: InnerStep, say: Say) -> float:
 def lines(document: Document) -> list[str]:
     """Return the result for people."""
     gpu = document.gpu
-    share = in_percent(document.gpu_share) if document.gpu_share < 1 else f"{document.gpu_share:,.0%}"
+    share = format_percent(document.gpu_share) if document.gpu_share < 1 else f"{document.gpu_share:,.0%}"
     device = _device_text(document.device_kind, document.device_name, document.threads)
     details = [
-        f"Model:    {document.model}, {in_words(document.parameters)} parameters, "
+        f"Model:    {document.model}, {format_large_number(document.parameters)} parameters, "
         f"steps of {document.batch_size} x {document.sequence_length:,} tokens",
         f"Device:   {device}, {document.dtype}",
         f"Compared: {gpu.tflops:g} TFLOP/s, roughly an {gpu.name}: "
@@ -214,7 +214,7 @@ def lines(document: Document) -> list[str]:
 
 
 def _device_text(kind: str, name: str, threads: int) -> str:
-    return f"CPU ({name}) with {counted(threads, 'thread')}" if kind == "cpu" else name
+    return f"CPU ({name}) with {format_count(threads, 'thread')}" if kind == "cpu" else name
 
 
 def _rate_text(tokens_per_s: float) -> str:

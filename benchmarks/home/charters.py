@@ -5,10 +5,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from benchmarks.home import day
-from peers.cli.arguments import count
+from peers.cli.arguments import parse_count
 from peers.founding.hyperparameters import GPU_TFLOPS
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_settings
+from peers.founding.presets import with_home_link_settings
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
@@ -48,13 +48,13 @@ def chosen(path: Path | None, parameters: str | None, rules: str, setup: day.Set
         if parameters is not None or rules != "today":
             raise UsageError("--charter has its own model and rules: leave out --parameters and --rules")
         return of_file(path)
-    size = count("1B" if parameters is None else parameters, "--parameters", _MAX_PARAMETERS)
+    size = parse_count("1B" if parameters is None else parameters, "--parameters", _MAX_PARAMETERS)
     return planned_for(size, setup) if rules == "today" else of_release_0_8(size)
 
 
 def of_found(parameters: int, link_mbit: float) -> Charter:
     """The charter of `tapestry found --open`."""
-    return with_settings(draft(parameters), RunOptions(link_mbit=link_mbit))
+    return with_home_link_settings(draft(parameters), RunOptions(link_mbit=link_mbit))
 
 
 def planned_for(parameters: int, setup: day.Setup) -> Charter:
@@ -63,7 +63,9 @@ def planned_for(parameters: int, setup: day.Setup) -> Charter:
     pcs, gpus = day.expected_swarm(setup, days)
     options = RunOptions(link_mbit=setup.up_mbit, peers=round(pcs), tflops=GPU_TFLOPS * gpus / round(pcs))
     run = replace(drafted.run, expires=CREATED_S + int(days * day.DAY_S))
-    return with_settings(replace(drafted, run=run, data=manifest.Data(corpora=(TEXT,) * setup.rough)), options)
+    return with_home_link_settings(
+        replace(drafted, run=run, data=manifest.Data(corpora=(TEXT,) * setup.rough)), options
+    )
 
 
 def of_release_0_8(parameters: int) -> Charter:

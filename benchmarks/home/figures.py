@@ -14,7 +14,7 @@ from benchmarks.home.links import DHT
 from benchmarks.home.log import Round, Session
 from benchmarks.home.machine import Machine, World
 from benchmarks.home.usage import GROWTH, WRITTEN, Usual
-from peers.founding.useful_size import Enough, predicted
+from peers.founding.useful_size import UsefulSize, predict_useful_size
 from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.storage.tokens import counted
 
@@ -124,7 +124,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     server_bytes_per_day: int
     dht_bytes_per_day: int
     on: SwarmSize | None = None
-    enough: Enough | None = None
+    enough: UsefulSize | None = None
     planned_days: float | None = None
     planned_tokens: int | None = None
     decay_day: float | None = None
@@ -228,7 +228,7 @@ def document(
         server_bytes_per_day=daily(sum(server.link.sent_bytes.values())),
         dht_bytes_per_day=daily(max(pc.link.sent_bytes[DHT] for pc in pcs)),
         on=swarm_size(sessions, [machine.link.host.speed for machine in machines], end_s),
-        enough=predicted(charter) if charter.training.round_seconds else None,
+        enough=predict_useful_size(charter) if charter.training.round_seconds else None,
         planned_days=planned_days,
         planned_tokens=charter.lr_decay.tokens or None,
         decay_day=decay_day,

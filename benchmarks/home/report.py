@@ -9,7 +9,7 @@ from rich.table import Table
 from benchmarks.home.day import DAY_S, HOUR_S, MAX_DOWNLOADING, MINUTE_S, hosts, outages
 from benchmarks.home.figures import Document
 from benchmarks.report import png, table
-from peers.terminal.figures import counted, in_bytes
+from peers.terminal.figures import format_count, in_bytes
 
 _SHOWN_ERRORS = 5
 _ON, _COUNTED, _OUTAGE = "#c9ced6", "#0072b2", "#d55e00"
@@ -75,7 +75,7 @@ def title(document: Document) -> str:
     pace = f"rounds of {document.round_seconds:g} s" if document.round_seconds else "rounds by steps"
     return (
         f"{document.parameters:,} parameters, {pace}; {setup.peers} PCs at {setup.up_mbit:g}/{setup.down_mbit:g} "
-        f"Mbit/s, {100 * setup.nat_share:.0f} % behind NAT; {counted(setup.servers, 'server')}"
+        f"Mbit/s, {100 * setup.nat_share:.0f} % behind NAT; {format_count(setup.servers, 'server')}"
         f"{'; rough' * setup.rough}"
     )
 

@@ -111,9 +111,9 @@ class OverlapWorker(Worker):
 
 def _charter(played: Played, cards: list[Card]) -> Charter:
     """As `tapestry charter new` writes it for these inner steps. Every peer is in genesis, with a member of its own."""
-    from peers.founding.charter import draft  # needed by one peer only
+    from peers.founding.charter import draft_charter  # needed by one peer only
     from peers.founding.options import RunOptions
-    from peers.founding.pacing import paced
+    from peers.founding.pacing import with_pacing
 
     members = tuple(Member(name=f"member{rank}", key=PeerId(card.member)) for rank, card in enumerate(cards))
     options = RunOptions(
@@ -127,6 +127,6 @@ def _charter(played: Played, cards: list[Card]) -> Charter:
         link_mbit=played.link_bps / 1e6,
         phase_seconds=played.step_s * played.inner_steps,
     )
-    charter, schema = draft(options), schema_digest((("weight", (played.parameters,)),))
+    charter, schema = draft_charter(options), schema_digest((("weight", (played.parameters,)),))
     model = msgspec.structs.replace(charter.model, parameters=played.parameters, schema_digest=schema)
-    return paced(msgspec.structs.replace(charter, model=model), options)
+    return with_pacing(msgspec.structs.replace(charter, model=model), options)

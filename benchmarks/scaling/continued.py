@@ -30,7 +30,7 @@ from benchmarks.scaling.setting import (
 from benchmarks.scaling.worth import MAX_RATES, Worth, against_the_better, search_worth
 from peers.founding.corpora import REPLAY_SHARE
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_settings
+from peers.founding.presets import with_home_link_settings
 from peers.machine.device import Choice
 from peers.models.locate import resolve
 from swarm.charter.manifest import Charter
@@ -99,7 +99,7 @@ def of_found(parameters: int) -> Charter:
     """The charter of `tapestry found --open --adopt` for home links."""
     draft = charters.draft(parameters)
     adopted = replace(draft.model, checkpoint_digest=draft.model.state_digest)
-    return with_settings(replace(draft, model=adopted), RunOptions(link_mbit=LINK_MBIT))
+    return with_home_link_settings(replace(draft, model=adopted), RunOptions(link_mbit=LINK_MBIT))
 
 
 async def best_within(old: float, losses_at: Callable[[float], Awaitable[Losses]], first: float) -> float:

@@ -7,7 +7,7 @@ from typing import Any
 from benchmarks.report import INK, MUTED, png
 from benchmarks.scaling.report import Document
 from benchmarks.scaling.setting import CEILING, DEFAULTS, OPTIMIZERS, RELEASE_0_8, RELEASE_0_9
-from peers.terminal.figures import counted
+from peers.terminal.figures import format_count
 
 _RECIPES = {
     DEFAULTS: ("defaults", "#1f6fd0"),
@@ -42,7 +42,7 @@ def _losses(axes: Any, document: Document) -> None:
         if row.name in (DEFAULTS, RELEASE_0_9) and row.peers in sizes:
             (label, colour), style = _RECIPES[row.name], ".-" if row.peers == sizes[0] else ".--"
             tokens, losses = [each / 1e6 for each in row.tokens], [*zip(*(one.curve for one in row.seeds), strict=True)]
-            _line(axes, tokens, losses, style, colour, f"{counted(row.peers, 'peer')}, {label}")
+            _line(axes, tokens, losses, style, colour, f"{format_count(row.peers, 'peer')}, {label}")
     axes.set_xscale("log", base=2)
     axes.xaxis.set_major_formatter("{x:.3g}")
     axes.set(xlabel="million tokens, of all peers", ylabel="held-out bits per byte")

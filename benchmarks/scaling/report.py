@@ -23,7 +23,7 @@ from benchmarks.scaling.setting import (
 )
 from benchmarks.scaling.worth import Bound, Tried, Worth
 from peers.founding.hyperparameters import MAX_EPOCHS
-from peers.terminal.figures import counted
+from peers.terminal.figures import format_count
 from swarm.charter.manifest import Outer, Reduce, Training, Weights
 
 _GAINS = {(DEFAULTS, USUAL_PEERS): 1.7, (DEFAULTS, MANY_PEERS): 2.0, (PUBLIC, USUAL_PEERS): 1.5}
@@ -147,7 +147,7 @@ def bars(results: Sequence[Result], *, is_long: bool) -> tuple[Bar, ...]:
 
 def _bars(rows: dict[tuple[str, int], Result], is_long: bool) -> Iterator[Bar]:
     for (name, peers), row in rows.items():
-        who = counted(peers, "peer") + f" ({name})" * (name != DEFAULTS)
+        who = format_count(peers, "peer") + f" ({name})" * (name != DEFAULTS)
         if before := rows.get((with_0_9(name), peers)):
             if is_long and (gain := _GAINS.get((name, peers))):
                 yield _gain(f"{who}: at least {gain:g} times the worth of 0.9", row, before, gain)
@@ -232,7 +232,7 @@ def _caveats(document: Document) -> Iterator[str]:
     if document.bars and len(document.seeds) < _BAR_SEEDS:
         yield f"The bars are meant for {_BAR_SEEDS} seeds: repeat --seed."
     if open_ended := sum(not one.is_bracketed for one in document.baselines):
-        yield f"{counted(open_ended, 'baseline')} reached the limit of trials before the best hyperparameters."
+        yield f"{format_count(open_ended, 'baseline')} reached the limit of trials before the best hyperparameters."
     read_bytes = max([one.tokens[-1] for one in document.results] + [one.tokens for one in document.baselines])
     if (epochs := read_bytes / document.text_bytes) > MAX_EPOCHS:
         yield f"The largest training reads its text {epochs:.0f} times, which teaches little: repeat --language."

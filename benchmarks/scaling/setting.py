@@ -26,7 +26,7 @@ from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.training import Swarm
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.store import Corpus
-from peers.founding.hyperparameters import rounded, step_seconds
+from peers.founding.hyperparameters import round_to_two_digits, step_seconds
 from peers.founding.presets import transfer_seconds
 from peers.machine.device import Choice, Device, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
@@ -221,7 +221,7 @@ def _unequal(equal: Swarm) -> Swarm:
 def _in_every_step(charter: Charter, peers: int) -> Charter:
     """The exact mean of all weights after each step. Peers cannot drift apart, so the inner rate replaces momentum."""
     usual = charter.training
-    rate, decay = rounded(usual.inner_lr * peers), usual.inner_weight_decay / (2 * peers)
+    rate, decay = round_to_two_digits(usual.inner_lr * peers), usual.inner_weight_decay / (2 * peers)
     return replace(
         charter,
         training=replace(usual, inner_steps=1, fragments=1, inner_lr=rate, inner_weight_decay=decay),

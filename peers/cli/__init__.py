@@ -5,14 +5,14 @@ import gc
 import os
 import sys
 
-from peers.cli.name_clashes import name_clash
+from peers.cli.name_clashes import describe_name_clash
 
 
 def main() -> None:
     """Entry point of the installed command."""
     open_standard_streams()
     atexit.register(_before_last_collections)
-    if clash := name_clash("swarm"):  # every command imports it
+    if clash := describe_name_clash("swarm"):  # every command imports it
         sys.exit(f"tapestry: {clash}")
     # These are imported here, after the check and so that `import peers.cli` stays fast.
     from swarm.hub_code import forbid_hub_kernels

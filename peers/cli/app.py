@@ -17,7 +17,7 @@ from peers.cli import data, found, invite, keys, passport, pause, peer, run, ser
 from peers.cli.bootstrap import commands as bootstrap
 from peers.cli.charter import commands as charter
 from peers.cli.corpus import commands as corpus
-from peers.cli.name_clashes import REINSTALL, name_clash, pin_benchmarks, pin_benchmarks_for_workers
+from peers.cli.name_clashes import REINSTALL, describe_name_clash, pin_benchmarks, pin_benchmarks_for_workers
 from peers.cli.old_spellings import add_old_spellings
 from peers.cli.output import TapestryGroup
 from peers.demo.cli import demo
@@ -151,7 +151,7 @@ def options(
     if context.invoked_subcommand == "bench":
         pin_benchmarks_for_workers()
     # No other command imports the server's package.
-    if context.invoked_subcommand == "bootstrap" and (clash := name_clash("bootstrap")):
+    if context.invoked_subcommand == "bootstrap" and (clash := describe_name_clash("bootstrap")):
         raise TapestryError(clash)
 
 

@@ -23,14 +23,14 @@ from swarm.sovereignty.entry import Tier
 DAY_S = 86_400
 _QUOTES = "\"'“”„«»\u2018\u2019"
 TierOption = Annotated[str, typer.Option(help="Who the data sets are shown to: public or consortium.")]
-"""For commands that sign a statement; `shown_to` reads the option."""
+"""For commands that sign a statement; `parse_tier` reads the option."""
 CountryOption = Annotated[
     str, typer.Option(metavar="COUNTRY", help="The country whose law applies to its data: a name or an ISO 3166 code.")
 ]
 """For commands that sign a passport."""
 
 
-def peer_id(text: str, option: str) -> PeerId:
+def parse_peer(text: str, option: str) -> PeerId:
     """Parses a peer id.
 
     Raises:
@@ -42,7 +42,7 @@ def peer_id(text: str, option: str) -> PeerId:
         raise UsageError(f"{option}: {error}") from None
 
 
-def named(text: str, option: str) -> tuple[str, str]:
+def parse_name_value(text: str, option: str) -> tuple[str, str]:
     """`NAME=VALUE` as its two halves.
 
     Raises:
@@ -54,17 +54,17 @@ def named(text: str, option: str) -> tuple[str, str]:
     return name.strip(), value.strip()
 
 
-def elector(text: str, option: str) -> tuple[str, PeerId]:
+def parse_voting_peer(text: str, option: str) -> tuple[str, PeerId]:
     """`MEMBER=PEER` or `PEER` as the member ("" if missing) and the peer id.
 
     Raises:
         UsageError: a half is empty, or the peer id is none.
     """
-    member, peer = named(text, option) if "=" in text else ("", text)
-    return member, peer_id(peer, option)
+    member, peer = parse_name_value(text, option) if "=" in text else ("", text)
+    return member, parse_peer(peer, option)
 
 
-def count(text: str, option: str, most: int) -> int:
+def parse_count(text: str, option: str, most: int) -> int:
     """A large number as people write it: 20B, 1.5M, 2e9, 500,000 or 500_000.
 
     Raises:
@@ -78,7 +78,7 @@ def count(text: str, option: str, most: int) -> int:
     return int(number)
 
 
-def new_file(path: Path) -> Path:
+def require_new_file(path: Path) -> Path:
     """Checks that a path is free, in a folder that exists.
 
     Raises:
@@ -91,7 +91,7 @@ def new_file(path: Path) -> Path:
     return path
 
 
-def existing_file(path: Path, option: str) -> Path:
+def require_existing(path: Path, option: str) -> Path:
     """Checks that a path exists.
 
     Raises:
@@ -102,7 +102,7 @@ def existing_file(path: Path, option: str) -> Path:
     return path
 
 
-def key_of(state: Path | None, identity: Path | None) -> Path:
+def signing_key_path(state: Path | None, identity: Path | None) -> Path:
     """The key file that signs for a peer: `identity` if given, else the key in its state folder.
 
     Raises:
@@ -120,7 +120,7 @@ def key_of(state: Path | None, identity: Path | None) -> Path:
     return own
 
 
-def one_of(text: str, words: Sequence[str], option: str) -> str:
+def parse_choice(text: str, words: Sequence[str], option: str) -> str:
     """Checks that a text is one of a few words.
 
     Raises:
@@ -131,30 +131,30 @@ def one_of(text: str, words: Sequence[str], option: str) -> str:
     return text
 
 
-def shown_to(text: str) -> Tier:
+def parse_tier(text: str) -> Tier:
     """The tier that may see a statement's data sets.
 
     Raises:
         UsageError: the text is neither "public" nor "consortium".
     """
-    return Tier(one_of(text, [Tier.PUBLIC.value, Tier.CONSORTIUM.value], "--tier"))
+    return Tier(parse_choice(text, [Tier.PUBLIC.value, Tier.CONSORTIUM.value], "--tier"))
 
 
-def model_config(config: Path | None, adopt: Path | None) -> str:
-    """The JSON of `--config`; empty without that option. Raises as `compact_json`."""
+def read_model_config(config: Path | None, adopt: Path | None) -> str:
+    """The JSON of `--config`; empty without that option. Raises as `read_compact_json`."""
     if config is not None and adopt is not None:
         raise UsageError("give either --config or --adopt")
-    return "" if config is None else compact_json(config, "--config")
+    return "" if config is None else read_compact_json(config, "--config")
 
 
-def compact_json(path: Path, option: str) -> str:
+def read_compact_json(path: Path, option: str) -> str:
     """The JSON in a file without its white space.
 
     Raises:
         UsageError: `path` does not exist.
         ModelError: the file cannot be read, is too long, or is not JSON.
     """
-    text = read_document(existing_file(path, option), MAX_CONFIG_BYTES, ModelError).decode().removesuffix("\n")
+    text = read_document(require_existing(path, option), MAX_CONFIG_BYTES, ModelError).decode().removesuffix("\n")
     try:
         return msgspec.json.format(text, indent=-1)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -178,24 +178,24 @@ def is_typed(context: typer.Context | None, name: str) -> bool:
     return source is not None and source.name == "COMMANDLINE"
 
 
-def region(text: str) -> Region:
+def parse_region(text: str) -> Region:
     """Parses `NAME=COUNTRY,...`. Raises UsageError."""
-    name, codes = named(text, "--region")
+    name, codes = parse_name_value(text, "--region")
     return Region(name=name, jurisdictions=tuple(code_of(code, "--region") for code in codes.split(",")))
 
 
-def member_in(text: str, option: str) -> tuple[str, str]:
+def parse_member_country(text: str, option: str) -> tuple[str, str]:
     """Parses `NAME=COUNTRY`. Raises TapestryError."""
-    name, place = named(text, option)
+    name, place = parse_name_value(text, option)
     if "=" in place:
         raise UsageError(f"{option}: {text!r} has several `=`: give one NAME=COUNTRY at a time")
     if name[0] in _QUOTES and place[-1] in _QUOTES:  # a shell passes on those of a word processor
         name = name.strip(_QUOTES).strip()
     check_name(f"{option}: the name", name)
-    return name, country(place, option)
+    return name, parse_country(place, option)
 
 
-def country(text: str, option: str = "country") -> str:
+def parse_country(text: str, option: str = "country") -> str:
     if (code := code_of(text, option)) not in all_codes():
         raise UsageError(f"{option}: {text!r} is no country: type a name or an ISO 3166 code")
     return code

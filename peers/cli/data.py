@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from peers.cli.output import JsonFlag, show
-from peers.terminal.figures import counted, in_bytes
+from peers.cli.output import JsonFlag, print_result
+from peers.terminal.figures import format_count, in_bytes
 from swarm.charter.countries import TAKEN_FOR_CODES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.printable import printable
@@ -82,7 +82,7 @@ def show_data(
         accounting.print_notes()
         return
     document = _as_document(choice, census, with_text=text)
-    show(document, _as_lines(document), as_json=as_json)
+    print_result(document, _as_lines(document), as_json=as_json)
 
 
 def _as_document(choice: "DataSelection", census: "Census", *, with_text: bool) -> dict[str, Any]:
@@ -171,7 +171,7 @@ def _as_lines(document: dict[str, Any]) -> str:
             lines.append(f"  {each['path']}: {each['why']}")
     lines += [f"  and {count - _MAX_LISTED:,} more: {why}" for why, count in seen.items() if count > _MAX_LISTED]
     total = document["total"]
-    counts = f"{counted(total['files'], 'file')}, {_documents(total)}"
+    counts = f"{format_count(total['files'], 'file')}, {_documents(total)}"
     size = f", {in_bytes(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens
     lines += [*document["hints"], counts + size]
     return "\n".join(map(printable, lines))
@@ -181,8 +181,8 @@ def _documents(counts: dict[str, Any]) -> str:
     """The numbers of plain documents and of conversations."""
     conversations = counts.get("conversations", 0)
     plain = counts["documents"] - conversations
-    said = [counted(plain, "document")] if plain or not conversations else []
-    said += [counted(conversations, "conversation")] if conversations else []
+    said = [format_count(plain, "document")] if plain or not conversations else []
+    said += [format_count(conversations, "conversation")] if conversations else []
     said += [f"{counts['tokens']:,} tokens, {counts['answer_tokens']:,} in answers"] if "tokens" in counts else []
     return ", ".join(said)
 

@@ -20,8 +20,8 @@ import typer
 
 from peers.cli.charter.text import size_in_words
 from peers.cli.corpus.source import ask_for_labels, has_terminal
-from peers.cli.long_work import ended_by_signals
-from peers.cli.output import say
+from peers.cli.long_work import interrupt_on_signals
+from peers.cli.output import print_message
 from peers.data.choice import DataSelection, require_state_outside, select_data
 from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
@@ -95,7 +95,7 @@ def enrol(typed: Options, invitation: Invitation) -> Enrolled:
     bound = _restrictions(options, choice, invitation)
     # The node can read its state folder, and must not be able to sign for the member.
     key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
-    with state_folders.lock(state), ended_by_signals():
+    with state_folders.lock(state), interrupt_on_signals():
         if not (state / PASSPORT_NAME).exists():
             if typed.member_key is None and state.is_mount():
                 raise UsageError(f"{key_file} would lie outside the volume: give --member-key with a place that lasts")
@@ -106,15 +106,15 @@ def enrol(typed: Options, invitation: Invitation) -> Enrolled:
             write_document(noted, participant.encode(), CharterError)
             if choice is not None and choice.has_remarks:  # a signature cannot be taken back
                 said_choice = choice.sentence
-                say(said_choice)
+                print_message(said_choice)
             enrolment.complete(member, bound)
         run_id = passports.read(state / PASSPORT_NAME).payload.run_id
         if run_id != invitation.invite.run_id:  # a later member has compared the rules of its own day
             _compare(expected, run_id)
         options = _with_privacy(replace(options, invite=encode(Invite(run_id, invitation.invite.addresses))))
-    say(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
-    say(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
-    say(f"the run's invite, for `tapestry run`: {options.invite}")
+    print_message(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
+    print_message(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
+    print_message(f"the run's invite, for `tapestry run`: {options.invite}")
     return Enrolled(replace(options, passport=state / PASSPORT_NAME, member_key=key_file), said_choice)
 
 
@@ -126,7 +126,7 @@ class _Enrolment:
 
     def greet(self) -> None:
         invitation = self._invitation
-        say(f"this invitation is for {invitation.name} in {name_of(invitation.country)}")
+        print_message(f"this invitation is for {invitation.name} in {name_of(invitation.country)}")
         if self._asks and not typer.confirm("is that you?", default=True, err=True):
             raise UsageError("the invitation is still unused: ask its sender for your own")
 
@@ -143,11 +143,13 @@ class _Enrolment:
             if not self._consents(rules, how_to_read):
                 self._talk(applicant.decline)
                 remedy = "type the same line again" if applicant.is_founder else "ask for a new invitation"
-                say(f"you have declined, and the others see that. If you change your mind, {remedy}")
+                print_message(f"you have declined, and the others see that. If you change your mind, {remedy}")
                 raise typer.Exit
             applicant.agree(rules)
             if not applicant.is_founder:
-                say(f"read this key fingerprint to the members, who sign for you: {key_fingerprint(member.peer_id)}")
+                print_message(
+                    f"read this key fingerprint to the members, who sign for you: {key_fingerprint(member.peer_id)}"
+                )
         issued = passports.issue(
             member, rules.charter, peer, invitation.country, passports.RUN_END, unix_s(), run=rules.run_id
         )
@@ -184,21 +186,21 @@ class _Enrolment:
 
     def _consents(self, rules: Rules, how_to_read: str) -> bool:
         for line in terms(rules, self._invitation.country):
-            say(line)
-        say(f"all rules: {how_to_read}")
+            print_message(line)
+        print_message(f"all rules: {how_to_read}")
         if self._expected:
             if any(digest.startswith(self._expected) for digest in digests_of(rules)[1:]):
-                say("the members have amended the charter since it had your fingerprint")
+                print_message("the members have amended the charter since it had your fingerprint")
             else:
                 _compare(self._expected, rules.digest)
             return True
         if self._options.yes:
-            say("--yes: signing without comparing the fingerprint, so you trust the bootstrap node")
+            print_message("--yes: signing without comparing the fingerprint, so you trust the bootstrap node")
             return True
         advice = "compare the fingerprint with the other members, by a call or another channel that you trust"
         if not self._asks:
             raise UsageError(f"nothing is signed yet: {advice}. Then type this line again with --fingerprint")
-        say(advice)
+        print_message(advice)
         return typer.confirm("is it the same for all, and do you sign?", default=None, err=True)
 
     def _show(self, signing: wire.Signing) -> None:
@@ -207,7 +209,7 @@ class _Enrolment:
 
     def _say_once(self, text: str) -> None:
         if text != self._said:
-            say(text)
+            print_message(text)
             self._said = text
 
     def _talk(self, work: Callable[[Ask], Awaitable[T]]) -> T:
@@ -287,7 +289,7 @@ def _with_privacy(options: Options) -> Options:
     if not charter.privacy.epsilon or options.data is None or options.cluster:
         return options
     dp = write_policy(path, select_data(options.data, options.policy), charter)
-    say(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")
+    print_message(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")
     return replace(options, policy=path)
 
 

@@ -10,8 +10,8 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.charter.text import size_in_words
-from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import JsonFlag, show
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_result
 from peers.founding import corpora, expected_swarm
 from peers.founding.hyperparameters import is_for_cpus
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
@@ -126,18 +126,18 @@ def found(
     """
     from peers.founding import members, own_model, summary
     from peers.founding.charter import write_charter
-    from peers.founding.default_model import among_peers
+    from peers.founding.default_model import with_assumed_peers
     from peers.founding.presets import HOME_LINKS
     from peers.machine.fit import traffic
     from peers.machine.needs import needs_of
     from swarm.governance.draft import Invitee, save_invitees
 
-    arguments.new_file(folder)
+    arguments.require_new_file(folder)
     numbers = {"--link-mbit": link_mbit, "--round-seconds": round_seconds, "--gpu-gb": gpu_gb, "--epsilon": epsilon}
     for typed, number in numbers.items():
         if number is not None and math.isnan(number):
             raise UsageError(f"{typed} takes a number, such as 20")
-    invited = [arguments.member_in(text, "--member") for text in member or ()]
+    invited = [arguments.parse_member_country(text, "--member") for text in member or ()]
     check_once("--member: the name", (folded(name) for name, _ in invited))
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
@@ -150,9 +150,9 @@ def found(
     is_own_model = adopt is not None and adopt.is_file()
     if epsilon and (is_own_model or corpus):
         raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
-    texts = [corpora.named(each, "--corpus") for each in corpus or ()]
-    texts += [] if replay is None else [corpora.named(replay, "--replay", corpora.REPLAY_SHARE)]
-    key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
+    texts = [corpora.parse_corpus_option(each, "--corpus") for each in corpus or ()]
+    texts += [] if replay is None else [corpora.parse_corpus_option(replay, "--replay", corpora.REPLAY_SHARE)]
+    key = identity or arguments.require_new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
     node, opening = Identity.generate(), Identity.generate()
     codes = (*all_codes(), rules.UNNAMED_JURISDICTION)  # the place of the bootstrap node is not known yet
@@ -168,7 +168,7 @@ def found(
         genesis=Genesis(peers=(node.peer_id,), members=(_MEMBER,)),
         is_open=open_,
         valid_days=days,
-        config_json=arguments.model_config(config, adopt),
+        config_json=arguments.read_model_config(config, adopt),
         adopt=adopt,
         lora=lora,
         lora_targets=lora_targets,
@@ -177,7 +177,7 @@ def found(
         share=bool(texts),
         shares=[text.share for text in texts],
         replays=replay is not None,
-        tokens=None if tokens is None else arguments.count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
         sequence_length=sequence_length,
         batch_size=batch_size,
         inner_optimizer=inner_optimizer,
@@ -195,13 +195,15 @@ def found(
         tflops=tflops,
     )
     if invited:
-        options = members.with_members(options, dict(invited), [arguments.region(text) for text in region or ()])
-    options, preset = (options, own_model.PRESET) if is_own_model else (expected_swarm.asked(options), HOME_LINKS)
+        options = members.with_members(options, dict(invited), [arguments.parse_region(text) for text in region or ()])
+    options, preset = (
+        (options, own_model.PRESET) if is_own_model else (expected_swarm.ask_for_expected_swarm(options), HOME_LINKS)
+    )
     # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
-    with ended_by_signals(), hidden_beside(folder, "tapestry found") as hidden, Doing() as doing:
+    with interrupt_on_signals(), hidden_beside(folder, "tapestry found") as hidden, ProgressReporter() as doing:
         node.save(hidden / BOOTSTRAP_KEY_NAME)
         charter, warnings = write_charter(
-            hidden / CHARTER_NAME, options, members.for_members(preset) if invited else preset, doing.say
+            hidden / CHARTER_NAME, options, members.preset_for_members(preset) if invited else preset, doing.say
         )
         if invited:
             save_invitees(hidden / CHARTER_NAME, [Invitee(name=name, country=country) for name, country in invited])
@@ -227,7 +229,7 @@ def found(
         "warnings": [*recipe["warnings"], *warnings],
         "next": following,
     }
-    sent = traffic(needs_of(among_peers(charter)), link_mbit * 1e6)
+    sent = traffic(needs_of(with_assumed_peers(charter)), link_mbit * 1e6)
     why = "" if config or adopt else f"; the largest that a GPU of {gpu_gb:g} GB holds (--gpu-gb)"
     if why and is_for_cpus(options):
         why = "; the largest that these CPUs can train in time (--tflops)"
@@ -240,7 +242,7 @@ def found(
         "next, on the machine that others will reach:",
         following,
     ]
-    show(document, "\n".join(lines), as_json=as_json)
+    print_result(document, "\n".join(lines), as_json=as_json)
 
 
 def _sign_alone(folder: Path, charter: Charter, founder: Identity) -> None:
@@ -261,7 +263,7 @@ def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[st
         "identity": str(key),
         "run_id": run_id(charter),
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
-        "auxiliary_peers": summary.auxiliary_document(charter),
+        "auxiliary_peers": summary.auxiliary_peers_json(charter),
     }, [
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
         "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
@@ -270,8 +272,8 @@ def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[st
         f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
         f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
         "it also keeps older checkpoints for rollbacks, by default in up to a third of its free disk",
-        *summary.small_server_lines(charter),
-        summary.auxiliary_line(charter),
+        *summary.format_small_server(charter),
+        summary.format_auxiliary_peers(charter),
     ]
 
 

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from peers.cli.arguments import existing_file
+from peers.cli.arguments import require_existing
 from swarm.charter import epochs, files
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES, Rules, SignedDocument
@@ -37,7 +37,9 @@ def governed(charter: Path, documents: list[Path] | None) -> Rules:
     genesis = Rules.genesis(verify_charter(files.read(charter)))
     paths: list[Path] = []
     for path in documents or []:
-        paths += sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [existing_file(path, "--documents")]
+        paths += (
+            sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [require_existing(path, "--documents")]
+        )
     held = _held(genesis, [read_document(path, MAX_DOCUMENT_BYTES, CharterError) for path in paths])
     rules = newest_of(genesis, held)
     check_not_expired(rules.charter, unix_s())

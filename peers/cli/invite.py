@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter.signing import run_id, verify_charter
 
@@ -40,7 +40,7 @@ def invite(
     text = invite_to(run, found)
     if found.limits:
         print(f"{found.limits}: others need an --address that they can dial", file=sys.stderr, flush=True)
-    show({"invite": text, "run_id": run, "addresses": found.addresses}, text, as_json=as_json)
+    print_result({"invite": text, "run_id": run, "addresses": found.addresses}, text, as_json=as_json)
 
 
 def invite_to(run_id: str, found: "OfferedAddresses") -> str:

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from swarm.identity.key import Identity
 
 app = typer.Typer(help="Make an identity key, or show whose it is.")
@@ -18,7 +18,7 @@ def new(
     """Make an Ed25519 key that only you can read, and print its peer id."""
     identity = Identity.generate()
     identity.save(file)
-    show({"peer_id": identity.peer_id, "file": str(file)}, identity.peer_id, as_json=json)
+    print_result({"peer_id": identity.peer_id, "file": str(file)}, identity.peer_id, as_json=json)
 
 
 @app.command("show")
@@ -27,4 +27,4 @@ def show_key(
 ) -> None:
     """Print the peer id of a key file."""
     identity = Identity.load(file)
-    show({"peer_id": identity.peer_id, "file": str(file)}, identity.peer_id, as_json=json)
+    print_result({"peer_id": identity.peer_id, "file": str(file)}, identity.peer_id, as_json=json)

@@ -14,13 +14,13 @@ FinalModel = Callable[[Path, RunEnded], tuple[Path, str]]
 
 QUIET_S = 2.0
 """A command that ends earlier reports nothing."""
-SAID_EVERY_S = 10.0
+REPORT_INTERVAL_S = 10.0
 
 
-class Doing:
+class ProgressReporter:
     """Prints the current work on stderr: first after `quiet_s`, then at most every `every_s`. A context manager."""
 
-    def __init__(self, quiet_s: float = QUIET_S, every_s: float = SAID_EVERY_S) -> None:
+    def __init__(self, quiet_s: float = QUIET_S, every_s: float = REPORT_INTERVAL_S) -> None:
         self._quiet_s = quiet_s
         self._every_s = every_s
         self._now = ""
@@ -32,7 +32,7 @@ class Doing:
         """Sets the current work. May be called as often as it changes. An empty text means none."""
         self._now = text
 
-    def __enter__(self) -> "Doing":
+    def __enter__(self) -> "ProgressReporter":
         self._thread.start()
         return self
 
@@ -50,7 +50,7 @@ class Doing:
 
 
 @contextmanager
-def ended_by_signals() -> Generator[None]:
+def interrupt_on_signals() -> Generator[None]:
     """Lets a command clean up as after Ctrl+C when it is told to end, or its terminal is closed."""
 
     heard = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is not signal.SIG_IGN]  # nohup

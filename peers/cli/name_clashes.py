@@ -16,7 +16,7 @@ _ROOT = Path(__file__).parents[2]
 REINSTALL = "install Tapestry again in an environment of its own, for example with `uv tool install`"
 
 
-def name_clash(package: str) -> str | None:
+def describe_name_clash(package: str) -> str | None:
     """Return the cause and the remedy if something hides this package of Tapestry's, and else None."""
     found = _hidden_by(package)
     if found is None:

@@ -20,7 +20,7 @@ import typer
 from typer.core import TyperGroup
 from typer.exceptions import Abort, TyperException
 
-from peers.terminal.wrapping import wrapped
+from peers.terminal.wrapping import wrap_for_terminal
 from swarm.errors import TapestryError, UsageError
 from swarm.printable import one_line, printable
 
@@ -42,7 +42,7 @@ _NO_NUMBER = {
 """Typer's words for `0,5` or `10m`, and the remedy."""
 
 
-def with_whole_invites(words: Sequence[str]) -> list[str]:
+def rejoin_invites(words: Sequence[str]) -> list[str]:
     """The words of a command line, with each invite as one. Its checksum tells which words belong to it."""
     whole: list[str] = []
     for may_be_invite, group in groupby(words, _is_piece):
@@ -90,7 +90,7 @@ class TapestryGroup(TyperGroup):
         windows_expand_args: bool = True,
         **extra: Any,  # the base class's signature; only its test runner fills it
     ) -> NoReturn:
-        typed = [_with_home(word) for word in with_whole_invites(sys.argv[1:] if args is None else args)]
+        typed = [_expand_home(word) for word in rejoin_invites(sys.argv[1:] if args is None else args)]
         try:
             code: object = super().main(
                 typed, prog_name or "tapestry", complete_var, False, windows_expand_args, **extra
@@ -109,7 +109,7 @@ class TapestryGroup(TyperGroup):
         except TapestryError as error:
             for note in getattr(error, "__notes__", ()):
                 for line in note.splitlines():
-                    say(line)
+                    print_message(line)
             _fail(str(error), WRONG_USAGE if isinstance(error, UsageError) else FAILED)
         except OSError as error:
             place = f": {error.filename}" if error.filename else ""
@@ -120,22 +120,22 @@ class TapestryGroup(TyperGroup):
         sys.exit(code if isinstance(code, int) else 0)
 
 
-def _with_home(word: str) -> str:
+def _expand_home(word: str) -> str:
     """Expands `~/` in `--state=~/x` as in `--state ~/x`: most shells expand only the second form."""
     option, equals, path = word.partition("=") if word.startswith("--") else ("", "", word)
     return option + equals + os.path.expanduser(path) if path.startswith("~/") or path == "~" else word  # noqa: PTH111
 
 
-def show(document: Mapping[str, Any], text: str, *, as_json: bool) -> None:
+def print_result(document: Mapping[str, Any], text: str, *, as_json: bool) -> None:
     """Prints a command's result: the document for programs, or the text for people."""
-    print(msgspec.json.encode(document).decode() if as_json else wrapped(text, sys.stdout), flush=True)
+    print(msgspec.json.encode(document).decode() if as_json else wrap_for_terminal(text, sys.stdout), flush=True)
 
 
-def say(text: str) -> None:
+def print_message(text: str) -> None:
     """Prints a line for people on stderr, without control characters: it may quote other peers."""
-    print(wrapped(printable(text), sys.stderr), file=sys.stderr, flush=True)
+    print(wrap_for_terminal(printable(text), sys.stderr), file=sys.stderr, flush=True)
 
 
 def _fail(cause: str, code: int) -> NoReturn:
-    say(f"tapestry: {one_line(cause)}")
+    print_message(f"tapestry: {one_line(cause)}")
     sys.exit(code)

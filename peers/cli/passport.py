@@ -9,7 +9,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.governing import CharterOption, DocumentsOption, governed
-from peers.cli.output import JsonFlag, say, show
+from peers.cli.output import JsonFlag, print_message, print_result
 from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
 from swarm.charter.admission import Reason, Refused
@@ -70,7 +70,7 @@ def revoke(
             raise UsageError(f"{file} exists: to sign it give --identity only, to make another one another name")
         found = _revocations_in(file)
     else:
-        arguments.new_file(file)
+        arguments.require_new_file(file)
         found = [SignedRevocation(revocation=_made(rules.run_id, signer, peer, passport, member, reason))]
     signed = [proposal.signed(each, rules, signer) for each in found]
     write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
@@ -81,8 +81,8 @@ def revoke(
     if len(signed) > 1:  # a peer reads one document from each file
         step = f"a member runs `tapestry run sign INVITE --identity KEY {shell_word(file)}`"
     if peer and not (member or passport) and rules.charter.admits_volunteers:
-        say(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
-    show(
+        print_message(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
+    print_result(
         {
             "file": str(file),
             "digest": revocation_digest(revocation),
@@ -116,8 +116,8 @@ def _made(
         return Revocation(run_id=run, key=signed.signer, passport=passports.digest(signed), reason=reason)
     if peer is None and member is None:
         raise UsageError("say what is withdrawn: --peer, --passport or --member")
-    key = signer.peer_id if member is None else arguments.peer_id(member, "--member")
-    whose = PeerId("") if peer is None else arguments.peer_id(peer, "--peer")
+    key = signer.peer_id if member is None else arguments.parse_peer(member, "--member")
+    whose = PeerId("") if peer is None else arguments.parse_peer(peer, "--peer")
     return Revocation(run_id=run, key=key, peer=whose, reason=reason)
 
 
@@ -136,12 +136,12 @@ def issue(
     json: JsonFlag = False,
 ) -> None:
     """Sign a passport with a member's key: this peer is ours, and stands here."""
-    arguments.new_file(out)
+    arguments.require_new_file(out)
     rules = governed(charter, documents)
-    member, peer_id = Identity.load(identity), arguments.peer_id(peer, "--peer")
+    member, peer_id = Identity.load(identity), arguments.parse_peer(peer, "--peer")
     signed = _issued(rules, member, peer_id, jurisdiction, valid_days, observer=observer)
     write_document(out, passports.encode(signed), PassportError)
-    show(_document(signed) | {"file": str(out)}, f"{_line(signed)}, written to {out}", as_json=json)
+    print_result(_document(signed) | {"file": str(out)}, f"{_line(signed)}, written to {out}", as_json=json)
 
 
 def _issued(
@@ -166,7 +166,7 @@ def verify(
     verdict = rules.admit(signed, signed.payload.peer_id, unix_s())
     if isinstance(verdict, Refused):
         raise PassportError(f"passport refused ({verdict.reason}): {_CAUSES[verdict.reason]}")
-    show(_document(signed), f"valid: {_line(signed)}", as_json=json)
+    print_result(_document(signed), f"valid: {_line(signed)}", as_json=json)
 
 
 def _document(signed: SignedPassport) -> dict[str, Any]:
@@ -199,7 +199,7 @@ def admit(
     """
     from swarm.net.invite import decode
 
-    found, peer_id = decode(invite), arguments.peer_id(peer, "PEERID")
+    found, peer_id = decode(invite), arguments.parse_peer(peer, "PEERID")
     countries.code_of(jurisdiction, "--jurisdiction")  # refused before the network starts
 
     import uvloop
@@ -212,4 +212,4 @@ def admit(
     document = {"peer_id": payload.peer_id, "member": payload.member, "region": payload.region}
     where = countries.named(payload.jurisdiction)
     text = f"{payload.peer_id} takes part as a peer of {payload.member} from now on, under the law of {where}"
-    show(document | {"jurisdiction": payload.jurisdiction}, text, as_json=as_json)
+    print_result(document | {"jurisdiction": payload.jurisdiction}, text, as_json=as_json)

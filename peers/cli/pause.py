@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from peers.running import pausing, state_folders
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, UsageError
@@ -35,7 +35,7 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
     ends = {folder: pausing.limit_of(folder)[1] for folder in running}
     lines = [f"paused: {one}{at and f'; it was resting, and will not begin at {at}'}" for one, at in ends.items()]
     text = "\n".join((*lines, f"`{pausing.command('resume', state)}` ends the pause"))
-    show({"paused": [str(folder) for folder in running]}, text, as_json=as_json)
+    print_result({"paused": [str(folder) for folder in running]}, text, as_json=as_json)
 
 
 def resume(state: State = None, as_json: JsonFlag = False) -> None:
@@ -50,7 +50,7 @@ def resume(state: State = None, as_json: JsonFlag = False) -> None:
         raise StateError(f"nothing is paused: {'; '.join(doing)}")
     names = [str(folder) for folder in resumed]
     lines = [f"the pause is over, but {rests[name]}" if name in rests else f"resumed: {name}" for name in names]
-    show({"resumed": names, "resting_until": resting}, "\n".join(lines), as_json=as_json)
+    print_result({"resumed": names, "resting_until": resting}, "\n".join(lines), as_json=as_json)
 
 
 def _running(state: Path | None, otherwise: str) -> list[Path]:

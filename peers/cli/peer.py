@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
 from peers.cli.long_work import FinalModel
-from peers.cli.output import show
+from peers.cli.output import print_result
 from peers.running.options import Options
 from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import outlasting_output
@@ -71,7 +71,7 @@ def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -
         said["final_model"] = str(folder)
     if not is_detailed:
         said, text = {**said, "given": totals.given}, f"{totals.given.sentence}\n{text}"
-    show(said, text, as_json=options.as_json)
+    print_result(said, text, as_json=options.as_json)
     return totals
 
 

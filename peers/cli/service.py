@@ -16,8 +16,8 @@ import typer
 from platformdirs.unix import Unix
 
 from peers.cli import peer
-from peers.cli.long_work import FinalModel, ended_by_signals
-from peers.cli.output import JsonFlag, say, show
+from peers.cli.long_work import FinalModel, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_message, print_result
 from peers.cli.pause import State
 from peers.running import state_folders
 from peers.running.options import Options
@@ -78,9 +78,9 @@ def install(**typed: Any) -> None:
         )
     manager.check()
     screen, _ = peer.checked_screen(options, is_detailed=False)
-    with ended_by_signals(), ExitStack() as undo:
+    with interrupt_on_signals(), ExitStack() as undo:
         if before is not None:
-            say("stopping the service; a voter first hands its vote over")
+            print_message("stopping the service; a voter first hands its vote over")
             undo.callback(manager.enable)  # after a refusal, it goes on with its old options
             manager.stop()
         ask_to_take_part(options, screen)
@@ -93,7 +93,7 @@ def install(**typed: Any) -> None:
     note = manager.outlast_logout()
     text = f"The peer now runs as your service, until you type `tapestry service remove`. {note}\n"
     text += f"`tapestry status` shows what it does. Its log: {manager.log}"
-    show({"file": str(manager.file), "state": str(state), "note": note}, text, as_json=options.as_json)
+    print_result({"file": str(manager.file), "state": str(state), "note": note}, text, as_json=options.as_json)
 
 
 def _service_environment() -> tuple[dict[str, str], list[str]]:
@@ -146,7 +146,7 @@ def run(final_model: FinalModel, **typed: Any) -> None:
             failures = min(int(counter.read_text()), _MAX_DOUBLINGS) * (Totals(options.folder).given.rounds == rounds)
         with suppress(StateError):
             replace_file(counter, [b"%d" % (failures + 1)])
-        say(reason := f"tries again within {RESTART_S * 2**failures} s: {error}")
+        print_message(reason := f"tries again within {RESTART_S * 2**failures} s: {error}")
         note_idle(options.folder, reason)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         pause_s(RESTART_S * (2**failures - 1))
@@ -177,7 +177,7 @@ def remove(
     manager, usual = manager_here(), state_folders.places()
     if (state := manager.state()) is None:
         raise StateError(f"you have no service: {manager.file} is missing or names no state folder")
-    say("stopping the service; a voter first hands its vote over")
+    print_message("stopping the service; a voter first hands its vote over")
     manager.disable()
     manager.file.unlink(missing_ok=True)
     cache = [Unix("tapestry").user_cache_path] if set(usual) <= {state} else []  # all peers of a user share it
@@ -194,7 +194,7 @@ def remove(
     lines = ["The service is removed.", *(f"{word}: {path}" for word, paths in found.items() for path in paths)]
     if Path(sys.prefix, "uv-receipt.toml").exists():
         lines.append("`uv tool uninstall tapestry-swarm && uv cache clean` removes Tapestry itself.")
-    show(found, "\n".join(lines), as_json=as_json)
+    print_result(found, "\n".join(lines), as_json=as_json)
 
 
 def status(state: State = None, as_json: JsonFlag = False) -> None:
@@ -221,4 +221,4 @@ def status(state: State = None, as_json: JsonFlag = False) -> None:
         peers.append({"run": name, "state": str(folder), **facts})
         lines += [f"{name}{' (service)' * is_service}: {doing}", f"  {given.sentence}", f"  state folder: {folder}"]
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
-    show({"peers": peers}, text, as_json=as_json)
+    print_result({"peers": peers}, text, as_json=as_json)

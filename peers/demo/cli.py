@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 
 
 def demo(
@@ -55,4 +55,4 @@ def demo(
         document = run_pilot(settings, screen)
     if not as_json:
         console.print(result_tables(document))
-    show(document, f"report: {document['report']}", as_json=as_json)
+    print_result(document, f"report: {document['report']}", as_json=as_json)

@@ -1,6 +1,6 @@
 """Makes a new run's charter and state 0 from a founder's options, for `tapestry found` and `tapestry charter new`.
 
-`draft` has all that is known without the weights. `write_charter` adds the model's facts and a preset's choices.
+`draft_charter` has all that is known without the weights. `write_charter` adds the model's facts and a preset's choices.
 """
 
 import json
@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from peers.data.locations import save_locations
 from peers.founding import default_model
 from peers.founding.corpora import with_shares
-from peers.founding.hyperparameters import DAY_S, usual_decay, usual_recipe, with_spare_days
+from peers.founding.hyperparameters import DAY_S, usual_decay, usual_optimizer_settings, with_spare_days
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
 from peers.models.lora.options import wished
-from peers.terminal.option_names import said_with_options
+from peers.terminal.option_names import name_options_in_errors
 from swarm.charter import files, manifest
 from swarm.charter.model import with_tokens
 from swarm.charter.needs import stated
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 MIN_MEMBERS_FOR_A_CAP = 3
 """With fewer members, a cap of 50 % leaves no choice."""
-OPTIONS = {
+OPTION_BY_KEY = {
     "run.name": "--name",
     "run.expires": "--valid-days",
     "run.description": "--description",
@@ -90,7 +90,7 @@ OPTIONS = {
 """The charter's keys, and the options that set them: errors about a charter name its keys only."""
 
 
-def state0_beside(charter_file: Path) -> Path:
+def initial_weights_path(charter_file: Path) -> Path:
     return charter_file.with_name(f"{charter_file.stem}.state0.safetensors")
 
 
@@ -100,15 +100,15 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
     Raises:
         TapestryError: the options break a rule, the model cannot be made or trained, or the disk refuses.
     """
-    drafted = draft(options)
+    drafted = draft_charter(options)
     lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
 
-    from peers.founding.initial_weights import first_weights  # imports numpy
+    from peers.founding.initial_weights import create_initial_weights  # imports numpy
     from peers.models.initial_state_file import create_initial_state_file
     from swarm.chain.run import outer_rule
 
-    with create_initial_state_file(state0_beside(out)) as file:
-        charter, start = first_weights(drafted, options, lora, file.room, say)
+    with create_initial_state_file(initial_weights_path(out)) as file:
+        charter, start = create_initial_weights(drafted, options, lora, file.room, say)
         charter = without_older_peers(with_spare_days(preset.complete(charter, options), options))
         charter = for_model_files(charter, sum(map(len, start.files.values())))
         if preset.tries_new_models or charter.model.checkpoint_digest:
@@ -122,20 +122,20 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
 
             digest = initial_state_digest(start.base_N, charter.outer, charter.reduce, say)
             charter = replace(charter, model=replace(charter.model, state_digest=digest))
-        with said_with_options(OPTIONS):
+        with name_options_in_errors(OPTION_BY_KEY):
             check_charter(charter)
         file.finish(start.files)
         try:
             files.write(out, SignedCharter(charter=charter))
         except CharterError:
-            state0_beside(out).unlink()  # useless alone, and it would block the next attempt
+            initial_weights_path(out).unlink()  # useless alone, and it would block the next attempt
             raise
     texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
     save_locations(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
     return charter, start.warnings
 
 
-def draft(options: RunOptions) -> manifest.Charter:
+def draft_charter(options: RunOptions) -> manifest.Charter:
     """The charter as far as it is known without the weights: a mistyped rule should not cost a minute.
 
     Values that are left to the preset have the defaults of the charter's own fields. Raises TapestryError.
@@ -194,9 +194,9 @@ def draft(options: RunOptions) -> manifest.Charter:
         genesis=options.genesis,
     )
     charter = stated(charter)
-    with said_with_options(OPTIONS):
+    with name_options_in_errors(OPTION_BY_KEY):
         check_charter(charter)
-    return charter if options.config_json or options.adopt else default_model.with_first_model(charter, options)
+    return charter if options.config_json or options.adopt else default_model.with_default_model(charter, options)
 
 
 def _given(**values: Any) -> dict[str, Any]:
@@ -213,7 +213,9 @@ def _training(options: RunOptions) -> manifest.Training:
         **_given(inner_steps=options.inner_steps, inner_lr=options.inner_lr),
         **_given(batch_size=options.batch_size, sequence_length=options.sequence_length),
     )
-    recipe = usual_recipe(options.mode, options.inner_optimizer or "adamw", training.inner_steps, options.rounds)
+    recipe = usual_optimizer_settings(
+        options.mode, options.inner_optimizer or "adamw", training.inner_steps, options.rounds
+    )
     return replace(training, recipe=recipe)
 
 
@@ -259,7 +261,7 @@ def _model(options: RunOptions) -> manifest.Model:
     adopt, share, corpora = options.adopt, options.share, options.corpus
     config_json, tokenizer_digest = options.config_json, ""
     if not config_json and adopt is None:  # it only carries the tokens until `with_first_model` has chosen a shape
-        config_json = json.dumps(default_model.config_of(default_model.SHAPES[-1], 1))
+        config_json = json.dumps(default_model.llama_config(default_model.SHAPES[-1], 1))
     if corpora:
         from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
         from peers.data.tokens import config_of_tokens, read_tokenizer

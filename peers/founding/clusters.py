@@ -18,11 +18,11 @@ from peers.founding.hyperparameters import (
     link_seconds,
     node_seconds,
     peer_step_seconds,
-    rounded,
+    round_to_two_digits,
 )
 from peers.founding.options import RunOptions
 from peers.founding.pacing import fragments_by_size, with_codec
-from peers.terminal.figures import counted, in_time
+from peers.terminal.figures import format_count, format_duration
 from swarm.charter.manifest import Charter, Deadlines, Reduce
 from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_INNER_STEPS, MAX_ROUND_S
 from swarm.charter.sizes import part_bytes
@@ -36,7 +36,7 @@ _SLOWEST_SHARE = 0.5
 """Rounds wait for a link with this share of the stated rate."""
 
 
-def with_rounds(charter: Charter, options: RunOptions) -> Charter:
+def with_cluster_rounds(charter: Charter, options: RunOptions) -> Charter:
     """Adds chunks, fragments, codec, inner steps, the round's seconds and deadlines to a charter with a batch."""
     step_s = _step_seconds(charter, options)
     fragments = min(fragments_by_size(charter), options.inner_steps or MAX_INNER_STEPS)
@@ -64,7 +64,7 @@ def with_rounds(charter: Charter, options: RunOptions) -> Charter:
     # A node fills no link faster than this.
     node_bps = 8 * part_bytes(charter.reduce) * charter.model.parameters / node_seconds(charter, options)
     deadlines = Deadlines(
-        slowest_bps=int(rounded(min(_SLOWEST_SHARE * link_bps, node_bps))),
+        slowest_bps=int(round_to_two_digits(min(_SLOWEST_SHARE * link_bps, node_bps))),
         fastest_bps=max(Deadlines().fastest_bps, int(link_bps)),
     )
     return replace(charter, training=training, deadlines=deadlines)
@@ -78,7 +78,7 @@ def chunk_elements(round_elements: int, peers: float) -> int:
     return elements
 
 
-def document(charter: Charter, options: RunOptions) -> dict[str, Any]:
+def predict_pass(charter: Charter, options: RunOptions) -> dict[str, Any]:
     """The predicted pass, for `--json`."""
     training, step_s = charter.training, _step_seconds(charter, options)
     link_s, node_s = link_seconds(charter, options), node_seconds(charter, options)
@@ -98,9 +98,9 @@ def document(charter: Charter, options: RunOptions) -> dict[str, Any]:
     }
 
 
-def lines(charter: Charter, options: RunOptions) -> list[str]:
+def format_prediction(charter: Charter, options: RunOptions) -> list[str]:
     """The same in words."""
-    plan = document(charter, options)
+    plan = predict_pass(charter, options)
     limit = {
         "steps": "link and node keep up with the steps",
         "link": "the link limits how often members sync: give its true rate with --link-mbit",
@@ -109,8 +109,8 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     said = [
         "predicted for clusters; no real cluster has run it:",
         f"  a step takes {plan['step_s']:.3g} s, with {plan['active_parameters']:,} active parameters",
-        f"  a pass over {counted(plan['fragments'], 'fragment')} takes {in_time(plan['pass_s'])}: the link needs "
-        f"{in_time(plan['link_s'])} of it, and a node with {NODE_CORES} cores {in_time(plan['node_s'])}",
+        f"  a pass over {format_count(plan['fragments'], 'fragment')} takes {format_duration(plan['pass_s'])}: the link needs "
+        f"{format_duration(plan['link_s'])} of it, and a node with {NODE_CORES} cores {format_duration(plan['node_s'])}",
         f"  {limit[plan['limit']]}",
     ]
     if charter.training.waits:
@@ -119,7 +119,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     return said
 
 
-def warnings(charter: Charter, options: RunOptions) -> list[str]:
+def round_warnings(charter: Charter, options: RunOptions) -> list[str]:
     """Typed values that do not fit such rounds."""
     from swarm.storage.tokens import counted as on_record  # numpy
 

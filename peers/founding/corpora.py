@@ -24,7 +24,7 @@ class CorpusOption:
     share: float | None = None
 
 
-def named(typed: Path, option: str, otherwise: float | None = None) -> CorpusOption:
+def parse_corpus_option(typed: Path, option: str, otherwise: float | None = None) -> CorpusOption:
     """`DIR`, `DIR=25%` or `DIR=0.25`. Raises UsageError."""
     folder, equals, text = str(typed).rpartition("=")
     if not equals or typed.exists():

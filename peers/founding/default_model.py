@@ -1,7 +1,7 @@
 """The first model of a run whose founder names none: the largest that a gaming PC holds with ease.
 
 The PC has a GPU of `--gpu-gb`, and gives 5/8 of the memory that is usual beside it. It neither streams layers nor
-keeps vectors in files. Links decide only the length of rounds. `llamas` are runs of all sizes, for predictions.
+keeps vectors in files. Links decide only the length of rounds. `planned_llama_runs` are runs of all sizes, for predictions.
 """
 
 import json
@@ -11,9 +11,15 @@ from typing import Literal
 
 import msgspec
 
-from peers.founding.hyperparameters import PEERS, TOKENS_A_PARAMETER, is_for_cpus, length_for, possible_tokens
+from peers.founding.hyperparameters import (
+    REFERENCE_PEERS,
+    TOKENS_PER_PARAMETER,
+    is_for_cpus,
+    possible_tokens,
+    usual_sequence_length,
+)
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_settings
+from peers.founding.presets import with_home_link_settings
 from peers.machine.fit import Fit, described
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
 from swarm.charter.model import Model, text_config
@@ -69,7 +75,7 @@ SHAPES = (
 )
 
 
-def config_of(shape: Shape, sequence_length: int) -> dict[str, object]:
+def llama_config(shape: Shape, sequence_length: int) -> dict[str, object]:
     """A config for transformers, with a token for each byte."""
     heads = shape.width // 64
     return {
@@ -88,28 +94,30 @@ def config_of(shape: Shape, sequence_length: int) -> dict[str, object]:
     }
 
 
-def with_first_model(charter: Charter, options: RunOptions) -> Charter:
+def with_default_model(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter with the largest shape that fits. The tokens of the draft's model stay as they are."""
     before, drafts = json.loads(charter.model.config_json), list[Charter]()
     tokens = {name: before[name] for name in ("vocab_size", "bos_token_id", "eos_token_id")}
     for shape in SHAPES:
         parameters = shape.parameters(tokens["vocab_size"])
-        config = config_of(shape, options.sequence_length or length_for(parameters)) | tokens
+        config = llama_config(shape, options.sequence_length or usual_sequence_length(parameters)) | tokens
         model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
         drafts.append(msgspec.structs.replace(charter, model=model))
     if is_for_cpus(options):  # their time runs out before their memory
-        in_time = [one for one in drafts if possible_tokens(one, options) >= TOKENS_A_PARAMETER * one.model.parameters]
+        in_time = [
+            one for one in drafts if possible_tokens(one, options) >= TOKENS_PER_PARAMETER * one.model.parameters
+        ]
         drafts = in_time or drafts[-1:]
     pc = described(options.gpu_gb, usual_memory_gb(options.gpu_gb) * 5 / 8)
     for draft in drafts:
-        run = with_settings(draft, options)
+        run = with_home_link_settings(draft, options)
         ways = [pc.on("float32"), *([pc.on("lean")] if run.model.parameters >= _MIN_LEAN else [])]
         if any(way.fit(run) is Fit.GOOD and way.needs(run).placement == IN_MEMORY for way in ways):
             return draft
     return drafts[-1]
 
 
-def among_peers(charter: Charter) -> Charter:
+def with_assumed_peers(charter: Charter) -> Charter:
     """The run with several peers, which a new charter does not name."""
     genesis = msgspec.structs.replace(charter.genesis, peers=charter.genesis.peers[:1] * _PEERS, members=())
     return msgspec.structs.replace(charter, genesis=genesis)
@@ -120,7 +128,7 @@ def usual_memory_gb(gpu_gb: float) -> int:
 
 
 def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw") -> Charter:
-    """The run that `tapestry found` would write, at `LENGTH` tokens among `PEERS` peers on home links.
+    """The run that `tapestry found` would write, at `LENGTH` tokens among `REFERENCE_PEERS` peers on home links.
 
     It is for predictions, and has no weights and no keys.
     """
@@ -130,12 +138,12 @@ def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw
         regions=(),
         members=(),
         founders=Founders(keys=(), threshold=1),
-        genesis=Genesis(peers=(PeerId(""),) * PEERS),
+        genesis=Genesis(peers=(PeerId(""),) * REFERENCE_PEERS),
     )
-    return with_settings(draft, RunOptions(sequence_length=LENGTH, inner_optimizer=optimizer))
+    return with_home_link_settings(draft, RunOptions(sequence_length=LENGTH, inner_optimizer=optimizer))
 
 
-def run_of_config(config_json: str, optimizer: Optimizer) -> Charter:
+def planned_run_for_config(config_json: str, optimizer: Optimizer) -> Charter:
     """The same with the parameters as transformers counts them. Imports torch. Raises ModelError."""
     fields = json.loads(config_json)
     layers = text_config(fields).get("num_hidden_layers") if isinstance(fields, dict) else None
@@ -156,11 +164,11 @@ def run_of_config(config_json: str, optimizer: Optimizer) -> Charter:
 
 
 @cache
-def llamas(optimizer: Optimizer = "adamw") -> tuple[Charter, ...]:
+def planned_llama_runs(optimizer: Optimizer = "adamw") -> tuple[Charter, ...]:
     """Runs of all sizes, the smallest first, with the proportions and the vocabulary of Llama 2."""
     runs: list[Charter] = []
     for width in _WIDTHS:
         shape = Shape(width, inner_width=width * 43 // 16, layers=round(width / 128))
-        config = config_of(shape, LENGTH) | {"vocab_size": _WORDS, "tie_word_embeddings": False}
+        config = llama_config(shape, LENGTH) | {"vocab_size": _WORDS, "tie_word_embeddings": False}
         runs.append(planned_run(json.dumps(config), shape.parameters(_WORDS) + _WORDS * width, optimizer))
     return tuple(runs)

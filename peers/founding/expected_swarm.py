@@ -30,7 +30,7 @@ TflopsOption = Annotated[
 ]
 
 
-def asked(options: RunOptions) -> RunOptions:
+def ask_for_expected_swarm(options: RunOptions) -> RunOptions:
     """The options with the founder's answers, if there is a terminal. Raises UsageError."""
     peers, tflops = options.peers, options.tflops
     if tflops is not None and math.isnan(tflops):

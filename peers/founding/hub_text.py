@@ -51,7 +51,7 @@ class _Split(msgspec.Struct, frozen=True):
     path: str | list[str]
 
 
-class Config(msgspec.Struct, frozen=True):
+class DatasetConfig(msgspec.Struct, frozen=True):
     """An entry of `configs` in a data set's card."""
 
     config_name: str = "default"
@@ -76,14 +76,14 @@ class Config(msgspec.Struct, frozen=True):
         )
 
 
-def config_for(path: str, card: Mapping[str, Any], address: str) -> Config | None:
+def select_config(path: str, card: Mapping[str, Any], address: str) -> DatasetConfig | None:
     """The config that a typed path names, or the default one for an empty path. None for a folder or a pattern.
 
     Raises:
         UsageError: the card has several configs, and no default.
     """
     try:
-        configs = msgspec.convert(card.get("configs") or [], list[Config], strict=False)
+        configs = msgspec.convert(card.get("configs") or [], list[DatasetConfig], strict=False)
     except msgspec.ValidationError:
         return None
     if path or not configs:
@@ -92,12 +92,12 @@ def config_for(path: str, card: Mapping[str, Any], address: str) -> Config | Non
     if not usual:
         names = [config.config_name for config in configs]
         raise UsageError(
-            f"{address} has {len(names):,} configs ({listed(names)}): name one, as in {address}/{names[0]}"
+            f"{address} has {len(names):,} configs ({format_names(names)}): name one, as in {address}/{names[0]}"
         )
     return usual[0]
 
 
-def folder_of(patterns: list[str]) -> str:
+def common_folder(patterns: list[str]) -> str:
     """The deepest folder that holds all files that the patterns can match; empty for the whole data set."""
     common: list[str] = []
     for parts in zip(*(pattern.split("/") for pattern in patterns), strict=False):
@@ -107,7 +107,7 @@ def folder_of(patterns: list[str]) -> str:
     return "/".join(common)
 
 
-def chosen(sizes: Mapping[str, int], path: str, config: Config | None) -> tuple[list[str], list[LeftOut]]:
+def select_files(sizes: Mapping[str, int], path: str, config: DatasetConfig | None) -> tuple[list[str], list[LeftOut]]:
     """The files to pack in order, and those that are left out although the path or the config covers them."""
     if config is not None:
         covered = sorted(filter(config.covers, sizes))
@@ -122,7 +122,7 @@ def chosen(sizes: Mapping[str, int], path: str, config: Config | None) -> tuple[
     return [name for name in covered if name not in left_out and format_of(name)], list(left_out.values())
 
 
-def listed(names: list[str]) -> str:
+def format_names(names: list[str]) -> str:
     return ", ".join(names[:_NAMED]) + (", ..." if len(names) > _NAMED else "")
 
 
@@ -273,7 +273,7 @@ class HubText:
         progress(remote.untold_bytes)
 
 
-def find(typed: str) -> HubText:
+def find_dataset(typed: str) -> HubText:
     """Asks the hub for the card and the list of files.
 
     Raises:
@@ -288,15 +288,15 @@ def find(typed: str) -> HubText:
             raise ValueError("another server has answered")
     dataset = HubDataset(named.repo, info.sha)
     address = f"hf://datasets/{named.repo}" + ("" if named.revision == MAIN else f"@{named.revision}")
-    config = config_for(path, card, address)
-    folder = folder_of(config.patterns if config else [path]) or None
+    config = select_config(path, card, address)
+    folder = common_folder(config.patterns if config else [path]) or None
     entries: dict[str, RepoFile] = {}
     with dataset.asked(), suppress(errors.RemoteEntryNotFoundError):  # no such folder
         tree = HfApi().list_repo_tree(dataset.repo, folder, recursive=True, revision=info.sha, repo_type="dataset")
         entries = {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
-    names, left_out = chosen({name: entry.size for name, entry in entries.items()}, path, config)
+    names, left_out = select_files({name: entry.size for name, entry in entries.items()}, path, config)
     if not names and not left_out and path:
-        there = listed(sorted({file.rfilename.partition("/")[0] for file in info.siblings or ()}))
+        there = format_names(sorted({file.rfilename.partition("/")[0] for file in info.siblings or ()}))
         raise UsageError(f"{address} has no config, folder or file {path}" + (f", but {there}" if there else ""))
     if not names:
         raise DataError(

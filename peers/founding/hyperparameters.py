@@ -18,11 +18,11 @@ from swarm.charter.model import Model, context_of, text_config
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
 from swarm.charter.sizes import part_bytes, result_bytes
 
-PEERS = 8
+REFERENCE_PEERS = 8
 """The swarm that batches are chosen for. The schedule follows tokens, so it suits any other size."""
 MAX_EPOCHS = 4
 """Further repetition of a text teaches little."""
-TINY = 5_000_000
+TINY_MODEL_PARAMETERS = 5_000_000
 """Models with fewer parameters are for trying things out on a CPU."""
 _ANCHOR = 1e9
 CLUSTER_TFLOPS, USUAL_CLUSTERS = 1000.0, 3
@@ -37,7 +37,7 @@ _CLUSTER_STEP_S, _MAX_CLUSTER_STEP_TOKENS = 15.0, 2**22
 MIN_ROUND_S = 1.0
 MIN_STEP_S = 0.05
 """The step of a tiny model takes so long on any device, because its overhead outweighs its arithmetic."""
-USUAL_SWARM, _USUAL_PEERS = f"{PEERS} PCs for 8 hours a day", PEERS / 3
+USUAL_SWARM, _USUAL_PEERS = f"{REFERENCE_PEERS} PCs for 8 hours a day", REFERENCE_PEERS / 3
 """Assumed without `--peers`: in words, and as machines that train at once."""
 SPARE_SHARE = 0.15
 """Of a plan's time. In `tapestry bench home`, downloads and outages delay its end by 2 to 13 %."""
@@ -46,13 +46,13 @@ _CPU_STEP_S, _MIN_LENGTH = 5.0, 128
 """A CPU's step is cut to this time, since Ctrl+C and every round wait for a whole step."""
 _MASKED_BITS = 32
 """A parameter under secure sums: 16 bits of the update, and 16 of the sum."""
-TOKENS_A_PARAMETER = 20
+TOKENS_PER_PARAMETER = 20
 """With fewer, a smaller model would learn more from the same computing."""
 _EPOCHS_PRETRAINED = 2
 _MIN_STEPS = 500
 """A run with few tokens gets smaller batches, so that it has so many steps."""
 _WARM_UP, _WARM_UP_PRETRAINED = 500, 100
-"""Steps of each of `PEERS`; and of all peers together for an adopted model, which friends may train one at a time."""
+"""Steps of each of `REFERENCE_PEERS`; and of all peers together for an adopted model, which friends may train one at a time."""
 _INNER_STEPS = 30
 _MAX_RATES = {"adamw": 2e-3, "muon": 7e-3}
 """The best rates of the smallest models (`tapestry bench scaling`)."""
@@ -64,26 +64,26 @@ _MAX_STEP_TOKENS = 2**16
 """With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
 
 
-def rate_of(model: Model, optimizer: str = "adamw") -> float:
+def peak_learning_rate(model: Model, optimizer: str = "adamw") -> float:
     """The inner optimizer's peak rate."""
     if model.is_adapter:  # it needs about ten times the rate of the weights below it
         rate, most = _ADAPTER_RATE, _MAX_ADAPTER_RATE
     else:  # a pretrained model forgets at the rates that a fresh one needs
         rate, most = (3e-5, 3e-5) if model.checkpoint_digest else (7e-4, _MAX_RATES[optimizer])
-    return rounded(min(most, rate * (_ANCHOR / model.all_parameters) ** 0.25))
+    return round_to_two_digits(min(most, rate * (_ANCHOR / model.all_parameters) ** 0.25))
 
 
-def rounded(number: float) -> float:
+def round_to_two_digits(number: float) -> float:
     """Scaling laws and predicted times are not good for more than two digits."""
     return float(f"{number:.2g}")
 
 
-def length_for(parameters: int) -> int:
+def usual_sequence_length(parameters: int) -> int:
     """Tokens of a sequence, where the model allows so many."""
-    return Training().sequence_length if parameters < TINY else 1024 if parameters < 1e8 else 2048
+    return Training().sequence_length if parameters < TINY_MODEL_PARAMETERS else 1024 if parameters < 1e8 else 2048
 
 
-def with_recipe(charter: Charter, options: RunOptions) -> Charter:
+def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
     parameters, is_pretrained = charter.model.all_parameters, bool(charter.model.checkpoint_digest)
     length = options.sequence_length or _usual_length(charter.model)
@@ -91,25 +91,25 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
     if cpu_tokens and not options.sequence_length:
         length = min(length, max(_MIN_LENGTH, _power_of_two(cpu_tokens / 2)))
     tokens = options.tokens or _planned_tokens(charter, options)
-    if parameters < TINY:
+    if parameters < TINY_MODEL_PARAMETERS:
         batch_size, inner_steps = Training().batch_size, Training().inner_steps
         warmup_steps = inner_steps // 5
     else:
-        step_tokens = (2**19 if is_pretrained else 2**21) / PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
+        step_tokens = (2**19 if is_pretrained else 2**21) / REFERENCE_PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
         most_tokens = _ADAPTER_STEP_TOKENS if charter.model.is_adapter else _MAX_STEP_TOKENS
         if is_for_clusters(charter.model, options):
-            step_tokens = 2**21 / PEERS * math.sqrt(parameters / _ANCHOR)
+            step_tokens = 2**21 / REFERENCE_PEERS * math.sqrt(parameters / _ANCHOR)
             most_tokens = min(_MAX_CLUSTER_STEP_TOKENS, _CLUSTER_STEP_S / peer_seconds(charter.model, 1, options))
-        sequences = min(step_tokens, most_tokens, tokens / (PEERS * _MIN_STEPS)) / length
+        sequences = min(step_tokens, most_tokens, tokens / (REFERENCE_PEERS * _MIN_STEPS)) / length
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
         inner_steps = _INNER_STEPS
-        warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else PEERS * _WARM_UP
+        warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else REFERENCE_PEERS * _WARM_UP
     if cpu_tokens:
         batch_size = min(batch_size, _power_of_two(cpu_tokens / length))
     batch_size = options.batch_size or batch_size
     warmup_steps = warmup_steps if options.warmup_steps is None else options.warmup_steps
     warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * tokens / (batch_size * length)))
-    rate = rate_of(charter.model, charter.training.recipe.optimizer)
+    rate = peak_learning_rate(charter.model, charter.training.recipe.optimizer)
     training = replace(
         charter.training,
         sequence_length=length,
@@ -135,7 +135,7 @@ def with_spare_days(charter: Charter, options: RunOptions) -> Charter:
 
 def with_safe_rate(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter with the rate and the warm-up of a pretrained model, unless its founder has set a rate."""
-    training, rate, rounds = charter.training, rate_of(charter.model), options.rounds
+    training, rate, rounds = charter.training, peak_learning_rate(charter.model), options.rounds
     if (options.outer_lr if training.mode == "gradient" else options.inner_lr) is not None:
         return charter
     if training.mode == "gradient":  # the outer optimizer is the only one
@@ -148,7 +148,7 @@ def with_safe_rate(charter: Charter, options: RunOptions) -> Charter:
 def with_adapter_batch(charter: Charter, options: RunOptions) -> Charter:
     """The draft of an adapter run with the recipe's context and batch, and nothing else of the recipe."""
     length = options.sequence_length or _usual_length(charter.model)
-    is_toy = charter.model.all_parameters < TINY
+    is_toy = charter.model.all_parameters < TINY_MODEL_PARAMETERS
     sequences = Training().batch_size if is_toy else min(MAX_BATCH_SEQUENCES, max(1, _ADAPTER_STEP_TOKENS // length))
     training = replace(charter.training, sequence_length=length, batch_size=options.batch_size or sequences)
     return replace(charter, training=training)
@@ -254,7 +254,7 @@ def _power_of_two(most: float) -> int:
 
 
 def _usual_length(model: Model) -> int:
-    usual = length_for(model.all_parameters)
+    usual = usual_sequence_length(model.all_parameters)
     return min(usual, context_of(json.loads(model.config_json or "{}")) or usual)
 
 
@@ -265,14 +265,16 @@ def _planned_tokens(charter: Charter, options: RunOptions) -> int:
     if corpora := charter.data.corpora[: -1 if options.replays else None]:
         main = max(corpora, key=lambda corpus: corpus.share)
         of_text = (_EPOCHS_PRETRAINED if charter.model.checkpoint_digest else MAX_EPOCHS) * main.tokens / main.share
-        is_toy = parameters < TINY and not charter.model.checkpoint_digest  # its few pages would end it within seconds
-        tokens = min(tokens, max(of_text, TOKENS_A_PARAMETER * parameters if is_toy else 0))
+        is_toy = (
+            parameters < TINY_MODEL_PARAMETERS and not charter.model.checkpoint_digest
+        )  # its few pages would end it within seconds
+        tokens = min(tokens, max(of_text, TOKENS_PER_PARAMETER * parameters if is_toy else 0))
     elif charter.model.is_adapter:  # the members' text is unknown, but an adapter holds only so much
-        tokens = min(tokens, TOKENS_A_PARAMETER * charter.model.parameters)
+        tokens = min(tokens, TOKENS_PER_PARAMETER * charter.model.parameters)
     return max(1, min(MAX_RUN_TOKENS, int(tokens)))
 
 
-def usual_recipe(
+def usual_optimizer_settings(
     mode: Literal["diloco", "gradient"], optimizer: Literal["adamw", "muon"], inner_steps: int, rounds: int | None
 ) -> Recipe:
     """Settings that work well for language models. Mode `gradient` has no inner optimizer, and so no recipe.

@@ -14,7 +14,7 @@ from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
 from peers.founding.hyperparameters import is_for_clusters
 from peers.founding.options import RunOptions
-from peers.founding.turn_end import end_warnings, tokenizer_with
+from peers.founding.turn_end import end_token_warnings, prepare_tokenizer
 from peers.models import locate
 from peers.models.files import GENERATION_NAME, put_stop_tokens
 from peers.models.lora.options import Lora
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class FirstWeights:
+class InitialWeights:
     """The content of a state 0 file."""
 
     base_N: np.ndarray
@@ -56,9 +56,9 @@ class FirstWeights:
             try_step(self.adapted, charter.training.sequence_length)
 
 
-def first_weights(
+def create_initial_weights(
     draft: Charter, options: RunOptions, lora: Lora | None, room: "Room", say: "Say"
-) -> tuple[Charter, FirstWeights]:
+) -> tuple[Charter, InitialWeights]:
     """Seeded weights for the draft's config, or those of a Hugging Face id, a model folder or a safetensors file.
 
     Raises:
@@ -79,10 +79,10 @@ def first_weights(
             draft = replace(draft, model=replace(draft.model, config_json=config_json))
         state = initial_state(draft.model.config_json, options.seed, draft.outer, draft.reduce, room, say)
         tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
-        return _with_loss(_with_state(draft, state), tokenizer), FirstWeights(state.base)
+        return _with_loss(_with_state(draft, state), tokenizer), InitialWeights(state.base)
     if typed.is_file():
         return _from_file(draft, typed, room, say)
-    with tokenizer_with(typed, chat_template) as tokenizer:  # before gigabytes are downloaded
+    with prepare_tokenizer(typed, chat_template) as tokenizer:  # before gigabytes are downloaded
         tokenizer_digest = tokenizer_digest_of(tokenizer)
         if corpora and tokenizer_digest != draft.model.tokenizer_digest:
             same = f" --chat-template {shell_word(chat_template)}" if chat_template else ""
@@ -104,7 +104,7 @@ def first_weights(
         head = None if lora is None else checkpoint.adapted.get_output_embeddings()
         warnings = list(checkpoint.warnings)
         if head is not None:
-            warnings += end_warnings(tokenizer, head.weight, has_corpus=bool(corpora))
+            warnings += end_token_warnings(tokenizer, head.weight, has_corpus=bool(corpora))
     model = replace(
         draft.model,
         config_json=checkpoint.config_json,
@@ -118,7 +118,7 @@ def first_weights(
     )
     charter = _with_state(replace(draft, model=model), checkpoint.state)
     places = {} if lora is None else {model.adapter.frozen_digest: found.folder}
-    start = FirstWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, places, warnings)
+    start = InitialWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, places, warnings)
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
 
 
@@ -131,7 +131,7 @@ def _has_router_bias(config_json: str) -> bool:
         return bool(router_biases(build(config_json)))
 
 
-def _from_file(draft: Charter, path: Path, room: "Room", say: "Say") -> tuple[Charter, FirstWeights]:
+def _from_file(draft: Charter, path: Path, room: "Room", say: "Say") -> tuple[Charter, InitialWeights]:
     """Without statistics and masks, the preset decides whether tensors are named: `charter new` exports one vector."""
     from peers.models.model import state_of  # imports torch
     from peers.models.state_dict import read_state_dict
@@ -143,7 +143,7 @@ def _from_file(draft: Charter, path: Path, room: "Room", say: "Say") -> tuple[Ch
             raise UsageError(f"{path} has buffers, which have no gradients: take mode diloco, or leave them out")
         draft = replace(draft, model=own.named_in(draft.model))
     state = state_of(own.vector, draft.outer, draft.reduce, room, say)
-    return _with_state(draft, state), FirstWeights(state.base, own.layout.files())
+    return _with_state(draft, state), InitialWeights(state.base, own.layout.files())
 
 
 def _with_state(draft: Charter, state: "InitialState") -> Charter:

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from peers.founding.hyperparameters import usual_decay
 from peers.founding.options import RunOptions
-from peers.founding.pacing import LONG, usual_fragments, usual_outer, with_codec
-from peers.founding.presets import Preset, with_ranges
+from peers.founding.pacing import LONG_RUN_OUTER, usual_fragments, usual_outer, with_codec
+from peers.founding.presets import Preset, with_secure_sum_ranges
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS
 from swarm.charter.countries import named
 from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region
@@ -62,7 +62,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
     )
 
 
-def for_members(preset: Preset) -> Preset:
+def preset_for_members(preset: Preset) -> Preset:
     def complete(draft: Charter, options: RunOptions) -> Charter:
         charter = preset.complete(draft, options)
         weights = replace(charter.weights, cap_percent=draft.weights.cap_percent, audited=False)
@@ -101,8 +101,8 @@ def _in_step(charter: Charter, options: RunOptions) -> Charter:
     if charter.model.config_json:
         outer = usual_outer(charter, options, waits=True)
         # A long run from scratch keeps its adaptive schedule, unless more momentum would multiply added noise.
-        charter = charter if outer == LONG and not options.epsilon else replace(charter, outer=outer)
-    return with_ranges(with_codec(charter, options.codec or "int8"))
+        charter = charter if outer == LONG_RUN_OUTER and not options.epsilon else replace(charter, outer=outer)
+    return with_secure_sum_ranges(with_codec(charter, options.codec or "int8"))
 
 
 def _with_noise(charter: Charter, options: RunOptions) -> Charter:

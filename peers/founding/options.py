@@ -15,7 +15,7 @@ from swarm.charter import manifest
 from swarm.charter.manifest import Codec, Genesis, Member, Region
 from swarm.identity.peer_id import PeerId
 
-PEOPLE = "Who takes part"
+PEOPLE_PANEL = "Who takes part"
 _NOBODY = Genesis(peers=())
 
 
@@ -27,7 +27,7 @@ _model, _people, _quorum, _inner, _rounds, _overlap, _privacy, _quality = (
     partial(option, panel)
     for panel in (
         None,
-        PEOPLE,
+        PEOPLE_PANEL,
         "Who commits a round",
         "Inner steps",
         "Rounds and the outer step",

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from peers.data.tokenizer import TOKENIZER_NAME
 from peers.founding.options import RunOptions
-from peers.founding.pacing import PRETRAINED, usual_chunk_elements, usual_fragments, with_codec
+from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.presets import Preset, link_round_seconds
 from peers.models.hub import CONFIG_NAME
 from swarm.charter.manifest import Charter, Mean, Quorum, RateDecay, Weights
@@ -51,7 +51,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         draft,
         model=read_state_dict(file).named_in(draft.model),
         lr_decay=RateDecay(tokens=options.tokens or 0),
-        outer=PRETRAINED,
+        outer=PRETRAINED_OUTER,
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
         aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens"),
@@ -68,7 +68,7 @@ PRESET = Preset(_complete, tries_new_models=False, notes_corpora=False)
 
 def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:
     """The settings that concern a loop, as fields for `--json` and as lines."""
-    from peers.founding.summary import document
+    from peers.founding.summary import hyperparameters_json
 
     training, statistics = charter.training, charter.model.statistics
     buffers = (
@@ -76,7 +76,7 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
         if statistics
         else "which has no running statistics: if the model has BatchNorm, save its whole state_dict"
     )
-    return {"recipe": document(charter), "statistics": statistics, "warnings": []}, [
+    return {"recipe": hyperparameters_json(charter), "statistics": statistics, "warnings": []}, [
         "each peer trains with a loop of its own, as in examples/vision.py:",
         "  with swarm.join(INVITE) as run:",
         "      optimizer = run.wrap(model, optimizer)",

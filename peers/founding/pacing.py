@@ -24,20 +24,20 @@ _MAX_CHUNK_ELEMENTS = 2**20
 """A piece of the state then has 4 MB, which the slowest link carries in three seconds."""
 _MIN_CHUNKS = 64
 """In each round, so that every peer of a full group can own one."""
-SHORT, LONG = Nesterov(lr=1.0, momentum=0.5), Nesterov(lr=1.0, momentum=0.7)
+SHORT_RUN_OUTER, LONG_RUN_OUTER = Nesterov(lr=1.0, momentum=0.5), Nesterov(lr=1.0, momentum=0.7)
 """Outer steps for trainers that wait, for any number of peers (`tapestry bench curves`)."""
 _SHORT_ROUNDS = 400
-BESIDE = Nesterov(lr=1.4, momentum=0.0)
+OVERLAPPED_OUTER = Nesterov(lr=1.4, momentum=0.0)
 """Outer step for trainers that go on: momentum and delay work against each other (`tapestry bench curves`)."""
-PRETRAINED = Nesterov(lr=1.0, momentum=0.0)
+PRETRAINED_OUTER = Nesterov(lr=1.0, momentum=0.0)
 """Outer step for an adopted model: the plain mean, which never goes further from its weights than the peers did."""
-ADAPTER = Nesterov(lr=1.4, momentum=0.0)
+ADAPTER_OUTER = Nesterov(lr=1.4, momentum=0.0)
 """Outer step for the adapter of several members. Their texts differ, so the mean of their updates is short."""
 _CONSORTIUM = 3
 """The fewest members for that step."""
 
 
-def paced(charter: Charter, options: RunOptions) -> Charter:
+def with_pacing(charter: Charter, options: RunOptions) -> Charter:
     """Adds suitable round settings to a charter whose model is known."""
     if _is_plain(charter) and options.codec is None and not _is_short(charter, options):
         charter = with_codec(charter, "int2", charter.reduce.result_codec or None)
@@ -48,8 +48,8 @@ def paced(charter: Charter, options: RunOptions) -> Charter:
     return stated(replace(charter, training=training, outer=outer))
 
 
-def pacing_in_words(charter: Charter, options: RunOptions) -> str:
-    """The reason for the settings that `paced` has given to this charter."""
+def explain_pacing(charter: Charter, options: RunOptions) -> str:
+    """The reason for the settings that `with_pacing` has given to this charter."""
     training, round_s, phase_s = charter.training, _round_s(charter, options), _phase_s(charter, options)
     why = (
         f"at {options.link_mbit:g} Mbit/s a round takes about {_time(round_s)}, beside {_time(phase_s)} of inner steps"
@@ -69,12 +69,16 @@ def usual_outer(charter: Charter, options: RunOptions, *, waits: bool) -> Outer:
     if charter.model.checkpoint_digest and charter.training.mode == "diloco":
         is_consortium = charter.model.is_adapter and len(charter.members) >= _CONSORTIUM
         # The adapter's rate is measured for equal steps only, and it would multiply the noise of differential privacy.
-        return ADAPTER if is_consortium and charter.training.due != "seconds" and not options.epsilon else PRETRAINED
+        return (
+            ADAPTER_OUTER
+            if is_consortium and charter.training.due != "seconds" and not options.epsilon
+            else PRETRAINED_OUTER
+        )
     if not waits:
-        return BESIDE
+        return OVERLAPPED_OUTER
     if charter.training.mode == "gradient":
         return charter.outer
-    return SHORT if options.rounds is not None and options.rounds <= _SHORT_ROUNDS else LONG
+    return SHORT_RUN_OUTER if options.rounds is not None and options.rounds <= _SHORT_ROUNDS else LONG_RUN_OUTER
 
 
 def _is_plain(charter: Charter) -> bool:

@@ -14,18 +14,18 @@ from peers.founding import clusters
 from peers.founding.hyperparameters import (
     MIN_ROUND_S,
     MIN_STEP_S,
-    TINY,
+    TINY_MODEL_PARAMETERS,
     is_for_clusters,
     peer_step_seconds,
-    rounded,
+    round_to_two_digits,
     step_seconds,
-    usual_recipe,
+    usual_optimizer_settings,
     with_adapter_batch,
-    with_recipe,
+    with_hyperparameters,
     with_safe_rate,
 )
 from peers.founding.options import RunOptions
-from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
+from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec, with_pacing
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
 from swarm.charter.needs import stated
 from swarm.charter.rules import MAX_ROUND_S
@@ -34,7 +34,7 @@ from swarm.charter.sizes import part_bytes, result_bytes
 _TRANSFERS = 4.4
 """A round's length, in `transfer_seconds`. With four of five peers behind NAT, a chunk owner sends for 3.2 of them.
 Newcomers download in the rest."""
-FROM_SCRATCH = Nesterov(lr=1.8, momentum=0.93, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
+FROM_SCRATCH_OUTER = Nesterov(lr=1.8, momentum=0.93, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The limits of the outer step (`swarm.chain.schedule`). The rate counts in runs that are too short for momentum.
 From rate 2 on, a direction in which peers have converged would swing ever further.
 A momentum above 0.93 did worse with 32 simulated peers."""
@@ -48,7 +48,7 @@ _FLOOR_SHARE = 1 / 8
 """Of the first expected value. A block that has rested, as A does while B is zero, then gets room for a next update."""
 
 
-def with_settings(draft: Charter, options: RunOptions) -> Charter:
+def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
     """The draft with the settings of `found`. Its model, corpora, dates, regions and people stay.
 
     A round lasts as long as the links need, and at least as long as a gaming GPU or a slower expected peer needs
@@ -56,7 +56,7 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
     """
     has_clusters = is_for_clusters(draft.model, options)  # their jobs bring their own optimizer, mostly AdamW
     optimizer = options.inner_optimizer or ("adamw" if draft.model.checkpoint_digest or has_clusters else "muon")
-    recipe = usual_recipe("diloco", optimizer, Training().inner_steps, None)
+    recipe = usual_optimizer_settings("diloco", optimizer, Training().inner_steps, None)
     training = Training(
         waits=False,
         recipe=replace(recipe, muon_momentum=_MUON_MOMENTUM) if optimizer == "muon" else recipe,
@@ -65,8 +65,8 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
     )
     is_public = draft.admits_volunteers and bool(draft.data.corpora)
     charter = replace(
-        with_recipe(replace(draft, training=training), options),
-        outer=PRETRAINED if draft.model.checkpoint_digest else FROM_SCRATCH,
+        with_hyperparameters(replace(draft, training=training), options),
+        outer=PRETRAINED_OUTER if draft.model.checkpoint_digest else FROM_SCRATCH_OUTER,
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
         aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens", audited=is_public and len(draft.regions) == 1),
@@ -74,22 +74,24 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
         quorum=Quorum(kind="committee", spread=True),
     )
     if has_clusters:
-        charter = clusters.with_rounds(charter, options)
+        charter = clusters.with_cluster_rounds(charter, options)
         # The planned tokens follow the inner steps, where trainers wait for rounds.
-        return stated(with_recipe(charter, dataclasses.replace(options, inner_steps=charter.training.inner_steps)))
+        return stated(
+            with_hyperparameters(charter, dataclasses.replace(options, inner_steps=charter.training.inner_steps))
+        )
     training = replace(charter.training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
     # A high mean speed does not shorten rounds, since the slower peers need their steps too.
     step_s = max(step_seconds(charter), peer_step_seconds(charter, options))
     is_free = not (options.inner_steps or options.round_seconds or options.rounds or options.is_secure)
-    if is_free and charter.outer == FROM_SCRATCH and charter.model.parameters >= TINY:
+    if is_free and charter.outer == FROM_SCRATCH_OUTER and charter.model.parameters >= TINY_MODEL_PARAMETERS:
         link_s = link_round_seconds(with_codec(charter, options.codec or "int2"), options.link_mbit)
         steps = max(_FEWEST_INNER_STEPS, training.fragments, int(link_s * training.fragments / step_s))
         training = replace(training, inner_steps=min(training.inner_steps, steps))
     steps_s = max(MIN_ROUND_S, step_s * training.inner_steps / training.fragments)
     if options.codec is None and link_round_seconds(charter, options.link_mbit) > (options.round_seconds or steps_s):
         charter = with_codec(charter, "int2")
-    usual_s = min(MAX_ROUND_S, max(rounded(steps_s), link_round_seconds(charter, options.link_mbit)))
+    usual_s = min(MAX_ROUND_S, max(round_to_two_digits(steps_s), link_round_seconds(charter, options.link_mbit)))
     return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
 
 
@@ -98,8 +100,8 @@ def with_released_defaults(draft: Charter, options: RunOptions) -> Charter:
     charter = with_adapter_batch(draft, options) if draft.model.is_adapter else draft
     if charter.model.checkpoint_digest:
         charter = with_safe_rate(charter, options)
-        charter = with_ranges(charter) if options.initial_rms is None else charter
-    return paced(charter, options)
+        charter = with_secure_sum_ranges(charter) if options.initial_rms is None else charter
+    return with_pacing(charter, options)
 
 
 class Preset(NamedTuple):
@@ -110,7 +112,7 @@ class Preset(NamedTuple):
     """Whether the corpora's folders are noted beside the charter, so that a bootstrap node finds them."""
 
 
-HOME_LINKS = Preset(with_settings, tries_new_models=True, notes_corpora=True)
+HOME_LINKS = Preset(with_home_link_settings, tries_new_models=True, notes_corpora=True)
 RELEASED = Preset(with_released_defaults, tries_new_models=False, notes_corpora=False)
 
 
@@ -122,10 +124,10 @@ def transfer_seconds(charter: Charter, link_mbit: float) -> float:
 
 def link_round_seconds(charter: Charter, link_mbit: float) -> float:
     """The length of a round that such links need."""
-    return rounded(_TRANSFERS * transfer_seconds(charter, link_mbit))
+    return round_to_two_digits(_TRANSFERS * transfer_seconds(charter, link_mbit))
 
 
-def with_ranges(charter: Charter) -> Charter:
+def with_secure_sum_ranges(charter: Charter) -> Charter:
     """The draft for an adopted model, with secure sums that expect the updates of its rate and warm-up.
 
     Such a model's first updates are up to a thousand times shorter than a new one's. The usual range would round them
@@ -139,7 +141,7 @@ def with_ranges(charter: Charter) -> Charter:
         steps = max(1, training.fragments * int(training.round_seconds / max(MIN_STEP_S, step_seconds(charter))))
     rising = min(steps, warmup_steps)
     full_steps = rising * (rising + 1) / (2 * warmup_steps) + steps - rising
-    first = lasting = rounded(_FIRST_SHARE * training.inner_lr * full_steps)
+    first = lasting = round_to_two_digits(_FIRST_SHARE * training.inner_lr * full_steps)
     if training.due == "seconds":
         # The steps are a guess. The floor holds for the whole run, so it must suit a machine that makes only one.
         first = min(first, rule.initial_rms)

@@ -9,16 +9,23 @@ from msgspec.structs import asdict
 from peers.data.shards.conversations import length_warnings
 from peers.founding import clusters, expected_swarm, hyperparameters
 from peers.founding.default_model import usual_memory_gb
-from peers.founding.hyperparameters import DAY_S, MAX_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
+from peers.founding.hyperparameters import (
+    DAY_S,
+    MAX_EPOCHS,
+    TOKENS_PER_PARAMETER,
+    epochs,
+    peak_learning_rate,
+    peer_step_seconds,
+)
 from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds
-from peers.founding.useful_size import predicted
+from peers.founding.useful_size import predict_useful_size
 from peers.machine import wear
 from peers.machine.accelerator import MemoryMode
 from peers.machine.fit import Fit, described
 from peers.machine.needs import Needs, available_memory_modes, needs_of
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import counted, in_bytes, in_time
+from peers.terminal.figures import format_count, format_duration, in_bytes
 from swarm.chain.run import Run
 from swarm.chain.schedule import MAX_INNER_FACTOR
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov
@@ -35,7 +42,7 @@ _NO_ROOM = 1
 
 def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:
     """The recipe of the built-in trainer, as fields for `--json` and as lines."""
-    dangers = warnings(charter, options)
+    dangers = hyperparameter_warnings(charter, options)
     dangers += [
         line for text in options.corpus or () for line in length_warnings(text, charter.training.sequence_length)
     ]
@@ -44,18 +51,26 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
         {"rung": memory_mode} | {key: getattr(least, key) for key in keys}
         for memory_mode, least in _least(charter).items()
     ]
-    fields = {"recipe": document(charter), "rungs": memory_modes, "enough": asdict(predicted(charter))}
+    fields = {
+        "recipe": hyperparameters_json(charter),
+        "rungs": memory_modes,
+        "enough": asdict(predict_useful_size(charter)),
+    }
     has_clusters = hyperparameters.is_for_clusters(charter.model, options)
-    passes = clusters.document(charter, options) if has_clusters else None
-    return fields | {"plan": plan_document(charter, options), "clusters": passes, "warnings": dangers}, [
-        *lines(charter, options),
-        *plan_lines(charter, options),
-        *(clusters.lines(charter, options) if has_clusters else format_memory_modes(charter, options.gpu_gb)),
+    passes = clusters.predict_pass(charter, options) if has_clusters else None
+    return fields | {"plan": plan_json(charter, options), "clusters": passes, "warnings": dangers}, [
+        *format_hyperparameters(charter, options),
+        *format_plan(charter, options),
+        *(
+            clusters.format_prediction(charter, options)
+            if has_clusters
+            else format_memory_modes(charter, options.gpu_gb)
+        ),
         *(f"warning: {text}" for text in dangers),
     ]
 
 
-def document(charter: Charter) -> dict[str, Any]:
+def hyperparameters_json(charter: Charter) -> dict[str, Any]:
     """The recipe for `--json`."""
     training, corpora, tokens = charter.training, charter.data.corpora, charter.lr_decay.tokens
     return {
@@ -76,7 +91,7 @@ def document(charter: Charter) -> dict[str, Any]:
     }
 
 
-def lines(charter: Charter, options: RunOptions) -> list[str]:
+def format_hyperparameters(charter: Charter, options: RunOptions) -> list[str]:
     """The recipe as a table, with the option that changes each row."""
     model, training, corpora, tokens = charter.model, charter.training, charter.data.corpora, charter.lr_decay.tokens
     step_tokens = training.batch_size * training.sequence_length
@@ -95,10 +110,10 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
         ("batch", f"{shape} = {step_tokens:,} tokens a step and peer", "--batch-size"),
         ("inner", _OPTIMIZERS[training.recipe.optimizer], "--inner-optimizer"),
         ("rate", f"{training.inner_lr:g} at its peak{raised}", "--inner-lr"),
-        ("warm-up", f"{counted(training.recipe.warmup_steps, 'step')} of {whose}", "--warmup-steps"),
+        ("warm-up", f"{format_count(training.recipe.warmup_steps, 'step')} of {whose}", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
         *_round_rows(charter, options),
-        ("end", f"the run ends after {counted(_days(charter), 'day')}, on {expiry:%Y-%m-%d}", "--days"),
+        ("end", f"the run ends after {format_count(_days(charter), 'day')}, on {expiry:%Y-%m-%d}", "--days"),
         *(
             ("corpus", f"{corpus.name}: share {100 * corpus.share:.3g}%, {times:,.1f} epochs", "DIR=SHARE")
             for corpus, times in zip(corpora, epochs(corpora, tokens), strict=True)
@@ -111,7 +126,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     return [title, *(f"  {name:8} {value:{width}}  {option}" for name, value, option in rows)]
 
 
-def plan_document(charter: Charter, options: RunOptions) -> dict[str, Any]:
+def plan_json(charter: Charter, options: RunOptions) -> dict[str, Any]:
     """The expected swarm, and the predicted days at which its rate begins and ends to decay, for `--json`."""
     daily = hyperparameters.tokens_per_s(charter, options) * DAY_S
     return {
@@ -124,38 +139,38 @@ def plan_document(charter: Charter, options: RunOptions) -> dict[str, Any]:
     }
 
 
-def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
+def format_plan(charter: Charter, options: RunOptions) -> list[str]:
     """The same in words, with the text's repeats, and the remedy if the tokens do not fit the days."""
-    planned, days, tokens = plan_document(charter, options), _days(charter), charter.lr_decay.tokens
+    planned, days, tokens = plan_json(charter, options), _days(charter), charter.lr_decay.tokens
     from_s, to_s = planned["decay_day"] * DAY_S, planned["decayed_day"] * DAY_S
     peers = options.peers or hyperparameters.USUAL_CLUSTERS * (planned["tflops"] >= hyperparameters.CLUSTER_TFLOPS)
-    swarm = f"{counted(peers, 'peer')} at once" if peers else hyperparameters.USUAL_SWARM
+    swarm = f"{format_count(peers, 'peer')} at once" if peers else hyperparameters.USUAL_SWARM
     assumed = " and ".join(f"--{name}" for name in planned["assumed"])
     said = [
         f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each"
         + (f" (assumed; give {assumed} for another swarm):" if assumed else ":"),
-        f"  the rate begins to decay after about {in_time(from_s)}, and is at a hundredth after {in_time(to_s)}",
+        f"  the rate begins to decay after about {format_duration(from_s)}, and is at a hundredth after {format_duration(to_s)}",
     ]
     if round(planned["decayed_day"], 1) > days:
-        said.append(f"  the run ends before that, after {counted(days, 'day')}: lower --tokens, or raise --days")
+        said.append(f"  the run ends before that, after {format_count(days, 'day')}: lower --tokens, or raise --days")
     elif planned["decayed_day"] < (1 - DECAY_SHARE) * options.valid_days:
         said.append("  later rounds teach little: end the run then with `tapestry run finish`, or plan more tokens")
     if corpora := charter.data.corpora:
         repeats = zip(corpora, epochs(corpora, tokens), strict=True)
         said += [f"  by then, corpus {corpus.name} is read {times:,.2f} times" for corpus, times in repeats]
     else:
-        each = tokens // (peers or hyperparameters.PEERS)
+        each = tokens // (peers or hyperparameters.REFERENCE_PEERS)
         said.append(f"  by then, each peer reads {each:,} tokens, and repeats its own text if that is shorter")
     cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=hyperparameters.CPU_TFLOPS))
     if options.tflops is None and not expected_swarm.has_gpu():
-        step = f", and a CPU needs about {in_time(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
+        step = f", and a CPU needs about {format_duration(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
         said.append(
             f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {hyperparameters.CPU_TFLOPS:g}"
         )
     return said
 
 
-def auxiliary_document(charter: Charter) -> list[dict[str, int]]:
+def auxiliary_peers_json(charter: Charter) -> list[dict[str, int]]:
     """The auxiliary peers that a small and a large swarm need, for `--json`; unknown without `round_seconds`."""
     from swarm.reduce.cohorts import auxiliary_peers_needed  # numpy
 
@@ -163,18 +178,18 @@ def auxiliary_document(charter: Charter) -> list[dict[str, int]]:
     return [{"trainers": pcs, "needed": auxiliary_peers_needed(Run(charter), pcs)} for pcs in swarms]
 
 
-def auxiliary_line(charter: Charter) -> str:
+def format_auxiliary_peers(charter: Charter) -> str:
     """The same in words."""
     if not charter.training.round_seconds:
         return "rounds take as long as the links need, so no number of auxiliary peers is required"
-    needs = ", ".join(f"{row['needed']:,} for {row['trainers']:,} PCs" for row in auxiliary_document(charter))
+    needs = ", ".join(f"{row['needed']:,} for {row['trainers']:,} PCs" for row in auxiliary_peers_json(charter))
     return (
         f"auxiliary peers at 1 Gbit/s that the bytes need, this server included: {needs}; "
         "dialable PCs carry what is missing (docs/guides/networks.md, Servers)"
     )
 
 
-def warnings(charter: Charter, options: RunOptions) -> list[str]:
+def hyperparameter_warnings(charter: Charter, options: RunOptions) -> list[str]:
     """Dangers of the recipe, each with its remedy."""
     model, corpora, found = charter.model, charter.data.corpora, list[str]()
     if model.checkpoint_digest and not options.replays and not model.is_adapter:
@@ -191,18 +206,18 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
         for corpus, times in zip(corpora, epochs(corpora, charter.lr_decay.tokens), strict=True)
         if round(times, 1) > MAX_EPOCHS
     ]
-    if not model.checkpoint_digest and charter.lr_decay.tokens < TOKENS_A_PARAMETER * model.parameters:
+    if not model.checkpoint_digest and charter.lr_decay.tokens < TOKENS_PER_PARAMETER * model.parameters:
         found.append(
-            f"a new model of this size needs about {TOKENS_A_PARAMETER * model.parameters:,} tokens: bring more text, "
+            f"a new model of this size needs about {TOKENS_PER_PARAMETER * model.parameters:,} tokens: bring more text, "
             "take a smaller --config, or continue an open model with --adopt"
         )
-    safe = rate_of(model)
+    safe = peak_learning_rate(model)
     if model.checkpoint_digest and charter.training.inner_lr > _DANGEROUS * safe:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         found.append("the loss does not balance the experts: set output_router_logits in the model's config.json")
     if hyperparameters.is_for_clusters(model, options):
-        return found + clusters.warnings(charter, options)
+        return found + clusters.round_warnings(charter, options)
     found += small_pc_warnings(charter, options.gpu_gb)
     if charter.training.due != "seconds":
         return found
@@ -219,14 +234,14 @@ def warnings(charter: Charter, options: RunOptions) -> list[str]:
 
 def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, str]]:
     training, step_s = charter.training, peer_step_seconds(charter, options)
-    steps = counted(training.inner_steps, "inner step")
+    steps = format_count(training.inner_steps, "inner step")
     if training.due == "seconds":
         steps += " or more" + (f" in {training.fragments} rounds" if training.fragments > 1 else "")
-        most = f"up to {counted(int(training.round_seconds / step_s), 'step')} of {_peer(options)}"
+        most = f"up to {format_count(int(training.round_seconds / step_s), 'step')} of {_peer(options)}"
         due = "round", f"{training.round_seconds:g} s: {most}", "--round-seconds"
     else:
         steps_s = training.round_steps * step_s
-        lasting = in_time(steps_s) if steps_s >= 1 else "under 1 s"
+        lasting = format_duration(steps_s) if steps_s >= 1 else "under 1 s"
         due = "round", f"after everybody's steps: {lasting} on {_peer(options)}", "--inner-steps"
     link_s = hyperparameters.link_seconds(charter, options) / training.fragments
     outer = charter.outer
@@ -286,7 +301,7 @@ def small_pc_warnings(charter: Charter, gpu_gb: float) -> list[str]:
     return []
 
 
-def small_server_lines(charter: Charter) -> list[str]:
+def format_small_server(charter: Charter) -> list[str]:
     """Nothing unless files halve the server's memory."""
     small = needs_of(charter, Choices(has_trainer=False, memory_bytes=_NO_ROOM))
     if 2 * small.memory_bytes > small.without_files_bytes:

@@ -32,7 +32,7 @@ _ROWS_AT_ONCE = 1024
 
 
 @contextmanager
-def tokenizer_with(model: Path, typed: Path | None) -> Generator[Path]:
+def prepare_tokenizer(model: Path, typed: Path | None) -> Generator[Path]:
     """A folder with a model's tokenizer, and with the template of `--chat-template` if one was typed.
 
     Raises:
@@ -70,7 +70,7 @@ def tokenizer_with(model: Path, typed: Path | None) -> Generator[Path]:
         yield folder
 
 
-def end_warnings(tokenizer: Path, head_VD: "Tensor", *, has_corpus: bool) -> list[str]:
+def end_token_warnings(tokenizer: Path, head_VD: "Tensor", *, has_corpus: bool) -> list[str]:
     """A warning if a frozen head cannot choose the token that ends an answer. No adapter changes the head."""
     ends = stop_tokens(tokenizer)  # of a text, and of an answer if that is another
     if not ends or is_learnt(ends[-1], head_VD):

@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.founding.hyperparameters import TOKENS_A_PARAMETER, gpu_seconds, rounded, step_seconds
+from peers.founding.hyperparameters import TOKENS_PER_PARAMETER, gpu_seconds, round_to_two_digits, step_seconds
 from swarm.charter.manifest import Charter
 
 MIN_OUTER_STEPS = 20
@@ -24,7 +24,7 @@ _MAX_TOKENS_A_PARAMETER = 1280
 """That law was fitted up to here. Without a corpus, `found` plans millions of tokens for each parameter of a toy."""
 
 
-class Enough(msgspec.Struct, frozen=True, kw_only=True):
+class UsefulSize(msgspec.Struct, frozen=True, kw_only=True):
     """Sizes of swarms count the machines that train at the same time."""
 
     gpus: int
@@ -42,24 +42,24 @@ class Enough(msgspec.Struct, frozen=True, kw_only=True):
     is_beyond_studies: bool
 
 
-def predicted(charter: Charter) -> Enough:
+def predict_useful_size(charter: Charter) -> UsefulSize:
     """The limits of a charter. Without planned tokens, the run is compute-optimal."""
     training, parameters = charter.training, charter.model.all_parameters
-    tokens = min(charter.lr_decay.tokens or TOKENS_A_PARAMETER * parameters, _MAX_TOKENS_A_PARAMETER * parameters)
+    tokens = min(charter.lr_decay.tokens or TOKENS_PER_PARAMETER * parameters, _MAX_TOKENS_A_PARAMETER * parameters)
     # At the critical batch size a run needs twice the least tokens (arXiv 1812.06162).
     critical_tokens = _CRITICAL_TOKENS * (tokens / 2) ** _EXPONENT
     by_batch = critical_tokens / (training.batch_size * training.sequence_length)
     least_steps = 1 if training.due == "seconds" else training.round_steps
     round_s = max(training.round_seconds, least_steps * step_seconds(charter))
     by_outer_steps = gpu_seconds(parameters, tokens) / (MIN_OUTER_STEPS * training.fragments * round_s)
-    gpus = max(1, int(rounded(min(by_batch, by_outer_steps))))
-    return Enough(
+    gpus = max(1, int(round_to_two_digits(min(by_batch, by_outer_steps))))
+    return UsefulSize(
         gpus=gpus,
         cause="critical_batch" if by_batch <= by_outer_steps else "outer_steps",
         tokens=tokens,
         is_cut=tokens < charter.lr_decay.tokens,
-        critical_batch_tokens=int(rounded(critical_tokens)),
-        peers_by_batch=rounded(by_batch),
-        gpus_by_outer_steps=rounded(by_outer_steps),
+        critical_batch_tokens=int(round_to_two_digits(critical_tokens)),
+        peers_by_batch=round_to_two_digits(by_batch),
+        gpus_by_outer_steps=round_to_two_digits(by_outer_steps),
         is_beyond_studies=gpus > MAX_STUDIED,
     )

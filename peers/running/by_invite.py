@@ -21,8 +21,8 @@ from peers.running.messages import sentences
 from peers.running.options import Options, monthly_bytes
 from peers.running.pausing import parse_hours
 from peers.running.screen import Screen
-from peers.terminal.figures import counted, in_bytes, in_mbit_s, in_percent, in_words
-from peers.terminal.wrapping import clipped
+from peers.terminal.figures import format_count, format_large_number, format_mbit_s, format_percent, in_bytes
+from peers.terminal.wrapping import clip_to_width
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
@@ -55,11 +55,11 @@ _MAX_LISTED = 12
 def summary(options: Options, charter: Charter, found: Found, planned: Planned) -> tuple[list[str], bool]:
     """The run, this machine's use, its text and a month's cost, each within 80 columns; and whether it can help."""
     model, needs, (place, round_s) = charter.model, planned.needs(charter), _place(charter, found, planned)
-    what = f" {'adapts' if model.is_adapter else 'trains'} a model of {in_words(model.all_parameters)} parameters"
+    what = f" {'adapts' if model.is_adapter else 'trains'} a model of {format_large_number(model.all_parameters)} parameters"
     if download_bytes := _download_bytes(model, planned):
         what += f" from {'Hugging Face' if Hub(model.origin).named else 'other peers'}"
     elif found.peers:
-        what += f", on {counted(found.peers, 'machine')}"
+        what += f", on {format_count(found.peers, 'machine')}"
     verdict, is_fast_enough = _verdict(charter, found, planned)
     use = f"Your {'GPU' if planned.choices.on_accelerator else 'CPU'} {verdict}"
     text = "Your text stays here. Updates leave, and can reveal something about it."
@@ -82,7 +82,7 @@ def summary(options: Options, charter: Charter, found: Found, planned: Planned) 
         cost = f"A month: electricity, {traffic} of traffic, {writes} of writes"
         disk_bytes += days * day.growth_bytes
     use += f". It takes {in_bytes(needs.memory_bytes)} of memory."
-    run = f'"{clipped(charter.run.name, 76 - len(what))}"{what}.'
+    run = f'"{clip_to_width(charter.run.name, 76 - len(what))}"{what}.'
     is_of_use = is_fast_enough or options.no_trainer or options.cluster is not None
     return [run, use, text, f"{cost}, {in_bytes(disk_bytes)} of disk."], is_of_use
 
@@ -99,7 +99,10 @@ def _verdict(charter: Charter, found: Found, planned: Planned) -> tuple[str, boo
         return "can help", True
     is_behind = 0 < 2 * training.round_seconds < step_s * training.round_steps
     is_behind |= step_s * found.tokens_per_s > 10 * tokens
-    return f"{'adds little' if is_behind else 'can help'}, at {in_percent(tflops / GPU_TFLOPS)} of a GPU's speed", True
+    return (
+        f"{'adds little' if is_behind else 'can help'}, at {format_percent(tflops / GPU_TFLOPS)} of a GPU's speed",
+        True,
+    )
 
 
 def estimate_lines(options: Options, charter: Charter, found: Found, device: Device, planned: Planned) -> Sequence[str]:
@@ -109,7 +112,7 @@ def estimate_lines(options: Options, charter: Charter, found: Found, device: Dev
     gpu = f", {in_bytes(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
     link = f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"
     return (
-        f"{charter.run.name}: {in_words(needs.parameters)} shared parameters; {_others(found)}",
+        f"{charter.run.name}: {format_large_number(needs.parameters)} shared parameters; {_others(found)}",
         f"it works with {several}{device.name}{gpu}, and {in_bytes(needs.disk_bytes)} of disk in {options.folder}",
         *([] if needs.frozen is None else [frozen_in_words(needs.frozen)]),
         *_frozen(charter.model, found, planned),
@@ -178,7 +181,7 @@ def _use(place: PeerInRun, round_s: float) -> list[str]:
 
 
 def _carried(rate_bps: float) -> str:
-    return "more than 1 Gbit/s" if rate_bps >= _FAST_BPS else in_mbit_s(rate_bps)
+    return "more than 1 Gbit/s" if rate_bps >= _FAST_BPS else format_mbit_s(rate_bps)
 
 
 def start_scout(options: Options, node: NodeConfig) -> PreflightProcess:

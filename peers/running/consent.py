@@ -13,7 +13,7 @@ from peers.machine.fit import Planned
 from peers.running.options import Options, typed_name
 from peers.running.screen import Screen
 from peers.terminal.figures import in_bytes
-from peers.terminal.wrapping import clipped
+from peers.terminal.wrapping import clip_to_width
 from swarm import names
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION
@@ -57,6 +57,6 @@ def remember_name(state: Path, text: str | None) -> None:
 
 def public_line(options: Options, me: str, country: str) -> str:
     name = names.remembered(options.folder) if options.name is None else typed_name(options.name)
-    who = f'name "{clipped(name, 16)}"' if name else f"id {me[-names.SHORT_ID :]}"
+    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {me[-names.SHORT_ID :]}"
     country = "none" if country == UNNAMED_JURISDICTION else country
     return f"Public: your IP address, country{country and f' ({country})'}, work done and {who}."

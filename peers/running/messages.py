@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from peers.running import pausing
-from peers.terminal.figures import counted, in_bytes
+from peers.terminal.figures import format_count, in_bytes
 from swarm import events
 from swarm.telemetry import warnings
 
@@ -140,19 +140,19 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             founders = " and ".join(f"founder …{key[-8:]}" for key in event.founders)
             text = (
                 f"the run went back to round {event.round}, by the word of {founders} (term {event.term}): at least "
-                f"{counted(event.undone, 'later round')} given up"
+                f"{format_count(event.undone, 'later round')} given up"
             )
             return [(text, "bold yellow")]
         case events.CheckpointBudget():
-            kept = f"keeps up to {counted(event.checkpoints, 'older checkpoint')} in {in_bytes(event.bytes)}"
+            kept = f"keeps up to {format_count(event.checkpoints, 'older checkpoint')} in {in_bytes(event.bytes)}"
             if event.days:
-                reach = f"hourly ones for {counted(event.hours, 'hour')}, daily ones for {counted(event.days, 'day')}"
+                reach = f"hourly ones for {format_count(event.hours, 'hour')}, daily ones for {format_count(event.days, 'day')}"
                 return [(f"{kept} for rollbacks: {reach}", "")]
             more = f"Each takes {in_bytes(event.checkpoint_bytes)}: give more with --checkpoint-disk"
             return [(f"{kept}, so a rollback may reach back less than a day. {more}", "yellow")]
         case events.CheckpointsGivenUp():
             text = (
-                f"the disk is nearly full: {counted(len(event.rounds), 'older checkpoint')} given up, the oldest of "
+                f"the disk is nearly full: {format_count(len(event.rounds), 'older checkpoint')} given up, the oldest of "
                 f"round {event.rounds[0]}. This peer has {event.left} left for rollbacks: make room"
             )
             return [(text, "yellow")]
@@ -337,7 +337,7 @@ def activity(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bo
         case events.StateProgress():
             total_mb = event.bytes_total / 1e6
             done = f"{total_mb * event.pieces / max(1, event.pieces_total):,.1f} of {total_mb:,.1f} MB"
-            rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {counted(event.donors, 'peer')}"
+            rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {format_count(event.donors, 'peer')}"
             return f"downloading the Shared Base of round {event.round}: {done}, {rate}"
         case events.StateReady():
             return f"has the Shared Base of round {event.round}; {f'the {who} starts' if has_trainer else work}"

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from peers.terminal.figures import counted
+from peers.terminal.figures import format_count
 from swarm import events
 from swarm.errors import StateError
 from swarm.printable import shell_word
@@ -28,7 +28,7 @@ class Given(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sentence(self) -> str:
-        rounds = counted(self.rounds, "round")
+        rounds = format_count(self.rounds, "round")
         return f"given so far: {rounds} counted, {self.tokens:,} tokens, {self.bytes / 1e6:,.1f} MB sent"
 
 

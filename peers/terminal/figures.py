@@ -16,19 +16,19 @@ def in_bytes(count: float) -> str:
     return f"{count / 1000:,.1f} TB"
 
 
-def in_mbit_s(rate_bps: float) -> str:
+def format_mbit_s(rate_bps: float) -> str:
     """The speed of a link, such as "20 Mbit/s"."""
     return f"{rate_bps / 1e6:.2g} Mbit/s" if rate_bps < 10e6 else f"{rate_bps / 1e6:,.0f} Mbit/s"
 
 
-def in_time(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A span of time, such as "25 min"."""
     units = (("days", 86_400), ("h", 3_600), ("min", 60))
     name, unit_s = next(((name, unit_s) for name, unit_s in units if seconds >= 2 * unit_s), ("s", 1))
     return f"{seconds / unit_s:,.0f} {name}"
 
 
-def in_words(number: int) -> str:
+def format_large_number(number: int) -> str:
     """A large number, such as "1.24 billion"."""
     for unit, of_unit in (("trillion", 1e12), ("billion", 1e9), ("million", 1e6)):
         if number >= of_unit:
@@ -36,30 +36,30 @@ def in_words(number: int) -> str:
     return f"{number:,}"
 
 
-def counted(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """A number with its noun, such as "1 shard" or "2,000 shards"."""
     return f"{count:,} {noun}" + "s" * (count != 1)
 
 
-def in_short(count: float) -> str:
+def format_short_number(count: float) -> str:
     """A count with three digits, such as "1.24 B". The space does not break."""
     rounded = float(f"{count:.3g}")
     size, unit = next(((size, unit) for size, unit in _UNITS if rounded >= size), (1, ""))
     return f"{rounded / size:g}\N{NO-BREAK SPACE}{unit}" if unit else f"{rounded:g}"
 
 
-def in_percent(share: float) -> str:
+def format_percent(share: float) -> str:
     """A share, such as "42%". Only all of it is 100%, and only none of it 0%."""
     if 0 < share < 0.001:
         return "<0.1%"
     return f"{share:.1%}" if 0 < share < 0.0995 else f"{min(share, 0.99) if share < 1 else 1:.0%}"
 
 
-def in_date(unix_s: int) -> str:
+def format_date(unix_s: int) -> str:
     """A date, such as "13 Sep 2026". Its spaces do not break."""
     time = datetime.fromtimestamp(unix_s, UTC)
     return f"{time.day} {time:%b %Y}".replace(" ", "\N{NO-BREAK SPACE}")
 
 
-def in_date_and_time(unix_s: int) -> str:
+def format_date_and_time(unix_s: int) -> str:
     return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d %H:%M} UTC"

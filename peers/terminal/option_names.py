@@ -8,7 +8,7 @@ from swarm.errors import TapestryError
 
 
 @contextmanager
-def said_with_options(options: Mapping[str, str]) -> Generator[None]:
+def name_options_in_errors(options: Mapping[str, str]) -> Generator[None]:
     """Adds the option behind the first mention of each key in an error's message.
 
     Args:
@@ -17,11 +17,11 @@ def said_with_options(options: Mapping[str, str]) -> Generator[None]:
     try:
         yield
     except TapestryError as error:
-        error.args = (with_options(str(error), options),)
+        error.args = (insert_option_names(str(error), options),)
         raise
 
 
-def with_options(text: str, options: Mapping[str, str]) -> str:
+def insert_option_names(text: str, options: Mapping[str, str]) -> str:
     """The text with "(--option)" behind the first mention of each key.
 
     A key with an underscore may stand without its table. A key that is a plain word counts only at the beginning.

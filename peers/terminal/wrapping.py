@@ -16,7 +16,7 @@ _QUOTED = re.compile(r"""(?<!\w)(?=('[^'\n]*'|"[^"\n]*"))""")
 """A quoted text is one word, since a space more would change a path. Matches overlap: prose may have a stray mark."""
 
 
-def wrapped(text: str, stream: IO[str]) -> str:
+def wrap_for_terminal(text: str, stream: IO[str]) -> str:
     """Fills rows up with spaces instead of adding newlines, so a copied command is still one line."""
     try:
         width = os.get_terminal_size(stream.fileno()).columns or sys.maxsize
@@ -34,8 +34,8 @@ def wrapped(text: str, stream: IO[str]) -> str:
 
 def print_line(console: "Console", text: str, style: str = "") -> None:
     """Prints prose, which may quote paths and other peers: without markup, control characters or added newlines."""
-    console.out(wrapped(printable(text), console.file), style=style or None, highlight=False)
+    console.out(wrap_for_terminal(printable(text), console.file), style=style or None, highlight=False)
 
 
-def clipped(text: str, columns: int) -> str:
+def clip_to_width(text: str, columns: int) -> str:
     return text if cell_len(text) <= columns else f"{set_cell_size(text, columns - 1)}…"

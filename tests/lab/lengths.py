@@ -22,7 +22,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from benchmarks.harness import commit, fingerprint, to_json
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
-from peers.founding.presets import FROM_SCRATCH
+from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.models.model import load_vector
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
@@ -76,7 +76,7 @@ class Transformer:
 
 def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
     async def play() -> list[Phase]:
-        fleet = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH)
+        fleet = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH_OUTER)
         return await Story(fleet, _CROWD, lambda phase: print(phase, flush=True)).play()
 
     with memoised(), spoilt_copies() as found:

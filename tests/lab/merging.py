@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from benchmarks.harness import fingerprint
 from peers.data.chat import ChatTemplate, ConversationTally, conversations
 from peers.data.masks import count_targets, mask_prompts, sequence_of
-from peers.founding.hyperparameters import rate_of
+from peers.founding.hyperparameters import peak_learning_rate
 from peers.models.checkpoint import adopt
 from peers.models.locate import resolve
 from peers.models.lora.adapter import add_adapter, targets_in
@@ -109,7 +109,7 @@ def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
     model, trained, base_N = model_of(found), found.adapted, found.state.base.copy()
     rows = _rows(sorted(text.glob("*/*.jsonl")), template, BATCH * STEPS[-1])
     held = _rows(sorted(text.glob("held-out/*/*.jsonl")), template, HELD_OUT)
-    optimizer = torch.optim.AdamW(vector_parameters(trained).values(), lr=rate_of(model), weight_decay=0)
+    optimizer = torch.optim.AdamW(vector_parameters(trained).values(), lr=peak_learning_rate(model), weight_decay=0)
     loss, before, points = loss_of_one(trained), _loss(trained, held), list[dict[str, Any]]()
     for step in range(1, STEPS[-1] + 1):
         for row in rows[(step - 1) * BATCH : step * BATCH]:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from benchmarks.scaling.report import worth_text
 from benchmarks.scaling.setting import DEFAULTS, PUBLIC
-from peers.founding.default_model import llamas
+from peers.founding.default_model import planned_llama_runs
 from peers.machine.fit import described, largest
 from tests.reference.markdown import anchor, grid
 from tests.reference.results import allreduce, clusters, home, memory, race, worth
@@ -52,7 +52,10 @@ def _rows() -> Iterator[tuple[str, str, str]]:
         _basis("network", home.home, "one day at 20 Mbit/s"),
     )
 
-    sizes = {memory_mode: memory.billions(run) for memory_mode, run in largest(llamas(), described(24, 64)).items()}
+    sizes = {
+        memory_mode: memory.billions(run)
+        for memory_mode, run in largest(planned_llama_runs(), described(24, 64)).items()
+    }
     yield (
         "Largest model on a 24 GB card",
         f"**{sizes['lean']}** parameters, or {sizes['streamed']} when offloading to 64 GB of RAM",

@@ -17,7 +17,7 @@ from unittest.mock import patch
 import numpy as np
 from msgspec.structs import replace
 
-from peers.founding.pacing import BESIDE, with_codec
+from peers.founding.pacing import OVERLAPPED_OUTER, with_codec
 from peers.training.learning_rate import share_by_tokens
 from swarm import events
 from swarm.chain.participant import is_proof
@@ -92,7 +92,12 @@ class Fleet:
     """A run of a learner's peers."""
 
     def __init__(
-        self, learner: Learner, chunk_elements: int, warmup_steps: int, servers: int = SERVERS, outer: Outer = BESIDE
+        self,
+        learner: Learner,
+        chunk_elements: int,
+        warmup_steps: int,
+        servers: int = SERVERS,
+        outer: Outer = OVERLAPPED_OUTER,
     ) -> None:
         self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps, servers, outer))
         self.sim._base_N = learner.base_N.copy()

@@ -11,11 +11,11 @@ import typer
 from msgspec.structs import replace
 
 from peers.cli.invite import invite_to
-from peers.cli.long_work import FinalModel, ended_by_signals
-from peers.cli.output import JsonFlag, show
+from peers.cli.long_work import FinalModel, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_result
 from peers.running import options
 from peers.running.state_folders import bootstrap_folder
-from peers.terminal.wrapping import wrapped
+from peers.terminal.wrapping import wrap_for_terminal
 from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Corpus
@@ -151,12 +151,12 @@ def bootstrap(
             raise UsageError("give --charter FILE, or for a second server --join INVITE without --plain; see --help")
         state = state or paths.default_state().with_name(f"server-{ways.run_id[: paths.RUN_CHARACTERS]}")
         config = replace(config, state=str(state), identity=identity and str(identity), run_id=ways.run_id)
-        with ended_by_signals():
+        with interrupt_on_signals():
             charter, passport = await_admission(config, _say, anyway=anyway)
     founded, was_draft = charter.with_name(paths.BOOTSTRAP_KEY_NAME), is_draft(charter)
     if was_draft:
         try:
-            with StateLock(charter.parent), outlasting_output(), ended_by_signals():
+            with StateLock(charter.parent), outlasting_output(), interrupt_on_signals():
                 draft = Draft(charter, unix_s, reinvite or (), without or ())
                 opening = open_network(identity or founded, [address], _say, outside=chosen, forward_port=forward_port)
                 run_until_signal(serve_draft(draft, opening, listen, as_json=as_json))
@@ -239,7 +239,7 @@ def bootstrap(
         if was_draft:  # the invitations were this command's result
             _say(f"{', '.join(notes)}. Ctrl+C to stop.\nthe run's invite: {invite}")
         else:
-            show(document | roles, text, as_json=as_json)
+            print_result(document | roles, text, as_json=as_json)
 
     if is_peer:
         from bootstrap.auxiliary import serve
@@ -281,7 +281,7 @@ def bootstrap(
 
 
 def _say(text: str) -> None:
-    print(wrapped(text, sys.stderr), file=sys.stderr, flush=True)
+    print(wrap_for_terminal(text, sys.stderr), file=sys.stderr, flush=True)
 
 
 def _log(me: str, event: events.AnyEvent) -> None:

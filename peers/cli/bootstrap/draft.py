@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from bootstrap.node import offered_by
 from bootstrap.signing import collect_signatures
 from peers.cli.bootstrap.role import limits_of
-from peers.cli.output import say, show
+from peers.cli.output import print_message, print_result
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.governance.draft import Draft
 from swarm.governance.invitations import VALID_DAYS
@@ -36,12 +36,12 @@ async def serve_draft(
         def report() -> None:
             if not said:
                 if offered.limits:
-                    say(limits_of(offered, listen))
+                    print_message(limits_of(offered, listen))
                 document = {"draft": True, "join": offered.addresses[0], "invitations": made}
-                show(document, "\n".join(lines), as_json=as_json)
+                print_result(document, "\n".join(lines), as_json=as_json)
             if [missing := who_is_missing(draft.statuses)] != said:
                 said[:] = [missing]
-                say(missing)
+                print_message(missing)
 
         await network.daemon.during(collect_signatures(draft, network.transport, report))
-    say("all members have signed: the run begins")
+    print_message("all members have signed: the run begins")

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from peers.running.messages import sentences
-from peers.terminal.figures import in_time
+from peers.terminal.figures import format_duration
 from swarm import events
 from swarm.charter.manifest import DECAY_SHARE, RateDecay
 from swarm.clock import monotonic_s
@@ -68,13 +68,13 @@ class Notices:
             limit_s = max(_MIN_PAUSE_S, _PAUSED_ROUNDS * (head.rules.charter.training.round_seconds or last_s))
             if head.state_digest != digest:
                 if is_paused:
-                    self._tell("resumed", f"the run goes on at round {head.round}, after {in_time(still_s)}")
+                    self._tell("resumed", f"the run goes on at round {head.round}, after {format_duration(still_s)}")
                 digest, changed_s, last_s, is_paused = head.state_digest, monotonic_s(), still_s, False
             elif still_s >= limit_s and not is_paused and 0 < head.round < (head.rules.last_round or math.inf):
                 is_paused, online = True, engine.announced()
                 trainers = sum(entry.phase in ("training", "ready") for entry in online.values())
                 voters = f"{len(head.voter_set.peers & online.keys())} of {len(head.voter_set.peers)}"
-                text = f"the model has not changed for {in_time(still_s)}, at round {head.round}"
+                text = f"the model has not changed for {format_duration(still_s)}, at round {head.round}"
                 self._tell("paused", f"{text}. Trainers online: {trainers}. Voters online: {voters}")
 
     async def _watch_decay(self, engine: Engine) -> None:
@@ -92,7 +92,11 @@ class Notices:
             if is_near and (decay, way >= 1) not in told and not engine.head.rules.last_round:
                 told.add((decay, way >= 1))
                 when = (
-                    "has begun" if way >= 1 else "is near" if math.isinf(left_s) else f"is about {in_time(left_s)} away"
+                    "has begun"
+                    if way >= 1
+                    else "is near"
+                    if math.isinf(left_s)
+                    else f"is about {format_duration(left_s)} away"
                 )
                 more = f" of {decay.tokens:,} planned. `tapestry run set --tokens N` plans more" if decay.tokens else ""
                 self._tell("decay", f"the learning rate's decay {when}: round {number} has {tokens:,} tokens{more}")
@@ -108,7 +112,9 @@ class Notices:
             if stage and (run.expires, stage) not in told and not engine.head.rules.last_round:
                 told.add((run.expires, stage))
                 remedy = "`tapestry run set --days N` adds days, and `tapestry run finish` ends the run with a decay"
-                self._tell("expiry", f"the charter expires in {in_time(left_s)}, and training stops then. {remedy}")
+                self._tell(
+                    "expiry", f"the charter expires in {format_duration(left_s)}, and training stops then. {remedy}"
+                )
             await asyncio.sleep(_LOOK_EVERY_S)
 
     def _tell(self, kind: Kind, text: str) -> None:

@@ -7,7 +7,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.governing import CharterOption, DocumentsOption, document_in, governed
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from swarm.charter import epochs, files, proposal
 from swarm.charter.amendment import SignedAmendment, amendment_digest
 from swarm.charter.documents import write_document
@@ -37,14 +37,14 @@ def new(
     json: JsonFlag = False,
 ) -> None:
     """Write an unsigned amendment: the next epoch, with its whole charter."""
-    arguments.new_file(out)
+    arguments.require_new_file(out)
     rules = governed(charter, documents)
-    edited = files.read(arguments.existing_file(to, "--to")).charter
+    edited = files.read(arguments.require_existing(to, "--to")).charter
     unsigned = proposal.next_epoch(rules, edited, reason, from_round)
     write_document(out, epochs.encode(unsigned), CharterError)
     end_s = edited.run.expires
     note = _RENEW if passports_end_s(rules.charter, end_s) < end_s else ""
-    show(
+    print_result(
         _document(unsigned, rules) | {"file": str(out)},
         f"epoch {unsigned.amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
         f"next: {rules.threshold} of {len(rules.voters)} members run `tapestry charter amend sign {shell_word(out)} "
@@ -66,7 +66,7 @@ def sign(
     signed = proposal.signed(_read(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
     found = _document(signed, rules)
-    show(found, f"signed: {found['signatures']} valid signatures, {rules.threshold} needed", as_json=json)
+    print_result(found, f"signed: {found['signatures']} valid signatures, {rules.threshold} needed", as_json=json)
 
 
 @app.command("verify")
@@ -76,7 +76,7 @@ def verify(file: File, charter: CharterOption, documents: DocumentsOption = None
     signed = _read(file)
     epochs.plus(rules, epochs.encode(signed))
     amendment = signed.amendment
-    show(
+    print_result(
         _document(signed, rules) | {"valid": True},
         f"epoch {amendment.epoch} of run {amendment.run_id}, from round {amendment.from_round} on: {amendment.reason}",
         as_json=json,

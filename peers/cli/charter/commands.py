@@ -7,7 +7,7 @@ import typer
 
 from peers.cli.charter import amend, new, restart, text
 from peers.cli.governing import DocumentsOption, governed
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import revocation_digest, scope
@@ -33,7 +33,7 @@ def sign(
     signed = sign_charter(files.read(file), Identity.load(identity))
     files.write_signatures(file, signed)
     found = _signatures(signed)
-    show(found, f"signed: {found['signatures']} valid signatures, {found['threshold']} needed", as_json=json)
+    print_result(found, f"signed: {found['signatures']} valid signatures, {found['threshold']} needed", as_json=json)
 
 
 @app.command("verify")
@@ -43,7 +43,7 @@ def verify(file: File, json: JsonFlag = False) -> None:
     charter = verify_charter(signed)
     check_not_expired(charter, unix_s())
     document = {"valid": True, "name": charter.run.name, "expires": charter.run.expires}
-    show(document | _signatures(signed), run_id(charter), as_json=json)
+    print_result(document | _signatures(signed), run_id(charter), as_json=json)
 
 
 @app.command("show")
@@ -74,7 +74,7 @@ def show_charter(
         cause = str(error)
     if json:
         document = {"run_id": run_id(signed.charter), "valid": cause is None, "cause": cause, "charter": signed.charter}
-        show(document | {"warnings": text.warnings(signed.charter)}, "", as_json=True)
+        print_result(document | {"warnings": text.warnings(signed.charter)}, "", as_json=True)
     else:
         text.print_charter(signed, cause)
 
@@ -90,7 +90,7 @@ def _show_governed(rules: Rules, *, as_json: bool) -> None:
             "revocations": revocations,
             "charter": rules.charter,
         }
-        show(document | {"warnings": text.warnings(rules.charter)}, "", as_json=True)
+        print_result(document | {"warnings": text.warnings(rules.charter)}, "", as_json=True)
         return
     print(f"epoch {rules.epoch} ({rules.digest}) of run {rules.run_id}")
     print(f"{len(revocations)} revocations, list {rules.in_force.revocations.hex() or 'empty'}")

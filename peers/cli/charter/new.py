@@ -8,10 +8,10 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.charter.text import quorum_warnings, size_in_words
-from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import JsonFlag, show
-from peers.founding.options import PEOPLE, RELEASED_DEFAULTS, RunOptions, option
-from peers.founding.pacing import pacing_in_words
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_result
+from peers.founding.options import PEOPLE_PANEL, RELEASED_DEFAULTS, RunOptions, option
+from peers.founding.pacing import explain_pacing
 from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.errors import UsageError
@@ -33,19 +33,19 @@ def new(
     config: Annotated[Path | None, option(None, "FILE", "A transformers config (JSON) of any causal LM.")] = None,
     witness: Annotated[
         list[str] | None,
-        option(PEOPLE, "PEERID", "Peer that votes but never reduces, such as a bootstrap node. Repeat for more."),
+        option(PEOPLE_PANEL, "PEERID", "Peer that votes but never reduces, such as a bootstrap node. Repeat for more."),
     ] = None,
     json: JsonFlag = False,
     **values: Any,
 ) -> None:
     """Write an unsigned charter and, beside it, the state that the run begins from."""
-    from peers.founding.charter import state0_beside, write_charter
+    from peers.founding.charter import initial_weights_path, write_charter
     from peers.founding.presets import RELEASED
 
-    state_file = arguments.new_file(state0_beside(arguments.new_file(out)))
-    named = (arguments.named(text, "--member") for text in member or [])
-    members = tuple(manifest.Member(name=each, key=arguments.peer_id(key, "--member")) for each, key in named)
-    keys = tuple(arguments.peer_id(text, "--founder") for text in founder or [each.key for each in members])
+    state_file = arguments.require_new_file(initial_weights_path(arguments.require_new_file(out)))
+    named = (arguments.parse_name_value(text, "--member") for text in member or [])
+    members = tuple(manifest.Member(name=each, key=arguments.parse_peer(key, "--member")) for each, key in named)
+    keys = tuple(arguments.parse_peer(text, "--founder") for text in founder or [each.key for each in members])
     if not keys:
         raise UsageError("somebody must sign the charter: give --member or --founder")
     if config is None and values["adopt"] is None:
@@ -57,13 +57,13 @@ def new(
         members=members,
         founders=keys,
         genesis=_genesis(genesis, witness or []),
-        config_json=arguments.model_config(config, values["adopt"]),
-        regions=tuple(arguments.region(text) for text in region),
+        config_json=arguments.read_model_config(config, values["adopt"]),
+        regions=tuple(arguments.parse_region(text) for text in region),
         **{each: value for each, value in values.items() if each not in left_open},
     )
-    with ended_by_signals(), Doing() as doing:
+    with interrupt_on_signals(), ProgressReporter() as doing:
         charter, warnings = write_charter(out, options, RELEASED, doing.say)
-    pacing = pacing_in_words(charter, options)
+    pacing = explain_pacing(charter, options)
     notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
     notes += "".join(f"warning: {text}\n" for text in warnings)
     founders, training = charter.founders, charter.training
@@ -74,7 +74,7 @@ def new(
             f"an inner step has {training.batch_size:,} x {training.sequence_length:,} tokens (--batch-size, "
             f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)\n{notes}"
         )
-    show(
+    print_result(
         {"file": str(out), "state_file": str(state_file), "run_id": run_id(charter), "warnings": warnings}
         | {"parameters": charter.model.parameters, "state_digest": charter.model.state_digest}
         | {"waits": charter.training.waits, "fragments": charter.training.fragments, "pacing": pacing},
@@ -100,11 +100,11 @@ cast(Any, new).__signature__ = inspect.Signature(
 
 
 def _genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
-    electors = [arguments.elector(text, "--genesis") for text in peers]
+    electors = [arguments.parse_voting_peer(text, "--genesis") for text in peers]
     return manifest.Genesis(
         peers=tuple(peer for _, peer in electors),
         members=tuple(name for name, _ in electors) if any(name for name, _ in electors) else (),
-        witnesses=tuple(arguments.peer_id(text, "--witness") for text in witnesses),
+        witnesses=tuple(arguments.parse_peer(text, "--witness") for text in witnesses),
     )
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from peers.cli import arguments
 from peers.cli.governing import CharterOption
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document, write_document
@@ -63,14 +63,14 @@ def new(
     json: JsonFlag = False,
 ) -> None:
     """Write an unsigned restart: the last record, the new electorate, the next term."""
-    arguments.new_file(out)
+    arguments.require_new_file(out)
     rules = verify_charter(files.read(charter))
     if state is None and round_number is None:
         raise UsageError("give --state, --round, or both")
     known: dict[PeerId, str] = {}
     in_force, banned, taken_back = rules, set[str](), dict[str, int]()
     if state is not None:
-        mark, last, newest, usual_term = _marks(rules, arguments.existing_file(state, "--state"), round_number)
+        mark, last, newest, usual_term = _marks(rules, arguments.require_existing(state, "--state"), round_number)
         banned = {entry.peer for entry in newest.revoked.entries if entry.key == entry.peer}
         banned |= last.voter_set.withdrawn(newest) | (mark.voter_set.withdrawn(newest) - last.voter_set.peers)
         if mark.round < last.round:
@@ -79,14 +79,14 @@ def new(
         known, in_force = dict(mark.voter_set.members), mark.rules.charter
     else:
         number, digest, usual_term = round_number or 0, record, 1
-    electors = [arguments.elector(text, "--peer") for text in peer]
+    electors = [arguments.parse_voting_peer(text, "--peer") for text in peer]
     document = restarts.new_restart(
         rules,
         term=term or usual_term,
         round_number=number,
         record=digest,
         electors=[(name or known.get(one, ""), one) for name, one in electors],
-        witnesses=[arguments.peer_id(text, "--witness") for text in witness or []],
+        witnesses=[arguments.parse_peer(text, "--witness") for text in witness or []],
     )
     check_electors_members("--peer", document.peers, document.members, in_force)
     if named := sorted(banned.intersection(document.peers)):
@@ -95,7 +95,7 @@ def new(
     if doubt := _doubt(state, number):
         print(f"warning: {doubt}. If no peer has that state, all peers wait for ever", file=sys.stderr)
     needed, founders = rules.founders.threshold, len(rules.founders.keys)
-    show(
+    print_result(
         {"file": str(out), **fields_of(document)},
         f"restart of term {document.term} after round {number} in {out}\n"
         f"next: {needed} of {founders} founders run `tapestry charter restart sign {shell_word(out)} "
@@ -117,7 +117,7 @@ def sign(
     signed = restarts.sign_restart(_read(file), rules, Identity.load(identity))
     write_document(file, restarts.encode(signed), CharterError)
     valid, needed = len(restarts.valid_signers(signed)), rules.founders.threshold
-    show(
+    print_result(
         {"term": signed.restart.term, "signatures": valid, "threshold": needed},
         f"signed: {valid} valid signatures, {needed} needed",
         as_json=json,
@@ -128,7 +128,7 @@ def sign(
 def verify(file: File, charter: CharterOption, json: JsonFlag = False) -> None:
     """Print what a valid restart does; exit 1 with the cause of an invalid one."""
     restart = restarts.verify_restart(_read(file), verify_charter(files.read(charter)))
-    show(
+    print_result(
         {"valid": True, **fields_of(restart), "peers": list(restart.peers), "witnesses": list(restart.witnesses)},
         f"term {restart.term} of run {restart.run_id}: after round {restart.round}, "
         f"{len(restart.peers)} peers and {len(restart.witnesses)} witnesses vote",

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from peers.terminal.figures import counted, in_date_and_time
+from peers.terminal.figures import format_count, format_date_and_time
 from peers.terminal.wrapping import print_line
 from swarm.charter import countries
 from swarm.charter.epochs import Rules
@@ -83,8 +83,8 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
     return [
         ("valid", "yes" if cause is None else f"no: {cause}"),
         *((key, text) for key in ("description", "contact", "install_from") if (text := getattr(charter.run, key))),
-        ("created", in_date_and_time(charter.run.created)),
-        ("expires", in_date_and_time(charter.run.expires)),
+        ("created", format_date_and_time(charter.run.created)),
+        ("expires", format_date_and_time(charter.run.expires)),
         ("model", f"{charter.model.parameters:,} parameters, state {charter.model.state_digest[:16]}..."),
         *_adopted(charter),
         (
@@ -176,7 +176,7 @@ def _recipe(charter: Charter) -> list[tuple[str, str]]:
     if decay.tokens and not decay.from_round:
         falls = f"falls in the last fifth of {decay.tokens:,} tokens"
     whose = " of all peers" if charter.training.due == "seconds" else ""
-    rate = f"the rate rises in {counted(recipe.warmup_steps, 'step')}{whose} and {falls}"
+    rate = f"the rate rises in {format_count(recipe.warmup_steps, 'step')}{whose} and {falls}"
     return [("inner steps", f"{first}, betas {recipe.beta1:g} {recipe.beta2:g}{clipped}; {rate}")]
 
 

@@ -8,9 +8,9 @@ import typer
 from msgspec import structs
 
 from peers.cli import arguments
-from peers.cli.long_work import ended_by_signals
-from peers.cli.output import JsonFlag, say, show
-from peers.terminal.figures import counted
+from peers.cli.long_work import interrupt_on_signals
+from peers.cli.output import JsonFlag, print_message, print_result
+from peers.terminal.figures import format_count
 from swarm.charter.rules import MAX_RUN_TOKENS
 from swarm.errors import UsageError
 from swarm.printable import printable
@@ -89,26 +89,26 @@ def pack_corpus(
     from peers.data.shards.manifest import MANIFEST_NAME
     from peers.data.shards.pack import PackOptions, pack
     from peers.data.shards.vocabulary import require_size
-    from peers.founding.turn_end import tokenizer_with
+    from peers.founding.turn_end import prepare_tokenizer
 
     if (out / MANIFEST_NAME).exists():
         raise UsageError(f"{out} exists already and is not overwritten: remove it to pack again, or give another --out")
-    arguments.new_file(out)
+    arguments.require_new_file(out)
     require_size(vocabulary, tokenizer)  # options fail before any question is asked
-    max_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
+    max_tokens = None if tokens is None else arguments.parse_count(tokens, "--tokens", MAX_RUN_TOKENS)
     if chat_template and not tokenizer:
         raise UsageError("--chat-template is for a model's tokens: give --tokenizer too")
-    given = None if tokenizer is None else context.with_resource(tokenizer_with(tokenizer, chat_template))
+    given = None if tokenizer is None else context.with_resource(prepare_tokenizer(tokenizer, chat_template))
     source = source_of(folder, policy, licence, field)
     _warn_unless_open(source)
     order = PackOptions(name=name or source.name, tokenizer=given, vocabulary=vocabulary, max_tokens=max_tokens)
     files = source.files
     if drop_duplicates:
         files = [replace(text, file=structs.replace(text.file, drop_duplicates=True)) for text in files]
-    with ended_by_signals(), shown() as watcher:
+    with interrupt_on_signals(), shown() as watcher:
         packed = pack(files, source.rules, out, replace(order, held_out=source.held_out), watcher)
     for line in (*packed.remarks.lines, *packed.notes):
-        say(line)
+        print_message(line)
     more = replace(source.accounting, remarks=packed.remarks).document
     more["warnings"] += packed.notes
     more |= {
@@ -129,7 +129,7 @@ def _warn_unless_open(source: "Source") -> None:
     names, rules = {text.file.dataset for text in source.files}, source.rules
     if found := sharing_obstacles([dataset for dataset in rules.datasets if dataset.name in names], rules.isolation):
         remedy = f"correct {rules.origin}" if rules.origin else "give --licence ID"
-        say(
+        print_message(
             f"warning: `tapestry found --corpus` will refuse this text: {'; '.join(found)}. You can still use it at "
             f"home, with `tapestry join --data`. If anybody may have the text, {remedy} and pack it again."
         )
@@ -165,7 +165,7 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
         for place, source in enumerate(corpus.sources)
     ]
     targets = sum(shard.targets for shard in corpus.shards)
-    chat = f"{counted(corpus.conversations, 'conversation')} among them, with {counted(targets, 'token')} of answers"
+    chat = f"{format_count(corpus.conversations, 'conversation')} among them, with {format_count(targets, 'token')} of answers"
     document: dict[str, Any] = {
         "folder": str(folder),
         "name": corpus.name,
@@ -183,7 +183,7 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
     lines = [
         f"corpus {corpus.name} in {folder}",
         f"{corpus.tokens:,} tokens of {corpus.vocabulary:,} kinds",
-        f"{counted(corpus.documents, 'document')} in {counted(len(corpus.shards), 'shard')}",
+        f"{format_count(corpus.documents, 'document')} in {format_count(len(corpus.shards), 'shard')}",
         *([chat] if targets else []),
         *(
             f"  {each['name']}: {each['label']}, {each['licence']}, {each['language']}, {each['tokens']:,} tokens"
@@ -191,4 +191,4 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
         ),
         f"digest {corpus.digest}",
     ]
-    show(document, "\n".join(map(printable, lines)), as_json=as_json)
+    print_result(document, "\n".join(map(printable, lines)), as_json=as_json)

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-from peers.cli.long_work import Doing
+from peers.cli.long_work import ProgressReporter
 from peers.data.shards.pack import PackReporter
 from swarm.printable import printable
 
@@ -14,7 +14,7 @@ LINE_EVERY_S = 5.0
 
 
 class _Shown:
-    def __init__(self, bar: Progress, lines: Doing) -> None:
+    def __init__(self, bar: Progress, lines: ProgressReporter) -> None:
         self._bar = bar
         self._lines = lines
         self._task = bar.add_task("", total=None, visible=False)
@@ -36,6 +36,6 @@ def shown() -> Generator[PackReporter]:
     columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn()
     with (
         Progress(*columns, console=console, transient=True, disable=not console.is_interactive) as bar,
-        Doing(every_s=LINE_EVERY_S) as lines,
+        ProgressReporter(every_s=LINE_EVERY_S) as lines,
     ):
         yield _Shown(bar, lines)

@@ -18,7 +18,7 @@ import typer
 from msgspec import structs
 
 from peers.cli import arguments
-from peers.cli.output import say
+from peers.cli.output import print_message
 from peers.data.accounting import Accounting
 from peers.data.choice import DataSelection, select_by_policy, select_data
 from peers.data.gather import DataFile
@@ -76,12 +76,12 @@ def source_of(typed: Path, policy: Path | None, licence: str | None, field: str 
         files, held_out = files_to_pack(choice), tuple(map(DataFile.of, choice.held_out))
         source = Source(typed.absolute().name, files, choice.rules, choice.for_corpus(), held_out=held_out)
     for line in source.accounting.lines:
-        say(line)
+        print_message(line)
     return source
 
 
 def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | None) -> Source:
-    from peers.founding.hub_text import find
+    from peers.founding.hub_text import find_dataset
 
     if policy is not None and licence is not None:
         raise UsageError("--policy and --licence both label the data set: leave one out")
@@ -89,10 +89,10 @@ def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | N
     if rules is not None and (len(rules.datasets) != 1 or Use.SHARED_BASE not in rules.datasets[0].uses):
         raise UsageError(f"--policy: to label a data set of the hub, {policy} needs one [[dataset]], for shared-base")
     licence = None if licence is None else open_licence(licence)
-    text = find(typed)
+    text = find_dataset(typed)
     rules = rules or Policy(version=POLICY_VERSION, datasets=(_by_card(text, licence),))
     (labels,), origin = rules.datasets, f"{text.dataset.repo}@{text.dataset.revision}"
-    say(f"streaming {origin}, labelled as {labels.label}, licence {labels.licence}")
+    print_message(f"streaming {origin}, labelled as {labels.label}, licence {labels.licence}")
     files = text.files(labels if field is None else structs.replace(labels, field=field))
     return Source(text.dataset.repo.partition("/")[2], files, rules, text.accounting, origin)
 
@@ -110,9 +110,9 @@ def _by_card(text: "HubText", licence: str | None) -> Dataset:
         if text.is_restricted or not set(carded) <= {*OPEN_LICENCES, *_OF_CARDS.values()}:
             label = Label.CONTROLLED
             why = "is gated or private" if text.is_restricted else "has none of the usual open licences"
-            say(f"{repo} {why}, so a run cannot pass it on: if its terms allow that, give --licence ID")
+            print_message(f"{repo} {why}, so a run cannot pass it on: if its terms allow that, give --licence ID")
     elif carded and licence != of_card:
-        say(f"--licence says {licence}, and the card of {repo} says {of_card}")
+        print_message(f"--licence says {licence}, and the card of {repo} says {of_card}")
     is_named = len(text.languages) == 1 and re.fullmatch(r"[\w-]{1,35}", text.languages[0])
     return Dataset(
         name=repo[-MAX_NAME_CHARACTERS:],
@@ -155,9 +155,11 @@ def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> D
         folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME))
     )
     try:
-        say(_save(dataset, folder))
+        print_message(_save(dataset, folder))
     except StateError as error:
-        say(f"{_labelled(dataset)}, in the corpus only ({error}); --policy FILE takes a policy from another place")
+        print_message(
+            f"{_labelled(dataset)}, in the corpus only ({error}); --policy FILE takes a policy from another place"
+        )
     return choice
 
 
@@ -165,9 +167,9 @@ def ask_for_labels(folder: Path, country: str | None, *, shows_all: bool) -> Non
     """For `tapestry join`. Without a terminal it does nothing, and the peer refuses the folder."""
     if folder.is_dir() and has_terminal():
         try:
-            say(_save(_new_dataset(folder, None, country, shows_all=shows_all), folder))
+            print_message(_save(_new_dataset(folder, None, country, shows_all=shows_all), folder))
         except StateError as error:
-            say(f"{error}; --policy FILE takes a policy from another place")
+            print_message(f"{error}; --policy FILE takes a policy from another place")
 
 
 def has_terminal() -> bool:
@@ -178,14 +180,14 @@ def _new_dataset(folder: Path, licence: str | None, country: str | None = None, 
     patterns = data_patterns(folder, shows_all=shows_all)
     label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
     if licence is None:
-        say(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
+        print_message(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
         licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", spelt_licence)
         typer.echo(_LABELS, err=True)
         label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
         if label is not Label.OPEN:
             of_locale = (os.environ.get("LC_ALL") or os.environ.get("LANG", "")).partition("_")[2][:2]
             usual = country or (of_locale if of_locale in all_codes() else None)
-            residency = _ask("Country whose law applies, such as DE", usual, arguments.country)
+            residency = _ask("Country whose law applies, such as DE", usual, arguments.parse_country)
         language = _ask("Language, such as de (und leaves it unnamed)", language, lambda text: _line(text, "language"))
     name = "".join(filter(is_printable, folder.resolve().name))[:MAX_NAME_CHARACTERS].strip()
     return Dataset(
@@ -216,7 +218,7 @@ def _ask(question: str, usual: str | None, read: Callable[[str], _Answer]) -> _A
             with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
                 return read(typer.prompt(question, default=usual and str(usual)))
         except UsageError as error:
-            say(str(error))
+            print_message(str(error))
 
 
 def _line(text: str, meaning: str) -> str:
@@ -241,4 +243,4 @@ def spelt_licence(text: str) -> str:
 
 
 def _label(text: str) -> Label:
-    return Label(arguments.one_of(text.strip().lower(), list(Label), "label"))
+    return Label(arguments.parse_choice(text.strip().lower(), list(Label), "label"))

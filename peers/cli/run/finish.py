@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import described, enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
-from peers.terminal.figures import counted, in_time
+from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
@@ -63,12 +63,12 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     run = replace(charter.run, final_rounds=made + span + is_scored if span else 0, scoring_seconds=is_scored * wait_s)
     if run == charter.run:
         return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
-    reason = f"the run finishes after {counted(span, 'more round')}" if span else "the run goes on"
+    reason = f"the run finishes after {format_count(span, 'more round')}" if span else "the run goes on"
     amendment = proposal.next_epoch(rules, replace(charter, run=run), reason)
     outcome = described([amendment], rules)
     if span > 1:
         least_s = span * charter.training.round_seconds
-        takes = f", which take at least {in_time(least_s)}" if least_s else ""
+        takes = f", which take at least {format_duration(least_s)}" if least_s else ""
         outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds{takes}")
     if span and unix_s() + (span - 1) * charter.training.round_seconds > max(unix_s(), charter.run.expires) + 1:
         raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
@@ -79,7 +79,7 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
         if better is not None:
             outcome.add(earlier_was_better(*better))
     if is_scored:
-        when = f"comes within {in_time(wait_s)}" if wait_s > 1 else "is online"
+        when = f"comes within {format_duration(wait_s)}" if wait_s > 1 else "is online"
         outcome.add(f"a last round scores the final model if a built-in trainer on the run's text {when}")
     if span:
         outcome.add(f"{'otherwise ' * is_scored}the final model gets no score on record: {HOW_TO_SCORE}")

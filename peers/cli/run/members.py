@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, say
+from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.enacting import steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, YesFlag, asks, board_of, check_member, visit
 from swarm.charter import proposal
@@ -30,7 +30,7 @@ def invite(
     from swarm.governance.invitations import VALID_DAYS
     from swarm.net.invite import SECRET_BYTES, Invitation, decode, encode
 
-    (name, country), secret = arguments.member_in(member, "the member"), secrets.token_bytes(SECRET_BYTES)
+    (name, country), secret = arguments.parse_member_country(member, "the member"), secrets.token_bytes(SECRET_BYTES)
     outcome = visit(invite, identity, check_member, partial(post_invitation, name, country, secret))
     text = encode(Invitation(decode(invite), name, country, secret))
     outcome.add(
@@ -76,7 +76,7 @@ def leave(invite: InviteArgument, identity: KeyOption, yes: YesFlag = False, as_
     """Leave the run as a member. Nobody else has to agree. Your peers write their newest model, and end."""
     if asks(yes=yes):
         for line in visit(invite, identity, check_member, cost_of_leaving):
-            say(line)
+            print_message(line)
         typer.confirm("only a new invitation can bring you back. Leave the run?", abort=True, err=True)
     visit(invite, identity, check_member, leave_run).show(as_json=as_json)
 

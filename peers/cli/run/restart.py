@@ -15,7 +15,7 @@ from peers.cli.charter.restart import fields_of
 from peers.cli.output import JsonFlag
 from peers.cli.run.set_ import SetOptions, amended
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_founder, sign_here, visit
-from peers.terminal.figures import counted, in_time
+from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter import restart as restarts
 from swarm.charter.restart import MAX_RESTART_ROUND, SignedRestart
@@ -113,7 +113,7 @@ async def _list(at: Visit) -> Outcome:
         of = figures[past.round]
         loss = "-" if of.held_out is None else f"{of.held_out:.3f}"
         loss += "" if of.held_out_round in (None, past.round) else f" (of round {of.held_out_round})"
-        age = "-" if past.age_s is None else in_time(past.age_s)
+        age = "-" if past.age_s is None else format_duration(past.age_s)
         lines.append(f"{past.round:>9} {age:>9} {of.tokens:>19,}  {loss}")
     lines.append(f"the run stands at round {head}. To go back, type this command again with --round N")
     return Outcome(document, lines)
@@ -176,7 +176,7 @@ async def deliver_rollback(found: "Rollback", document: bytes) -> Outcome:
     fields = {"committed": committed, "lost_rounds": lost_rounds, "lost_tokens": lost_tokens, "inner_lr": found.rate}
     lines = [
         f"the run went back to round {restart.round}, and has committed round {committed} on top of it",
-        f"given up: {counted(lost_rounds, 'round')} with {counted(lost_tokens, 'token')}, and any after round {head}",
+        f"given up: {format_count(lost_rounds, 'round')} with {format_count(lost_tokens, 'token')}, and any after round {head}",
         "peers that are away follow when they return; bans and other amendments stay in force",
     ]
     if found.is_finishing:

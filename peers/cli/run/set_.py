@@ -13,8 +13,8 @@ from peers.cli import arguments
 from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import described, enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
-from peers.founding.corpora import named
-from peers.terminal.figures import counted, in_bytes
+from peers.founding.corpora import parse_corpus_option
+from peers.terminal.figures import format_count, in_bytes
 from swarm import growing
 from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, as_reason, changes
@@ -51,7 +51,7 @@ def read_corpus(typed: Path) -> NewCorpus:
     from peers.data.progress import show_reading
     from peers.data.shards.sharing import describe_for_charter, open_for_serving
 
-    corpus = named(typed, "--corpus")
+    corpus = parse_corpus_option(typed, "--corpus")
     with show_reading(corpus.folder) as progress:
         entry = describe_for_charter(corpus.folder, (), progress)
     return NewCorpus(open_for_serving(corpus.folder, [entry]), entry, corpus.share)
@@ -130,7 +130,7 @@ async def upload_corpus(
         raise NetworkError(f"{cause}. The run is unchanged; the same command goes on with the files that are missing")
     taken = len(hosts) - len(faults)
     outcome.add(
-        *faults, f"{entry.name}, {in_bytes(entry.bytes)}, is on {counted(taken, 'auxiliary peer')}", hosts=taken
+        *faults, f"{entry.name}, {in_bytes(entry.bytes)}, is on {format_count(taken, 'auxiliary peer')}", hosts=taken
     )
 
 
@@ -178,7 +178,7 @@ def set_(
     wanted = SetOptions(
         inner_lr=inner_lr,
         round_seconds=round_seconds,
-        tokens=None if tokens is None else arguments.count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
         days=days,
         closed=closed,
         text=read_corpus(corpus[0]) if corpus else None,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, say
+from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.enacting import described, enact, steering_of
 from peers.cli.run.restart import deliver_rollback, rollback_of
 from peers.cli.run.visit import (
@@ -56,7 +56,7 @@ def sign(
         shown = visit(invite, identity, _check_signer, partial(_read, documents)) if asks(yes=yes) else Outcome()
     if asks(yes=yes) or not (file or name):
         for line in shown.lines:
-            say(line)
+            print_message(line)
         if not asks(yes=yes):
             raise UsageError(f"nothing is signed yet: to sign the above, add --proposal {shown.fields['proposal']}")
         typer.confirm("sign this?", abort=True, err=True)

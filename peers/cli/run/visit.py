@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import show
-from peers.terminal.figures import counted
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import print_result
+from peers.terminal.figures import format_count
 from swarm.charter import proposal
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules
@@ -55,7 +55,7 @@ class Outcome:
 
     def show(self, *, as_json: bool) -> None:
         lines = (printable(line) for text in self.lines for line in text.splitlines())
-        show(self.fields, "\n".join(lines), as_json=as_json)
+        print_result(self.fields, "\n".join(lines), as_json=as_json)
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ def visit(
             f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN"
         )
     key = Identity.load(identity)
-    with ended_by_signals(), Doing() as doing, fresh_identity() as visitor:
+    with interrupt_on_signals(), ProgressReporter() as doing, fresh_identity() as visitor:
 
         def passport(run: "Run") -> SignedPassport:
             check(run, key.peer_id)
@@ -190,7 +190,7 @@ async def sign_here(
     by_id = f"tapestry run sign {at.invite} --identity KEY --proposal {posted}"
     line = f"{command} {shell_word(Path(file.name))}" if file else by_id
     outcome = Outcome({"file": file and str(file), "next": line, "proposal": posted, "not_signed": others})
-    needs = f"it needs {counted(missing, 'more signature')}; not signed yet: {some(others)}"
+    needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {some(others)}"
     outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)
     if not posted:
         outcome.add(f"send {file} to one of them, who types this with their key for KEY:", line)

@@ -31,7 +31,7 @@ from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_v
 from peers.data.shards.writing import Packing, open_shard_name, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import empty, hidden_name, locked
-from peers.terminal.figures import counted, in_bytes
+from peers.terminal.figures import format_count, in_bytes
 from swarm.errors import DataError, StateError, UsageError
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.policy import Policy
@@ -241,7 +241,7 @@ def _pack(
     notes = [*packing.fates.lines, *end.tally.sentences(packing.encoding.separator)]
     if end.file < len(files):
         later = len(files) - end.file - 1
-        rest = f", and leaves out {counted(later, 'later file')}" if later else ""
+        rest = f", and leaves out {format_count(later, 'later file')}" if later else ""
         notes.append(f"--tokens ends the corpus in {files[end.file].file.name}{rest}")
     elif order.max_tokens:
         notes.append(f"all the text gives fewer tokens than the {order.max_tokens:,} of --tokens")
@@ -253,7 +253,7 @@ def _first_mark(files: Sequence[TextFile], journal: Journal, order: PackOptions,
     if had_work := journal.has_work:
         watcher.doing("checking the work so far", None)
     if (mark := journal.resume()) is not None:
-        watcher.say(f"going on after {counted(mark.tokens, 'token')} that an interrupted command has packed")
+        watcher.say(f"going on after {format_count(mark.tokens, 'token')} that an interrupted command has packed")
         return mark
     if had_work:
         watcher.say("text, options or shards have changed since the interruption: packing begins anew")
@@ -293,7 +293,7 @@ class _Meter:
         self._read_bytes += count
         share = max(self._read_bytes / max(1, self.total_bytes), self._tokens / (self._packing.max_tokens or math.inf))
         read = f"{in_bytes(self._read_bytes)} of {in_bytes(self.total_bytes)} read"
-        self._watcher.doing(f"packing: {read}, {counted(self._tokens, 'token')}", min(1.0, share))
+        self._watcher.doing(f"packing: {read}, {format_count(self._tokens, 'token')}", min(1.0, share))
 
     def reached(self, mark: PackPosition) -> None:
         files, remarks = self._packing.files, self._packing.remarks

@@ -8,7 +8,7 @@ from peers.data.formats.remarks import Remark
 from peers.data.shards.layout import TokenType
 from peers.data.shards.manifest import ShardEntry
 from peers.data.shards.pieces import END
-from peers.terminal.figures import counted
+from peers.terminal.figures import format_count
 
 
 class PackTally(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,18 +48,18 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
             )
         if self.separators:
             said.append(
-                f"{separator} occurs {counted(self.separators, 'time')} in plain text files, and ends a document "
+                f"{separator} occurs {format_count(self.separators, 'time')} in plain text files, and ends a document "
                 "there; in rows it stays text"
             )
         if self.idle_ends:
             said.append(
-                f"{END} occurs {counted(self.idle_ends, 'time')} in plain text files, and stays text: to end "
+                f"{END} occurs {format_count(self.idle_ends, 'time')} in plain text files, and stays text: to end "
                 f"documents there, replace it with this tokenizer's {separator}"
             )
         if self.lost_bytes or self.unknown_tokens:
             percent = 100 * self.lost_share
             share = f"about {percent:.{0 if percent >= 10 else 1}f}%" if percent >= 0.1 else "less than 0.1%"
-            unknown = f" ({counted(self.unknown_tokens, 'unknown token')})" if self.unknown_tokens else ""
+            unknown = f" ({format_count(self.unknown_tokens, 'unknown token')})" if self.unknown_tokens else ""
             said.append(
                 f"the tokenizer loses {share} of the text{unknown}: it lacks, drops or normalises characters, and a "
                 "model cannot learn those"

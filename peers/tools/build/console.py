@@ -13,8 +13,8 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from peers.cli.long_work import ended_by_signals
-from peers.cli.output import say, show
+from peers.cli.long_work import interrupt_on_signals
+from peers.cli.output import print_message, print_result
 from peers.machine.accelerator import Device, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.sandbox_level import Allowed, SandboxChoice, choose_level
@@ -168,7 +168,7 @@ def choose_machine(
     found = find(device, [build])
     chosen = choose_level(found, devices_to_use(found, devices), allowed, [build], needs_all=bool(devices))
     if chosen.fewer:
-        say(chosen.fewer)
+        print_message(chosen.fewer)
     return chosen, found
 
 
@@ -206,7 +206,7 @@ def run_stages(
         print_scores(console, end.stage.evaluation, columns)
         if end.stage.reasons:
             if as_json:
-                show(msgspec.to_builtins(record) | account_once(), "", as_json=True)
+                print_result(msgspec.to_builtins(record) | account_once(), "", as_json=True)
             raise BuildError(f"stage {end.stage.n}-{end.stage.name} is refused: {'; '.join(end.stage.reasons)}")
     return msgspec.to_builtins(record) | account_once(), "\n".join(manifest_lines(record))
 
@@ -222,7 +222,7 @@ def show_check_result(judged: CheckResult, title: str, columns: dict[str, str], 
         "refused": list(judged.reasons),
         "isolation": judged.isolation,
     }
-    show(document, gauges(judged.evaluation), as_json=as_json)
+    print_result(document, gauges(judged.evaluation), as_json=as_json)
     if judged.reasons:
         raise BuildError(f"the gate refuses it: {'; '.join(judged.reasons)}")
 
@@ -242,7 +242,7 @@ def progress_printer(title: str) -> Callable[[FromWorker], None]:
 def explain_interrupt(build: Path, what_next: str) -> Generator[None]:
     """Treats SIGTERM like Ctrl+C, and ends either with one line that says what to do next."""
     try:
-        with ended_by_signals():
+        with interrupt_on_signals():
             yield
     except KeyboardInterrupt:
         raise BuildError(f"interrupted; {build} is kept: {what_next}") from None

@@ -8,7 +8,7 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from peers.privacy import extraction as gate
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from peers.tools.cli.withdraw import withdraw
@@ -31,11 +31,11 @@ def canaries(
 ) -> None:
     """Make secrets to plant in training text: put each printed line into the text once, and keep the file."""
 
-    arguments.new_file(out)
+    arguments.require_new_file(out)
     made = gate.new_canaries(count)
     gate.write_canaries(out, made)
     lines = [canary.text for canary in made]
-    show({"file": str(out), "canaries": lines}, "\n".join(lines), as_json=json)
+    print_result({"file": str(out), "canaries": lines}, "\n".join(lines), as_json=json)
 
 
 def extraction(
@@ -53,16 +53,16 @@ def extraction(
     """
     from peers.models.files import ADAPTER_CONFIG_NAME
 
-    planted = gate.read_canaries(arguments.existing_file(canaries, "--canaries"))
+    planted = gate.read_canaries(arguments.require_existing(canaries, "--canaries"))
     adapted = None
-    if (arguments.existing_file(checkpoint, "CHECKPOINT") / ADAPTER_CONFIG_NAME).is_file():
+    if (arguments.require_existing(checkpoint, "CHECKPOINT") / ADAPTER_CONFIG_NAME).is_file():
         from peers.tools.export.loading import open_folder
 
         adapted = open_folder(str(checkpoint)).model
     score = gate.score_of(checkpoint, adapted)
     verdict = gate.judge(gate.measure(score, planted, references), references, threshold_bits)
     if json or verdict.passed:
-        show(msgspec.to_builtins(verdict), f"canary extraction: {verdict.text}", as_json=json)
+        print_result(msgspec.to_builtins(verdict), f"canary extraction: {verdict.text}", as_json=json)
     if not verdict.passed:
         raise ModelError(f"canary extraction: {verdict.text}")
 
@@ -88,14 +88,14 @@ def verify(
     from swarm.sovereignty.auditing.export import check_export, is_export
 
     path = _ledger(ledger)
-    witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
-    owner = None if peer is None else arguments.peer_id(peer, "--peer")
+    witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
+    owner = None if peer is None else arguments.parse_peer(peer, "--peer")
     if is_export(path) and witnesses:
         raise UsageError("an export is checked against the signed head in it: --witness is for ledgers")
     recognise = OldEntries(path.parent).kind_of
     found = check_export(path, owner) if is_export(path) else audit(path, witnesses, owner, recognise=recognise)
     if json or not found.faults:
-        show(msgspec.to_builtins(found), found.text, as_json=json)
+        print_result(msgspec.to_builtins(found), found.text, as_json=json)
     if found.faults:
         codes = f" [{', '.join(found.codes)}]" if isinstance(found, Audit) else ""
         raise StateError(f"{found.summary}: {'; '.join(found.faults)}{codes}")
@@ -116,7 +116,7 @@ def reconcile(
 
     found = compare(_ledger(a), _ledger(b))
     if json or not found.faults:
-        show(msgspec.to_builtins(found), found.text, as_json=json)
+        print_result(msgspec.to_builtins(found), found.text, as_json=json)
     if found.faults:
         raise StateError("; ".join(found.faults))
 
@@ -139,11 +139,11 @@ def export(
     from swarm.sovereignty.auditing.export import write_export
 
     path = _ledger(ledger)
-    arguments.new_file(out)
-    visible = Tier(arguments.one_of(tier, [each.value for each in Tier], "--tier"))
-    kinds = [Kind(arguments.one_of(each, [kind.value for kind in Kind], "--kind")) for each in kind or ()]
+    arguments.require_new_file(out)
+    visible = Tier(arguments.parse_choice(tier, [each.value for each in Tier], "--tier"))
+    kinds = [Kind(arguments.parse_choice(each, [kind.value for kind in Kind], "--kind")) for each in kind or ()]
     if artefacts is not None:
-        arguments.new_file(artefacts)
+        arguments.require_new_file(artefacts)
     head, exported = write_export(path, out, visible, frozenset(kinds))
     document: dict[str, object] = {
         "peer": head.peer,
@@ -156,7 +156,7 @@ def export(
     if artefacts is not None:
         document.update(artefacts=str(artefacts), sessions=write_artefacts(path.parent, artefacts, visible))
     text = f"{exported} of {head.size} entries of {head.peer}, {visible.value} tier, written to {out}"
-    show(document, text, as_json=json)
+    print_result(document, text, as_json=json)
 
 
 app.command("withdraw")(withdraw)
@@ -167,4 +167,4 @@ app.command("extraction")(extraction)
 def _ledger(path: Path) -> Path:
     """The ledger in a state folder, or the file itself."""
     file = path / "ledger.jsonl" if path.is_dir() else path
-    return arguments.existing_file(file, "LEDGER")
+    return arguments.require_existing(file, "LEDGER")

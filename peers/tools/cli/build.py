@@ -10,9 +10,9 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, say, show
+from peers.cli.output import JsonFlag, print_message, print_result
 from peers.running.options import SANDBOX_HELP
-from peers.terminal.option_names import said_with_options
+from peers.terminal.option_names import name_options_in_errors
 from swarm.charter import countries
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
@@ -58,16 +58,16 @@ def new(
     from peers.tools.build import console
     from peers.tools.build.begin import begin_build
 
-    arguments.existing_file(base, "--base")
-    arguments.existing_file(data, "--data")
+    arguments.require_existing(base, "--base")
+    arguments.require_existing(data, "--data")
     found = find_policy(data, policy)
     if jurisdiction:
         homes = [dataset.residency for dataset in read_policy(found).datasets]
         jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", homes)
-    record = begin_build(build, base, round_number, data, found, member, jurisdiction, say)
+    record = begin_build(build, base, round_number, data, found, member, jurisdiction, print_message)
     text = f"verified: the Shared Base of round {record.base.round}\n"
     text += f"next: `tapestry build run {shell_word(build)} --recipe FILE`"
-    show(msgspec.to_builtins(record) | console.report_unused_files(record), text, as_json=as_json)
+    print_result(msgspec.to_builtins(record) | console.report_unused_files(record), text, as_json=as_json)
 
 
 @app.command("run")
@@ -88,14 +88,14 @@ def run(
     from peers.tools.build.lineage import sign_build
     from peers.tools.build.recipe import read_recipe
 
-    shown_to = arguments.shown_to(tier)
+    shown_to = arguments.parse_tier(tier)
     key = None if identity is None else Identity.load(identity)  # fails now rather than after hours of training
     asked = read_recipe(recipe)
     chosen = console.choose_machine(build, device, devices, sandbox)
     document, text = console.run_stages(build, asked, as_json=as_json, in_order=True, chosen=chosen)
     if key is not None:
         document["statement"] = str(sign_build(build, key, tier=shown_to, at=unix_s()).file)
-    show(document, text, as_json=as_json)
+    print_result(document, text, as_json=as_json)
 
 
 def _single(name: "StageName", summary: str) -> Callable[..., None]:
@@ -133,12 +133,14 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         )
         limits = Limits(retention_factor=retention_factor, max_exposure_bits=max_exposure_bits)
         asked = StageRequest(name, tuple(data), method, settings, Canaries(), limits)
-        with said_with_options(_OPTIONS):
+        with name_options_in_errors(_OPTIONS):
             check_request(asked, "the command line")
         if earlier := read_manifest(build).accepted:  # no option names tasks, and the gate must not lose them
             asked = replace(asked, limits=msgspec.structs.replace(limits, tasks=earlier[-1].limits.tasks))
         chosen = console.choose_machine(build, device, devices, sandbox)
-        show(*console.run_stages(build, [asked], as_json=as_json, in_order=False, chosen=chosen), as_json=as_json)
+        print_result(
+            *console.run_stages(build, [asked], as_json=as_json, in_order=False, chosen=chosen), as_json=as_json
+        )
 
     command.__doc__ = summary
     return command
@@ -178,7 +180,7 @@ def rebase(
     from peers.tools.build import console
     from peers.tools.build.rebase import rebase as put_on
 
-    arguments.existing_file(base, "--base")
+    arguments.require_existing(base, "--base")
     with console.explain_interrupt(build, "the same command begins anew"):
         chosen = console.choose_machine(build, device, 1, sandbox)
         judged = put_on(build, base, round_number, out, console.progress_printer("rebase"), *chosen)
@@ -195,4 +197,4 @@ def show_build(build: Build, as_json: JsonFlag = False) -> None:
     from peers.tools.build.manifest import read_manifest
 
     record = read_manifest(build)
-    show(msgspec.to_builtins(record), "\n".join(console.manifest_lines(record)), as_json=as_json)
+    print_result(msgspec.to_builtins(record), "\n".join(console.manifest_lines(record)), as_json=as_json)

@@ -7,10 +7,10 @@ from typing import Annotated, Literal
 import msgspec
 import typer
 
-from peers.cli.arguments import compact_json
+from peers.cli.arguments import read_compact_json
 from peers.cli.output import FAILED, JsonFlag
 from peers.running.options import memory_limit_bytes
-from peers.terminal.wrapping import wrapped
+from peers.terminal.wrapping import wrap_for_terminal
 from swarm.charter import files
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import default_state
@@ -71,7 +71,7 @@ def doctor(
     from rich.console import Console
     from rich.text import Text
 
-    from peers.founding.default_model import llamas, run_of_config
+    from peers.founding.default_model import planned_llama_runs, planned_run_for_config
     from peers.machine.fit import described
     from peers.tools.doctor import gateway, machine, needs, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good
@@ -87,8 +87,12 @@ def doctor(
     planned = needs.with_options(planned, link_bps, checkpoints)
     run = None if charter is None else files.read(charter).charter
     if config is not None:
-        run = run_of_config(compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer)
-    of_run = needs.memory_modes(llamas(optimizer), planned) if run is None else needs.run_findings(run, planned)
+        run = planned_run_for_config(
+            read_compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer
+        )
+    of_run = (
+        needs.memory_modes(planned_llama_runs(optimizer), planned) if run is None else needs.run_findings(run, planned)
+    )
     of_gateway = None
     if run is not None and config is not None:
         of_gateway = gateway.predict_needs(run, link_bps, checkpoints, is_here=gpu_gb is None)
@@ -103,10 +107,10 @@ def doctor(
         found.append(finding)
         signs = {Verdict.GOOD: ("ok   ", "green"), Verdict.NOTE: ("note ", "yellow")}
         sign, style = signs.get(finding.verdict, ("wrong", "red"))
-        line = wrapped(f"{sign} {finding.check}: {finding.found}", console.file)
+        line = wrap_for_terminal(f"{sign} {finding.check}: {finding.found}", console.file)
         console.print(Text.assemble((sign, style), line.removeprefix(sign)))
         if finding.remedy:
-            console.print(Text(wrapped(f"      {finding.remedy}", console.file), "dim"))
+            console.print(Text(wrap_for_terminal(f"      {finding.remedy}", console.file), "dim"))
 
     for finding in (*(machine.all_findings(folder, device) if gpu_gb is None else ()), *of_run):
         say(finding)

@@ -6,8 +6,8 @@ from typing import Annotated, Any
 
 import typer
 
-from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import JsonFlag, show
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_result
 from peers.machine.scratch import temporary_folder
 from peers.tools.cli.export import MemberKey, Round, SourceOrModel, Warnings
 from swarm.charter.countries import code_of
@@ -77,7 +77,7 @@ def evaluate(
     files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
     wanted = find_tasks(tasks, jurisdiction, warn) if tasks else None
 
-    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-eval-") as scratch:
+    with interrupt_on_signals(), ProgressReporter() as doing, temporary_folder("tapestry-eval-") as scratch:
         from peers.models.reading import reading_of
         from peers.tools.export import scoring
         from peers.tools.export.loading import open_model
@@ -131,4 +131,4 @@ def evaluate(
             *task_table(results, scoring.model_label(opened), has_round0=first is not None and first is not now),
         ]
     document["warnings"] = [*warn.given, *document.get("warnings", ())]
-    show(document, "\n".join(lines), as_json=as_json)
+    print_result(document, "\n".join(lines), as_json=as_json)

@@ -9,8 +9,8 @@ import typer
 from typer.core import TyperGroup
 
 from peers.cli import arguments
-from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import JsonFlag, show
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_result
 from peers.machine.scratch import temporary_folder
 from swarm.clock import unix_s
 from swarm.errors import UsageError
@@ -67,16 +67,16 @@ def write(
     """
     from peers.tools.exit.write import Extras, write_bundle
 
-    arguments.existing_file(state, "STATE_DIR")
-    arguments.new_file(out)
-    builds = tuple(arguments.existing_file(each, "--build") for each in build or ())
-    policies = tuple(arguments.existing_file(each, "--policy") for each in policy or ())
+    arguments.require_existing(state, "STATE_DIR")
+    arguments.require_new_file(out)
+    builds = tuple(arguments.require_existing(each, "--build") for each in build or ())
+    policies = tuple(arguments.require_existing(each, "--policy") for each in policy or ())
     if passport is not None:
-        arguments.existing_file(passport, "--passport")
-    key_file = arguments.key_of(state, identity)
+        arguments.require_existing(passport, "--passport")
+    key_file = arguments.signing_key_path(state, identity)
     key = Identity.load(key_file)
     extras = Extras(builds, policies, passport, key_file if with_private_key else None)
-    with ended_by_signals(), Doing() as doing:
+    with interrupt_on_signals(), ProgressReporter() as doing:
         found = write_bundle(state, out, key, extras, at=unix_s(), say=doing.say)
     _show(found, {"bundle": str(out), "bytes": out.stat().st_size}, f"{found.text}\nwritten to {out}", as_json=json)
 
@@ -89,8 +89,8 @@ def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFla
     """
     from peers.tools.exit.check import check_bundle
 
-    witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
-    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-exit-") as scratch:
+    witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
+    with interrupt_on_signals(), ProgressReporter() as doing, temporary_folder("tapestry-exit-") as scratch:
         doing.say(_CHECKING)
         found = check_bundle(bundle, _run_id(run_id), witnesses, Path(scratch))
     _show(found, {"bundle": str(bundle)}, found.text, as_json=json)
@@ -107,9 +107,13 @@ def restore(
     """Check a bundle and unpack it: OUT/state is a state folder for `tapestry peer --state`."""
     from peers.tools.exit.check import check_bundle
 
-    witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
-    arguments.new_file(out)
-    with ended_by_signals(), Doing() as doing, TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch:
+    witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
+    arguments.require_new_file(out)
+    with (
+        interrupt_on_signals(),
+        ProgressReporter() as doing,
+        TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch,
+    ):
         unpacked = Path(scratch) / "bundle"
         unpacked.mkdir()
         doing.say(_CHECKING)
@@ -119,7 +123,7 @@ def restore(
 
 
 def _show(found: Any, more: dict[str, object], text: str, *, as_json: bool) -> None:
-    show({"valid": True, **msgspec.to_builtins(found), **more}, text, as_json=as_json)
+    print_result({"valid": True, **msgspec.to_builtins(found), **more}, text, as_json=as_json)
 
 
 def _run_id(text: str) -> str:

@@ -13,8 +13,8 @@ from typing import Annotated
 import typer
 
 from peers.cli import arguments
-from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import JsonFlag, say, show
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_message, print_result
 from peers.machine.scratch import hidden_beside, temporary_folder
 from peers.terminal.figures import in_bytes
 from swarm import events
@@ -47,7 +47,7 @@ class Warnings:
 
     def __call__(self, text: str) -> None:
         self.given.append(text)
-        say(text)
+        print_message(text)
 
 
 def export(
@@ -66,9 +66,9 @@ def export(
     The run goes on meanwhile. With an invite this machine only downloads; it does not train.
     In an adapter run, hf and gguf have the adapter merged into the frozen weights.
     """
-    arguments.one_of(form, ["hf", "gguf", "peft"], "--format")
-    arguments.one_of(dtype, ["original", "float32"], "--dtype")
-    arguments.new_file(out)
+    arguments.parse_choice(form, ["hf", "gguf", "peft"], "--format")
+    arguments.parse_choice(dtype, ["original", "float32"], "--dtype")
+    arguments.require_new_file(out)
 
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.source import BaseFetcher, read_source
@@ -82,7 +82,12 @@ def export(
         )
     wanted, warn = Export(out=out, form=form, dtype=dtype), Warnings()
     try:
-        with ended_by_signals(), wanted.disk_errors(), Doing() as doing, hidden_beside(out, "tapestry export") as new:
+        with (
+            interrupt_on_signals(),
+            wanted.disk_errors(),
+            ProgressReporter() as doing,
+            hidden_beside(out, "tapestry export") as new,
+        ):
             fetcher = BaseFetcher(scratch=new, identity=identity, say=doing.say, warn=warn, check=wanted.check)
             verified = fetcher.base(found, round_number)
             if form != "peft":
@@ -115,7 +120,7 @@ def export(
     text = f"round {mark.round} of run {run.charter.run.name} is verified and written to {path} ({size})"
     if form == "peft":
         text += ". Load it as its README.md shows: peft does not read an adapter's stop tokens by itself"
-    show(document, printable(text), as_json=as_json)
+    print_result(document, printable(text), as_json=as_json)
 
 
 def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
@@ -126,7 +131,7 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     from peers.tools.lineage.history import read_run
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer that took Ctrl+C has ended
-    with ended_by_signals(), Doing() as doing:
+    with interrupt_on_signals(), ProgressReporter() as doing:
         folder = export_final(state, doing.say)
     which = "the final model" if ended.is_final else "this peer's newest model"
     told = f"{which}, of round {ended.round}, is verified and written to {folder}"
@@ -165,7 +170,7 @@ def sample(
         raise UsageError("the prompt is not UTF-8 text: set the terminal to UTF-8")
     seed, warn = secrets.randbits(32) if seed is None else seed, Warnings()
 
-    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
+    with interrupt_on_signals(), ProgressReporter() as doing, temporary_folder("tapestry-sample-") as scratch:
         from peers.tools.export.loading import open_model
         from peers.tools.export.sampling import Sampling, write_text
         from peers.tools.export.source import BaseFetcher
@@ -185,4 +190,4 @@ def sample(
     }
     if isinstance(sys.stdout, io.TextIOWrapper):  # a model may write characters that the locale lacks
         sys.stdout.reconfigure(encoding="utf-8" if as_json else None, errors="replace")
-    show(document, _CONTROL.sub("?", made.text if made.chat else prompt + made.text), as_json=as_json)
+    print_result(document, _CONTROL.sub("?", made.text if made.chat else prompt + made.text), as_json=as_json)

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
@@ -50,19 +50,19 @@ def sign(
     from peers.tools.lineage.measures import find_held_out_files, score_held_out
     from peers.tools.lineage.sign import sign_export, sign_state
 
-    shown_to = arguments.shown_to(tier)
+    shown_to = arguments.parse_tier(tier)
     if state is not None:
-        arguments.existing_file(state, "--state")
+        arguments.require_existing(state, "--state")
     if build is not None:
-        arguments.existing_file(build, "BUILD")
+        arguments.require_existing(build, "BUILD")
     exported = None if build is None else read_place(build)
     if exported is not None and state is None:
         raise UsageError(f"give --state, the state folder whose records prove the export {build}")
     if data is not None:
-        arguments.existing_file(data, "--data")
+        arguments.require_existing(data, "--data")
         if build is not None and exported is None:
             raise UsageError("--data is for the Shared Base: a build has been scored after every stage")
-    key = Identity.load(arguments.key_of(state, identity))
+    key = Identity.load(arguments.signing_key_path(state, identity))
     files, accounting = ((), None) if data is None else find_held_out_files(data, policy)
     measure = None
     if accounting is not None and state is not None:
@@ -88,7 +88,7 @@ def sign(
     if accounting is not None:
         accounting.print_notes()
         document |= accounting.document
-    show(document, f"signed: {signed.file}, round {base.round} of run {base.run_id}", as_json=json)
+    print_result(document, f"signed: {signed.file}, round {base.round} of run {base.run_id}", as_json=json)
 
 
 @app.command("verify")
@@ -112,7 +112,7 @@ def verify(
 
     for option, path in (("--state", state), ("--initial-weights", state0)):
         if path is not None:
-            arguments.existing_file(path, option)
+            arguments.require_existing(path, option)
     found = check(model, state, run_id, state0)
     lineage = found.statement.predicate
     document = {
@@ -129,7 +129,7 @@ def verify(
         "signer_is": found.signer_is,
         "coverage": found.coverage,
     }
-    show(document, found.text, as_json=json)
+    print_result(document, found.text, as_json=json)
 
 
 @app.command("show")
@@ -145,7 +145,7 @@ def show_graph(
 
     signer, found = read_statement(find_statement(model)[0])
     document = {"signer": signer, "statement": found}
-    show(document, as_dot(found) if dot else as_text(found, signer), as_json=json)
+    print_result(document, as_dot(found) if dot else as_text(found, signer), as_json=json)
 
 
 @app.command("export")
@@ -164,9 +164,9 @@ def export(
 
     summary = eu_summary.json_document if out.suffix == ".json" else eu_summary.markdown
     formats = {"spdx": spdx.document, "cyclonedx": cyclonedx.document, "eu-summary": summary}
-    make = formats[arguments.one_of(form, list(formats), "--format")]
-    arguments.new_file(out)
+    make = formats[arguments.parse_choice(form, list(formats), "--format")]
+    arguments.require_new_file(out)
     found = check(model, None, None)
     replace_file(out, [data := make(found.statement, found.signer)])
     document = {"file": str(out), "format": form, "bytes": len(data), "validated": form != "eu-summary"}
-    show(document, f"{form} written to {out} ({len(data)} bytes)", as_json=json)
+    print_result(document, f"{form} written to {out} ({len(data)} bytes)", as_json=json)

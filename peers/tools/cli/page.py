@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from peers.cli.long_work import Doing, ended_by_signals
-from peers.cli.output import JsonFlag, show
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_result
 from peers.tools.cli.export import MemberKey, Warnings
 from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
@@ -70,8 +70,8 @@ def page(
         if out is not None:
             prepare_output(out)
         place.mkdir(parents=True, exist_ok=True)
-        stack.enter_context(ended_by_signals())
-        doing = stack.enter_context(Doing())
+        stack.enter_context(interrupt_on_signals())
+        doing = stack.enter_context(ProgressReporter())
 
         def say(text: str) -> None:
             if not is_ready:
@@ -98,7 +98,7 @@ def page(
             document["may_be_behind"] = figures.may_be_behind
             places = " and at ".join(filter(None, (url, out and str(out / "index.html"))))
             text = f"the page of round {figures.round:,} is at {places}" + "; it follows the run until Ctrl+C" * follows
-            show({**document, "warnings": warn.given}, text, as_json=as_json)
+            print_result({**document, "warnings": warn.given}, text, as_json=as_json)
 
         if isinstance(found, Folder):
             origin = found

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 
 Address = Annotated[
     str | None, typer.Argument(metavar="[INVITE]", help="An invite, or the multiaddr of a bootstrap node or any peer.")
@@ -70,5 +70,5 @@ def dashboard(
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     listening = open_port(port)
     url = url_of(listening)
-    show({"url": url}, f"{url}  (Ctrl+C to stop)", as_json=as_json)
+    print_result({"url": url}, f"{url}  (Ctrl+C to stop)", as_json=as_json)
     asyncio.run(serve(source.scene, listening, source.watch))

@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, print_result
 
 if TYPE_CHECKING:
     from peers.tools.lineage.withdrawal import Withdrawal
@@ -33,8 +33,8 @@ def withdraw(
     """
     from peers.tools.lineage.withdrawal import withdraw_dataset
 
-    states = [arguments.existing_file(each, "--state") for each in state]
-    unaffected_peers = [arguments.peer_id(each, "--unaffected") for each in unaffected or ()]
+    states = [arguments.require_existing(each, "--state") for each in state]
+    unaffected_peers = [arguments.parse_peer(each, "--unaffected") for each in unaffected or ()]
     done = withdraw_dataset(dataset, states, unaffected_peers)
     warnings = [*_gaps(done), *done.warnings]
     document = msgspec.to_builtins(done.impact) | {
@@ -46,7 +46,7 @@ def withdraw(
         "warnings": warnings,
         "next": done.next_steps,
     }
-    show(document, _text(done, warnings), as_json=json)
+    print_result(document, _text(done, warnings), as_json=json)
 
 
 def _gaps(done: "Withdrawal") -> list[str]:

@@ -7,10 +7,10 @@ import numpy as np
 
 from peers.founding.hyperparameters import NODE_CORES, node_cpu_seconds
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_settings
+from peers.founding.presets import with_home_link_settings
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import counted, in_bytes, in_mbit_s, in_time
+from peers.terminal.figures import format_count, format_duration, format_mbit_s, in_bytes
 from peers.tools.doctor.finding import Finding, good
 from swarm.charter.manifest import Charter
 from swarm.charter.sizes import FLOAT_BYTES, state_bytes
@@ -55,13 +55,13 @@ class GatewayNeeds:
         rows = {
             "memory": f"{in_bytes(self.memory_bytes)} and no GPU, or {in_bytes(self.least_memory_bytes)} {in_files}",
             "disk": f"{in_bytes(self.disk_bytes)}, or {in_bytes(self.most_disk_bytes)} {in_files}",
-            "cores": f"{self.cores}; a round takes its node {in_time(self.round_cpu_s)} of CPU time, or "
-            f"{in_time(self.most_round_cpu_s)} {in_files}",
+            "cores": f"{self.cores}; a round takes its node {format_duration(self.round_cpu_s)} of CPU time, or "
+            f"{format_duration(self.most_round_cpu_s)} {in_files}",
             "folder traffic": f"{in_bytes(self.folder_round_bytes)} a round with "
-            f"{counted(self.fragments, 'fragment')}, and the folder holds no more; {in_bytes(self.folder_model_bytes)} "
+            f"{format_count(self.fragments, 'fragment')}, and the folder holds no more; {in_bytes(self.folder_model_bytes)} "
             "at each start of a job, and in every third pass for the held-out score",
-            "first download": f"{in_bytes(self.download_bytes)}, at least {in_time(download_s)} at "
-            f"{in_mbit_s(self.link_bps)}",
+            "first download": f"{in_bytes(self.download_bytes)}, at least {format_duration(download_s)} at "
+            f"{format_mbit_s(self.link_bps)}",
         }
         return [good(f"a gateway's {name}", f"predicted {text}") for name, text in rows.items()]
 
@@ -70,7 +70,9 @@ def predict_needs(run: Charter, link_bps: float | None, checkpoints: int, *, is_
     """For the run of this model that `tapestry found` would write for clusters."""
     link_mbit = (link_bps or _LINK_BPS) / 1e6
     options = RunOptions(sequence_length=run.training.sequence_length, tflops=TFLOPS, link_mbit=link_mbit)
-    return compute_needs(with_settings(run, options), options, checkpoints, measure_slowness() if is_here else 1.0)
+    return compute_needs(
+        with_home_link_settings(run, options), options, checkpoints, measure_slowness() if is_here else 1.0
+    )
 
 
 def measure_slowness() -> float:

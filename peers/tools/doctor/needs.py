@@ -15,7 +15,7 @@ from peers.machine.needs import Needs
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
 from peers.machine.wear import HOME_BPS, least_round_s
-from peers.terminal.figures import in_bytes, in_time, in_words
+from peers.terminal.figures import format_duration, format_large_number, in_bytes
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
@@ -101,21 +101,23 @@ def memory_modes(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
     for memory_mode, run in largest(runs, planned).items():
         check, how = f"{memory_mode} rung", wear.MEMORY_MODE_DESCRIPTIONS[memory_mode]
         if run is None:
-            found.append(note(check, f"too little room for {in_words(runs[0].model.parameters)} parameters", ""))
+            found.append(
+                note(check, f"too little room for {format_large_number(runs[0].model.parameters)} parameters", "")
+            )
             continue
         there = planned.on(memory_mode)
         needs = there.needs(run)
         files = "" if needs.placement == IN_MEMORY else "vectors in files and "
         writes = f"{files}{in_bytes(written_bytes_a_day(run, there))} of writes a day"
-        found.append(good(check, f"up to {in_words(needs.parameters)} parameters, with {writes} ({how})"))
+        found.append(good(check, f"up to {format_large_number(needs.parameters)} parameters, with {writes} ({how})"))
     return found
 
 
 def describe_run(run: Charter) -> str:
     training = run.training
     optimizer = "AdamW" if training.recipe.optimizer == "adamw" else "Muon"
-    rounds = f"rounds of {in_time(training.round_seconds)} on home links"
-    return f"{in_words(run.model.parameters)} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
+    rounds = f"rounds of {format_duration(training.round_seconds)} on home links"
+    return f"{format_large_number(run.model.parameters)} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
 
 
 def document_of(run: Charter, planned: Planned) -> dict[str, Any]:

@@ -14,7 +14,15 @@ from itertools import count
 
 import msgspec
 
-from peers.terminal.figures import counted, in_bytes, in_date, in_date_and_time, in_mbit_s, in_percent, in_short
+from peers.terminal.figures import (
+    format_count,
+    format_date,
+    format_date_and_time,
+    format_mbit_s,
+    format_percent,
+    format_short_number,
+    in_bytes,
+)
 from peers.tools.page.figures import Country, Figures, Loss, Peer, Rollback
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.names import SHORT_ID
@@ -106,7 +114,9 @@ def chart(figures: Figures) -> str:
         )
     for tokens in _ticks(0, max(axes.tokens, 6), 5.5):
         if tokens <= axes.tokens:
-            parts.append(f'<text x="{axes.x(tokens):g}%" y="100%" dy="20" class="below">{in_short(tokens)}</text>')
+            parts.append(
+                f'<text x="{axes.x(tokens):g}%" y="100%" dy="20" class="below">{format_short_number(tokens)}</text>'
+            )
     line = axes.line(figures.curve)
     lost = "".join(axes.line(each.lost_curve) for each in figures.rollbacks if each.lost_curve)
     parts += [
@@ -141,10 +151,10 @@ def _text(text: str) -> str:
 
 def _document(figures: Figures, title: str, main: str) -> bytes:
     origin = f", continued from {_text(figures.origin)}" if figures.origin else ""
-    model = f"One language model of {in_short(figures.parameters)} parameters{origin}"
+    model = f"One language model of {format_short_number(figures.parameters)} parameters{origin}"
     if figures.frozen_parameters:
-        frozen = f"{_text(figures.origin)}, a frozen language model of {in_short(figures.frozen_parameters)} parameters"
-        model = f"One adapter of {in_short(figures.parameters)} parameters for {frozen}"
+        frozen = f"{_text(figures.origin)}, a frozen language model of {format_short_number(figures.frozen_parameters)} parameters"
+        model = f"One adapter of {format_short_number(figures.parameters)} parameters for {frozen}"
     verb = "trained" if figures.is_over else "train"
     record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
     about = f'<p class="lead" id="description">{_text(figures.description)}</p>' * bool(figures.description)
@@ -163,7 +173,7 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <h1>{_text(figures.name)}</h1>{about}
 <p class="lead">{model}. Its peers {verb} it together, with no coordinator.</p>{contact}</header>
 <main>{_behind(figures)}{main}</main>
-<footer><p>Updated {in_date_and_time(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
+<footer><p>Updated {format_date_and_time(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \
 <a href="credit.json">credit.json</a></p></footer></body></html>
 """.encode()
@@ -178,7 +188,7 @@ def _front(figures: Figures) -> str:
 
 def _all_credit(figures: Figures) -> str:
     shown = len(figures.credit)
-    scope = counted(shown, "peer") if shown == figures.peers else f"the first {shown:,} of {figures.peers:,} peers"
+    scope = format_count(shown, "peer") if shown == figures.peers else f"the first {shown:,} of {figures.peers:,} peers"
     return f"""<p class="back"><a href="{INDEX}">Back to the run</a></p>
 <section id="credit"><h2>Credit <small>{scope}</small></h2>{_credit(figures)}</section>"""
 
@@ -219,19 +229,19 @@ def tiles_of(figures: Figures) -> tuple[Tile, ...]:
             unscored = "the final model has no score. Get one with: tapestry eval INVITE --text DIR"
             why = unscored if figures.is_over else f"the run is at round {figures.round:,}"
             label, since = "Old held-out loss", f"in round {last.round:,}; {why}"
-    of_plan, share = f"in {counted(figures.round, 'round')}", None
+    of_plan, share = f"in {format_count(figures.round, 'round')}", None
     if figures.planned_tokens:
         share = figures.tokens / figures.planned_tokens
-        of_plan = f"{in_percent(share)} of {in_short(figures.planned_tokens)}"
+        of_plan = f"{format_percent(share)} of {format_short_number(figures.planned_tokens)}"
     planned_s = figures.expires - figures.created
     passed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
-    of_days = f"of {-(-planned_s // _DAY_S):,}, to {in_date(figures.expires)}"
+    of_days = f"of {-(-planned_s // _DAY_S):,}, to {format_date(figures.expires)}"
     time = ("Day", f"{passed_s // _DAY_S + 1:,}", of_days, passed_s / planned_s)
     if figures.is_over:
-        time = ("Rounds", f"{figures.round:,}", f"since {in_date(figures.created)}", None)
+        time = ("Rounds", f"{figures.round:,}", f"since {format_date(figures.created)}", None)
     return (
         (label, loss, since, None),
-        ("Tokens", in_short(figures.tokens), of_plan, share),
+        ("Tokens", format_short_number(figures.tokens), of_plan, share),
         time,
         ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", None),
     )
@@ -266,8 +276,8 @@ def _loss(figures: Figures) -> str:
 def _rollback(rollback: Rollback) -> str:
     if not rollback.lost_rounds:
         return f"The founder restarted the run from round {rollback.round:,}."
-    lost = counted(rollback.lost_rounds, "round")
-    lost += f" with {in_short(rollback.lost_tokens)} tokens" if rollback.lost_tokens else ""
+    lost = format_count(rollback.lost_rounds, "round")
+    lost += f" with {format_short_number(rollback.lost_tokens)} tokens" if rollback.lost_tokens else ""
     return f"The founder rolled the run back to round {rollback.round:,}, and gave up {lost}."
 
 
@@ -287,7 +297,7 @@ Add <code>--name TEXT</code> to be named on this page. <code>tapestry status</co
         if needs := figures.needs:
             before = f"""<p id="needs">You need about {in_bytes(needs.gpu_bytes)} on a GPU, \
 {in_bytes(needs.memory_bytes)} of memory, {in_bytes(needs.disk_bytes)} of disk beside PyTorch, and an upload of at \
-least {in_mbit_s(needs.link_bps)}. A smaller GPU or a CPU needs more memory, and is slower.</p>"""
+least {format_mbit_s(needs.link_bps)}. A smaller GPU or a CPU needs more memory, and is slower.</p>"""
     if figures.install_from:
         before += f"""<p>On Linux, macOS, or Windows with WSL2, install git and <a href="{UV_URL}">uv</a>. Then type:
 </p><pre><code>{_INSTALL}{escape(shell_word(figures.install_from))}</code></pre>"""
@@ -312,12 +322,12 @@ def _row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
     name = _text(peer.name) if peer.name else f"<em>{'banned' if peer.is_banned else 'no name'}</em>"
     dot = '<i class="on" role="img" aria-label="training now"></i>' * peer.is_training
     place = "" if peer.country == UNNAMED_JURISDICTION else f" <span>{country}</span>"
-    share = escape(in_percent(peer.tokens / max(1, figures.tokens)))
+    share = escape(format_percent(peer.tokens / max(1, figures.tokens)))
     checked = f"{100 * peer.checked_tokens // max(1, peer.tokens)} % checked" if peer.checked_tokens else "unchecked"
     checked = f"<small>{'fails audits' if peer.has_failed else checked}</small>" * figures.is_audited
     return (
         f"<tr><td>{rank}<th scope=row>{name}<small>{dot}<code>{escape(peer.peer[-SHORT_ID:])}</code>{place}</small>"
-        f"<td>{in_short(peer.tokens)}{checked}<td class=share>{share}<td>{peer.rounds:,}"
+        f"<td>{format_short_number(peer.tokens)}{checked}<td class=share>{share}<td>{peer.rounds:,}"
     )
 
 

@@ -14,7 +14,7 @@ from textual.binding import Binding
 from textual.containers import Horizontal, VerticalScroll
 from textual.widgets import DataTable, Footer, Sparkline, Static
 
-from peers.terminal.figures import in_bytes, in_time
+from peers.terminal.figures import format_duration, in_bytes
 from peers.tools.watch.overview import Overview
 from peers.tools.watch.source import Source
 from swarm.charter import countries
@@ -260,4 +260,4 @@ def format_seconds(value: float | None) -> str:
 
 def format_age(value: float | None) -> str:
     """Rough time since an event."""
-    return UNKNOWN if value is None else "now" if value < 8 else in_time(value)
+    return UNKNOWN if value is None else "now" if value < 8 else format_duration(value)

@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from peers.founding.default_model import planned_run, with_first_model
+from peers.founding.default_model import planned_run, with_default_model
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_settings
+from peers.founding.presets import with_home_link_settings
 from peers.machine.step_memory import shape_of
 from swarm.charter.manifest import Charter
 from tests.lab.cuda.meter import Kernel
@@ -51,7 +51,7 @@ CARDS = (
 
 def _default() -> Charter:
     tokens = json.dumps({"vocab_size": 32768, "bos_token_id": None, "eos_token_id": 0})
-    return with_settings(with_first_model(planned_run(tokens, 10**8, "muon"), RunOptions()), RunOptions())
+    return with_home_link_settings(with_default_model(planned_run(tokens, 10**8, "muon"), RunOptions()), RunOptions())
 
 
 def _smollm2() -> Charter:
@@ -59,7 +59,7 @@ def _smollm2() -> Charter:
     config |= {"num_hidden_layers": 30, "num_attention_heads": 9, "num_key_value_heads": 3}
     config |= {"max_position_embeddings": 8192, "tie_word_embeddings": True}
     draft = planned_run(json.dumps(config), 134_515_008)
-    return with_settings(replace(draft, model=replace(draft.model, checkpoint_digest="1" * 64)), RunOptions())
+    return with_home_link_settings(replace(draft, model=replace(draft.model, checkpoint_digest="1" * 64)), RunOptions())
 
 
 RUNS = {"default": _default(), "SmolLM2-135M": _smollm2()}

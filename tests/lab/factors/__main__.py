@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from transformers import AutoTokenizer
 
 from benchmarks.harness import fingerprint, say, to_json
-from peers.founding.hyperparameters import rate_of, usual_decay, usual_recipe
+from peers.founding.hyperparameters import peak_learning_rate, usual_decay, usual_optimizer_settings
 from peers.models.locate import resolve
 from peers.models.lora.options import Lora
 from swarm.charter.manifest import Nesterov, Training
@@ -26,7 +26,7 @@ MEAN = Nesterov(lr=1.0, momentum=0.0)
 def plan(rate: float, inner_steps: int = 10, steps: int = STEPS, batch: int = BATCH, **more: object) -> Plan:
     """With the warm-up and the decay that `charter new --rounds` writes."""
     rounds = steps // inner_steps
-    recipe = replace(usual_recipe("diloco", "adamw", inner_steps, rounds), warmup_steps=steps // 10)
+    recipe = replace(usual_optimizer_settings("diloco", "adamw", inner_steps, rounds), warmup_steps=steps // 10)
     training = Training(inner_steps=inner_steps, batch_size=batch, inner_lr=rate, recipe=recipe)
     return Plan(training=training, decay=usual_decay(rounds), rounds=rounds, **{"outer": MEAN} | more)
 
@@ -63,7 +63,7 @@ def main() -> None:
     held_out = [example(pair) for member in members for pair in member.held_out[:HELD_OUT]]
     first = adapted_model(folder, Lora(RANK))
     adapter = Adapter(rank=RANK, frozen_parameters=first.num_parameters())
-    rate = rate_of(Model(parameters=0, schema_digest="", state_digest="", adapter=adapter))
+    rate = peak_learning_rate(Model(parameters=0, schema_digest="", state_digest="", adapter=adapter))
     before, results = score(first, held_out), []
     for name, is_pooled, planned in rows(rate):
         losses, errors = [], []

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from benchmarks.harness import fingerprint
 from benchmarks.home.charters import of_found
-from peers.founding.default_model import SHAPES, config_of
+from peers.founding.default_model import SHAPES, llama_config
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import cpu
 from peers.models.model import build, load_vector
@@ -46,7 +46,7 @@ def updates(training: manifest.Training, cache: Path) -> Vector:
 
 
 def _train(training: manifest.Training, cache: Path) -> Vector:
-    config = json.dumps(config_of(SHAPES[-1], SEQUENCE_LENGTH))
+    config = json.dumps(llama_config(SHAPES[-1], SEQUENCE_LENGTH))
     with_adamw = replace(training, recipe=replace(training.recipe, optimizer="adamw"))
     steps = [InnerStep(build(config, 0), each, cpu()) for each in (*[training] * len(LANGUAGES), with_adamw)]
     texts = {each: torch.tensor(list("\n".join(fortunes(each, cache)[:3000]).encode())) for each in set(LANGUAGES)}

@@ -10,8 +10,8 @@ from benchmarks.scaling.continued import WORKS, of_found
 from benchmarks.scaling.continued_task import AdoptedTask, adopted_task
 from benchmarks.scaling.jobs import SIZES, SwarmJob
 from benchmarks.scaling.setting import MANY_PEERS, NIGHTS, Setting, long_rows
-from peers.founding.pacing import ADAPTER, LONG, PRETRAINED
-from peers.founding.presets import FROM_SCRATCH
+from peers.founding.pacing import ADAPTER_OUTER, LONG_RUN_OUTER, PRETRAINED_OUTER
+from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.models.locate import resolve
 from peers.models.lora.adapter import add_adapter, targets_in
 from peers.models.lora.options import Lora
@@ -38,25 +38,25 @@ def scratch() -> Trials:
     setting = Setting.of(size, [LANGUAGE], say)
     jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
     yield from (("adaptive", job) for job in jobs.values())
-    yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH, state_dtype="float32"))
+    yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH_OUTER, state_dtype="float32"))
     nights = (row for row in long_rows(setting, size, True, MANY_PEERS) if row.name.startswith(NIGHTS))
     yield from ((row.name, setting.job(row.charter, row.swarm, SEED)) for row in nights)
     members = _of_members(setting, size.steps // 3, 20)
     yield "adaptive, trainers wait", members
-    yield "momentum 0.7, trainers wait", _with(members, LONG)
+    yield "momentum 0.7, trainers wait", _with(members, LONG_RUN_OUTER)
 
 
 def adopted() -> Trials:
     setting = _open_setting(AdoptedTask)
     job = setting.job(*setting.paced(4, _OPEN_STEPS, 8), SEED)
-    yield from (("plain mean", _with(job, PRETRAINED, inner_lr=rate)) for rate in (3e-5, 6e-5))
-    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (5e-6, 1e-5, 3e-5))
+    yield from (("plain mean", _with(job, PRETRAINED_OUTER, inner_lr=rate)) for rate in (3e-5, 6e-5))
+    yield from (("adaptive", _with(job, FROM_SCRATCH_OUTER, inner_lr=rate)) for rate in (5e-6, 1e-5, 3e-5))
 
 
 def adapter() -> Trials:
     job = _of_members(_open_setting(AdapterTask), _OPEN_STEPS, 8)
-    yield from (("rate 1.4", _with(job, ADAPTER, inner_lr=rate)) for rate in (5e-4, 1e-3))
-    yield from (("adaptive", _with(job, FROM_SCRATCH, inner_lr=rate)) for rate in (1e-4, 2.5e-4, 1e-3))
+    yield from (("rate 1.4", _with(job, ADAPTER_OUTER, inner_lr=rate)) for rate in (5e-4, 1e-3))
+    yield from (("adaptive", _with(job, FROM_SCRATCH_OUTER, inner_lr=rate)) for rate in (1e-4, 2.5e-4, 1e-3))
 
 
 def _open_setting(kind: type[AdoptedTask]) -> Setting:

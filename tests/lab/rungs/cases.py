@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tokenizers import Tokenizer
 from torch import Tensor
 
-from peers.founding.pacing import PRETRAINED, SHORT
+from peers.founding.pacing import PRETRAINED_OUTER, SHORT_RUN_OUTER
 from peers.models.locate import resolve
 from peers.models.model import build
 from peers.models.weights import flat, load_model
@@ -85,7 +85,7 @@ def cases(texts: Mapping[str, Sequence[str]]) -> dict[str, Callable[[], Case]]:
             model="llama",
             start=_start(config_json, flat(build(config_json)), texts["english"], lambda text: [*text.encode(), 0]),
             training=training,
-            outer=SHORT,
+            outer=SHORT_RUN_OUTER,
             rounds=6,
             micro_batch=micro_batch,
             held_out_tokens=32_768,
@@ -114,7 +114,7 @@ def _from_open_weights(name: str, model: str, documents: Sequence[str], rounds: 
         model=model,
         start=_start(config_json, base_N, documents[:2000], lambda text: [*tokenizer.encode(text).ids, 0]),
         training=Training(inner_steps=10, batch_size=4, sequence_length=64, inner_lr=3e-5, recipe=recipe),
-        outer=PRETRAINED,
+        outer=PRETRAINED_OUTER,
         rounds=rounds,
         micro_batch=4,
         held_out_tokens=4096,

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from peers.founding.hyperparameters import usual_recipe
-from peers.founding.pacing import BESIDE
+from peers.founding.hyperparameters import usual_optimizer_settings
+from peers.founding.pacing import OVERLAPPED_OUTER
 from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Reduce, Training
@@ -69,9 +69,9 @@ class Row:
                 fragments=FRAGMENTS,
                 sequence_length=LENGTH,
                 batch_size=_SEQUENCES,
-                recipe=usual_recipe("diloco", "adamw", Training().inner_steps, None),
+                recipe=usual_optimizer_settings("diloco", "adamw", Training().inner_steps, None),
             ),
-            outer=BESIDE,
+            outer=OVERLAPPED_OUTER,
         )
 
     @property

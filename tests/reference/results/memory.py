@@ -2,7 +2,7 @@
 
 from typing import get_args
 
-from peers.founding.default_model import llamas
+from peers.founding.default_model import planned_llama_runs
 from peers.machine.accelerator import MemoryMode
 from peers.machine.daily import PeerInRun
 from peers.machine.fit import Fit, described, largest
@@ -35,7 +35,7 @@ def machines() -> Rows:
     yield "GPU", "memory", *get_args(MemoryMode)
     for gpu_gb, memory_gb in _PCS:
         pc, cells = described(gpu_gb, memory_gb), dict.fromkeys(get_args(MemoryMode), "")
-        for memory_mode, run in largest(llamas(), pc).items():
+        for memory_mode, run in largest(planned_llama_runs(), pc).items():
             assert run is not None
             files = "" if pc.on(memory_mode).needs(run).placement == IN_MEMORY else " with files"
             written_gb = round(written_bytes_a_day(run, pc.on(memory_mode)), -10) // 10**9

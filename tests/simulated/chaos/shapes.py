@@ -10,7 +10,7 @@ from unittest.mock import patch
 import msgspec
 
 from peers.founding.options import RunOptions
-from peers.founding.pacing import paced
+from peers.founding.pacing import with_pacing
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Region
 from swarm.charter.needs import stated
@@ -98,7 +98,7 @@ class Shape:
             made, training=msgspec.structs.replace(made.training, fragment_layout=self.layout)
         )
         if self.is_founded:
-            made = paced(made, _SLOW_LINK)
+            made = with_pacing(made, _SLOW_LINK)
             # State 0 holds the outer rule's vectors, and that rule is another one now.
             run = Run(made)
             zeros_VN = run.rule.zero_state(self.elements)

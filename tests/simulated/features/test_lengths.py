@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
-from peers.founding.pacing import BESIDE
-from peers.founding.presets import FROM_SCRATCH
+from peers.founding.pacing import OVERLAPPED_OUTER
+from peers.founding.presets import FROM_SCRATCH_OUTER
 from swarm import events
 from swarm.chain.committee import barred_owners
 from swarm.chain.lengths import MAX_REACHES
@@ -35,7 +35,9 @@ BENDS: dict[str, Callable[[Vector], Vector]] = {
 }
 
 
-@pytest.mark.parametrize("outer", [pytest.param(FROM_SCRATCH, marks=LONG), pytest.param(BESIDE, marks=LAB)])
+@pytest.mark.parametrize(
+    "outer", [pytest.param(FROM_SCRATCH_OUTER, marks=LONG), pytest.param(OVERLAPPED_OUTER, marks=LAB)]
+)
 def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> None:
     async def main() -> None:
         phases = await Story(Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer), crowd=6).play()
@@ -53,7 +55,7 @@ def test_the_same_run_with_an_idle_contiguous_fragment(monkeypatch: pytest.Monke
         return stated(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
 
     async def main() -> None:
-        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH)
+        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH_OUTER)
         assert fleet.sim.run_info.fragments.layout == "contiguous"
         phases = await Story(fleet, crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]

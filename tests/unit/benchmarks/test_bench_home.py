@@ -19,7 +19,7 @@ from benchmarks.home.network import HomeNetwork
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import run_virtual
 from peers.cli.app import app
-from peers.founding.useful_size import predicted
+from peers.founding.useful_size import predict_useful_size
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import monotonic_s
@@ -153,7 +153,7 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
     on = found["on"]
     assert 1 < on["pcs"]["mean"] < on["pcs"]["peak"] == 4 < on["gpus"]["peak"] <= 40
     assert 4 < found["decay_day"] < 72, "the charter is planned for a smaller swarm"
-    assert found["enough"]["gpus"] == predicted(charter).gpus
+    assert found["enough"]["gpus"] == predict_useful_size(charter).gpus
     assert (tmp_path / "home.png").read_bytes().startswith(b"\x89PNG")
 
 

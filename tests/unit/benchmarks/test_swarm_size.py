@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from benchmarks.home import charters, report
 from benchmarks.home.figures import Document, Level, SwarmSize, bar_of_the_decay, swarm_size
 from benchmarks.home.log import Session
-from peers.founding.useful_size import predicted
+from peers.founding.useful_size import predict_useful_size
 
-ENOUGH = replace(predicted(charters.of_found(10**9, 20)), gpus=80, peers_by_batch=80, gpus_by_outer_steps=800)
+ENOUGH = replace(predict_useful_size(charters.of_found(10**9, 20)), gpus=80, peers_by_batch=80, gpus_by_outer_steps=800)
 STORED = Path(__file__).parents[3] / "benchmarks/results/home/rules-0.8/home.json"
 
 

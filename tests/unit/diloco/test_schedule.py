@@ -7,7 +7,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from peers.founding.presets import FROM_SCRATCH
+from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.lengths import MAX_REACHES
 from swarm.chain.run import Run
@@ -22,7 +22,9 @@ from tests.simulation import adaptive, clocked, make_charter
 CHARTER = adaptive(clocked(make_charter(1, elements=1024, chunk_elements=256), is_guarded=True))
 ENDLESS = Run(CHARTER)
 PLAIN = Run(
-    replace(CHARTER, outer=Nesterov(lr=FROM_SCRATCH.lr, momentum=0.0, full_lr_peers=FROM_SCRATCH.full_lr_peers))
+    replace(
+        CHARTER, outer=Nesterov(lr=FROM_SCRATCH_OUTER.lr, momentum=0.0, full_lr_peers=FROM_SCRATCH_OUTER.full_lr_peers)
+    )
 )
 MEAN_N = np.random.default_rng(0).standard_normal(64, np.float32)
 
@@ -41,7 +43,7 @@ def moved(run: Run, step: OuterStep | None, peers: float, mean_N: np.ndarray = M
 
 def test_more_peers_get_more_momentum_and_less_weight_decay() -> None:
     few, many, crowd = map(step_of, (2, 8, 10_000))
-    assert 0 < few.momentum < many.momentum <= crowd.momentum == pytest.approx(FROM_SCRATCH.momentum)
+    assert 0 < few.momentum < many.momentum <= crowd.momentum == pytest.approx(FROM_SCRATCH_OUTER.momentum)
     assert 1 >= few.weight_decay_share > many.weight_decay_share >= crowd.weight_decay_share > 0
     assert 1 < few.inner_lr_factor < many.inner_lr_factor <= crowd.inner_lr_factor < MAX_REACHES / 2
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.cli.arguments import member_in
+from peers.cli.arguments import parse_member_country
 from peers.cli.enrolment import _typed_fingerprint
 from peers.cli.run.enacting import described
 from swarm.charter import proposal
@@ -37,10 +37,10 @@ def test_a_signer_learns_that_a_proposal_was_edited() -> None:
 
 
 def test_lines_of_our_own_screens_can_be_pasted() -> None:
-    assert member_in("berlin = DE (Germany)", "--member") == ("berlin", "DE")
+    assert parse_member_country("berlin = DE (Germany)", "--member") == ("berlin", "DE")
     assert _typed_fingerprint("  fingerprint " + "-".join(["ab12"] * 10)) == "ab12" * 10
     with pytest.raises(UsageError, match="is no country"):
-        member_in("berlin=DE (Denmark)", "--member")
+        parse_member_country("berlin=DE (Denmark)", "--member")
 
 
 @pytest.mark.parametrize("pasted", ["Zürich: {}", "\n  Zürich: tapestry join {}\r\n"])
@@ -50,7 +50,7 @@ def test_an_invitation_may_keep_its_name(pasted: str) -> None:
 
 
 def test_quotes_are_no_part_of_a_name_and_a_list_is_refused() -> None:
-    assert member_in("“berlin=DE”", "--member") == ("berlin", "DE")
-    assert member_in("'s-Hertogenbosch=NL", "--member") == ("'s-Hertogenbosch", "NL")
+    assert parse_member_country("“berlin=DE”", "--member") == ("berlin", "DE")
+    assert parse_member_country("'s-Hertogenbosch=NL", "--member") == ("'s-Hertogenbosch", "NL")
     with pytest.raises(UsageError, match="one NAME=COUNTRY at a time"):
-        member_in("berlin=DE,paris=FR", "--member")
+        parse_member_country("berlin=DE,paris=FR", "--member")

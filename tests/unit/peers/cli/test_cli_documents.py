@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from peers.cli import arguments
 from peers.cli.app import app
-from peers.founding.charter import OPTIONS
+from peers.founding.charter import OPTION_BY_KEY
 from swarm.charter import files
 from swarm.charter.manifest import RateDecay, Recipe
 from swarm.charter.signing import SignedCharter, run_id
@@ -304,13 +304,13 @@ def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_r
     more |= {"model.adapter": "rank targets"}
     known = {f"{table}.{key}" for table, keys in more.items() for key in ("kind", *keys.split())} | {*charter}
     known |= {f"{table}.{key}" for table, values in charter.items() if isinstance(values, dict) for key in values}
-    assert {*OPTIONS} <= known
+    assert {*OPTION_BY_KEY} <= known
     options = get_command(app).commands["charter"].commands["new"].params  # pyright: ignore
     typed = {option.opts[0] for option in options if not option.hidden}  # pyright: ignore
     no_single_key = {"out", "--adopt", "--corpus", "--open", "--mixed", "--seed", "--json"}
     no_single_key |= {"--link-mbit", "--phase-seconds", "--chat-template"}
     only_of_found = {"--description", "--contact", "--install-from"}
-    assert {*OPTIONS.values()} - only_of_found == typed - no_single_key
+    assert {*OPTION_BY_KEY.values()} - only_of_found == typed - no_single_key
 
 
 def test_the_help_of_a_new_charter_begins_with_what_everybody_needs(tmp_path: Path) -> None:
@@ -334,13 +334,13 @@ def test_a_config_may_come_from_any_editor(tmp_path: Path) -> None:
     path = tmp_path / "model.json"
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
         path.write_bytes(text.encode(encoding))
-        assert arguments.compact_json(path, "--config") == '{"model_type":"llama","name":"Führung"}'
+        assert arguments.read_compact_json(path, "--config") == '{"model_type":"llama","name":"Führung"}'
     path.write_bytes(text.encode("cp1252"))
     with pytest.raises(ModelError, match=r"model\.json, line 3: not UTF-8 text.*save it as UTF-8"):
-        arguments.compact_json(path, "--config")
+        arguments.read_compact_json(path, "--config")
     path.write_text('{\n  "model_type": "llama",\n}\n')
     with pytest.raises(ModelError, match=r"model\.json, line [23], is not JSON"):
-        arguments.compact_json(path, "--config")
+        arguments.read_compact_json(path, "--config")
 
 
 def test_nothing_is_overwritten_by_a_new_charter(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 from typer.main import get_command
 
 from peers.cli.app import app
-from peers.terminal.wrapping import wrapped
+from peers.terminal.wrapping import wrap_for_terminal
 from tests.processes.processes import in_process
 
 
@@ -32,7 +32,7 @@ def test_lines_break_between_words_and_commands_stay_whole(width: int) -> None:
     controller, terminal = os.openpty()
     termios.tcsetwinsize(terminal, (24, width))
     with os.fdopen(controller), os.fdopen(terminal, "w") as stream:
-        pyte.Stream(screen := pyte.Screen(width, 40)).feed(wrapped(prose, stream))
-        copied = wrapped(command, stream)
+        pyte.Stream(screen := pyte.Screen(width, 40)).feed(wrap_for_terminal(prose, stream))
+        copied = wrap_for_terminal(command, stream)
     assert " ".join(screen.display).split() == prose.split()
     assert "\n" not in copied and shlex.split(copied) == shlex.split(command)

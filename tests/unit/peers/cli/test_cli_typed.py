@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from peers.cli.output import _with_home
+from peers.cli.output import _expand_home
 from peers.models.model import build
 from swarm.errors import ModelError
 
 
 def test_a_home_folder_is_found_behind_an_equals_sign(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/somebody")
-    assert _with_home("--state=~/x") == "--state=/home/somebody/x"
-    assert _with_home("~/x") == "/home/somebody/x"
+    assert _expand_home("--state=~/x") == "--state=/home/somebody/x"
+    assert _expand_home("~/x") == "/home/somebody/x"
     for word in ("--state=x~/y", "~x", "--name=a=~/b", "--json", "a=~/b"):
-        assert _with_home(word) == word
+        assert _expand_home(word) == word
 
 
 def test_closed_standard_streams_are_replaced_before_a_file_takes_their_numbers(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from peers.cli.long_work import Doing, ended_by_signals
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 
 
 class ToldVotes(io.StringIO):
@@ -23,7 +23,7 @@ class ToldVotes(io.StringIO):
 def test_what_takes_long_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
     heard = ToldVotes()
     monkeypatch.setattr("sys.stderr", heard)
-    with Doing(quiet_s=0.01, every_s=0.01) as doing:
+    with ProgressReporter(quiet_s=0.01, every_s=0.01) as doing:
         doing.say("verifying round 1 of 2")
         assert heard.line.wait(30)
         heard.line.clear()
@@ -33,7 +33,7 @@ def test_what_takes_long_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_what_is_done_soon_says_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    with Doing() as doing:
+    with ProgressReporter() as doing:
         doing.say("reading")
     assert capsys.readouterr() == ("", "")
 
@@ -41,7 +41,7 @@ def test_what_is_done_soon_says_nothing(capsys: pytest.CaptureFixture[str]) -> N
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_ends_like_ctrl_c(number: signal.Signals) -> None:
     before = signal.getsignal(number)
-    with pytest.raises(KeyboardInterrupt), ended_by_signals():
+    with pytest.raises(KeyboardInterrupt), interrupt_on_signals():
         signal.raise_signal(number)
     assert signal.getsignal(number) is before
 
@@ -50,7 +50,7 @@ def test_what_is_ignored_stays_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """`nohup` starts programs with SIGHUP ignored."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with ended_by_signals():
+        with interrupt_on_signals():
             signal.raise_signal(signal.SIGHUP)
     finally:
         signal.signal(signal.SIGHUP, before)

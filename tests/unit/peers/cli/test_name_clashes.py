@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.cli.name_clashes import name_clash
+from peers.cli.name_clashes import describe_name_clash
 from tests.long import LONG
 
 ROOT = Path(__file__).parents[4]
@@ -69,9 +69,9 @@ def test_a_module_in_the_working_directory_is_named(package: str, command: str, 
 def test_a_folder_without_code_is_no_clash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "bootstrap").mkdir()
     monkeypatch.setattr(sys, "path", [str(tmp_path)])  # an editable installation is not on the search path
-    assert name_clash("bootstrap") is None
+    assert describe_name_clash("bootstrap") is None
     (tmp_path / "bootstrap/node.py").touch()
-    assert "hides Tapestry's package `bootstrap`" in name_clash("bootstrap")
+    assert "hides Tapestry's package `bootstrap`" in describe_name_clash("bootstrap")
 
 
 def test_a_package_installed_over_ours_stops_bench_only_if_it_replaces_our_code(tmp_path: Path) -> None:

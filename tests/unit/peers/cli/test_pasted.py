@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from peers.cli.output import with_whole_invites
+from peers.cli.output import rejoin_invites
 from peers.running.options import Options
 from peers.tools.watch.source import Source
 from swarm.diloco import library
@@ -35,15 +35,15 @@ OTHER = f"/ip4/127.0.0.1/tcp/2/p2p/{PEER}"
     ],
 )
 def test_the_words_of_an_invite_become_one_and_its_neighbours_stay(pieces: list[str]) -> None:
-    command, peer, whole, prompt, mark = with_whole_invites(["admit", PEER, *pieces, "Hallo", "?"])
+    command, peer, whole, prompt, mark = rejoin_invites(["admit", PEER, *pieces, "Hallo", "?"])
     assert (command, peer, prompt, mark) == ("admit", PEER, "Hallo", "?") and decode(whole) == decode(INVITE)
-    option, flag = with_whole_invites([f"--invite={pieces[0]}", *pieces[1:], "--json"])
+    option, flag = rejoin_invites([f"--invite={pieces[0]}", *pieces[1:], "--json"])
     assert decode(option.removeprefix("--invite=")) == decode(INVITE) and flag == "--json"
 
 
 def test_other_words_are_never_joined() -> None:
     for words in (["sample", INVITE, "Hallo"], ["export", INVITE, "."], ["a", PEER, PEER, PEER], [""]):
-        assert with_whole_invites(words) == words
+        assert rejoin_invites(words) == words
 
 
 def test_a_command_takes_the_words_and_names_a_damaged_invite_once() -> None:

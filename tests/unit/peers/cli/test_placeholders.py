@@ -27,13 +27,15 @@ from tests.unit.peers.cli.test_recommended_options import COMMANDS
 ROOT = Path(peers.__file__).parents[1]
 READERS: dict[str, Callable[[str], object]] = {
     "--jurisdiction": lambda text: code_of(text, ""),
-    "--region": arguments.region,
+    "--region": arguments.parse_region,
     "--licence": labels.open_licence,
     "--hours": parse_hours,
     "--sandbox": sandbox_level,
     "--invite": decode,
     **dict.fromkeys(("--join", "--address", "--bootstrap"), parse_join_address),
-    **dict.fromkeys(("--peer", "--founder", "--genesis", "--member"), lambda text: arguments.elector(text, "")),
+    **dict.fromkeys(
+        ("--peer", "--founder", "--genesis", "--member"), lambda text: arguments.parse_voting_peer(text, "")
+    ),
 }
 """Options whose value is signed, or decides where a peer goes."""
 EXAMPLES = {("--jurisdiction", "DE"), ("--licence", "MIT")}

@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, normalizers
 
 from peers.data.chat import Cause, ChatTemplate, Conversation, ConversationTally, Tokens, conversation_of
 from peers.data.chat.template import MAX_ANSWERS
-from peers.founding.turn_end import tokenizer_with
+from peers.founding.turn_end import prepare_tokenizer
 from swarm.errors import ModelError
 from tests.long import example_count
 from tests.unit.peers.data.test_chat_rows import CALL, turns
@@ -198,7 +198,7 @@ def test_a_template_beyond_its_limits_is_named(tmp_path: Path, template: str, ca
 
 
 def test_the_plain_template_begins_with_bos(tmp_path: Path) -> None:
-    with tokenizer_with(chat_tokenizer(tmp_path, "", bos=True), Path("plain")) as folder:
+    with prepare_tokenizer(chat_tokenizer(tmp_path, "", bos=True), Path("plain")) as folder:
         template = ChatTemplate(folder)
     turns = ({"role": "user", "content": "what"}, {"role": "assistant", "content": "here"})
     tokens = template.encode(Conversation(turns, (1,)), 99)

@@ -20,7 +20,7 @@ from huggingface_hub.repocard import metadata_load
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from peers.cli.long_work import ended_by_signals
+from peers.cli.long_work import interrupt_on_signals
 from peers.machine import scratch as temporary
 from peers.models.card import model_card
 from peers.models.weights import flat, load_model
@@ -156,7 +156,7 @@ def test_a_signal_ends_a_download_whose_transport_swallows_exceptions() -> None:
             signal.raise_signal(signal.SIGTERM)
         await asyncio.sleep(5)
 
-    with pytest.raises(KeyboardInterrupt), ended_by_signals():
+    with pytest.raises(KeyboardInterrupt), interrupt_on_signals():
         run_until_signal(download())
 
 

@@ -13,7 +13,7 @@ from gguf import GGUFReader
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from peers.data.chat import ChatTemplate
-from peers.founding.turn_end import end_warnings
+from peers.founding.turn_end import end_token_warnings
 from peers.models.lora.options import Lora
 from peers.tools.build import worker
 from peers.tools.export.gguf_file import write_gguf
@@ -142,8 +142,8 @@ def test_found_warns_of_an_unlearnt_end_and_its_way_out_works(tmp_path: Path, mo
 def test_the_plain_template_is_advised_only_if_its_end_was_learnt(kind: str, tmp_path: Path) -> None:
     chat_tokenizer(tmp_path, TEMPLATE, [OVER])
     head_VD = 10 + torch.randn(3000, 32, generator=torch.Generator().manual_seed(0))  # all rows have a high cosine
-    assert not end_warnings(tmp_path, head_VD, has_corpus=False)
+    assert not end_token_warnings(tmp_path, head_VD, has_corpus=False)
     for token in (OVER_ID, 0):
         head_VD[token] = {"zeros": 0, "mean": head_VD.mean(0), "twin": head_VD[-1] + 0.01}[kind]
-        (warning,) = end_warnings(tmp_path, head_VD.bfloat16(), has_corpus=False)
+        (warning,) = end_token_warnings(tmp_path, head_VD.bfloat16(), has_corpus=False)
         assert ("plain" in warning) == (token == OVER_ID) and "leave --lora out" in warning

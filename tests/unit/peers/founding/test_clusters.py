@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding import clusters, own_model, summary
-from peers.founding.charter import draft
+from peers.founding.charter import draft_charter
 from peers.founding.hyperparameters import active_parameters, node_seconds
-from peers.founding.members import for_members, with_members
+from peers.founding.members import preset_for_members, with_members
 from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS
 from swarm.chain.run import Run
@@ -36,8 +36,10 @@ def planned(parameters: int, **typed: Any) -> tuple[Charter, RunOptions]:
     options = RunOptions(name="r", config_json=config_json, peers=3, tflops=TFLOPS.get(parameters), link_mbit=1000)
     regions = [Region(name="de", jurisdictions=("DE",))]
     options = with_members(dataclasses.replace(options, **typed), dict.fromkeys("abc", "DE"), regions)
-    made = draft(options)
-    made = for_members(HOME_LINKS).complete(replace(made, model=replace(made.model, parameters=parameters)), options)
+    made = draft_charter(options)
+    made = preset_for_members(HOME_LINKS).complete(
+        replace(made, model=replace(made.model, parameters=parameters)), options
+    )
     check_charter(made)
     return made, options
 
@@ -48,7 +50,7 @@ def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
     parameters: int, fragments: int, step_tokens: int, link_mbit: int
 ) -> None:
     charter, options = planned(parameters, link_mbit=link_mbit)
-    training, plan, run = charter.training, clusters.document(charter, options), Run(charter).of_round(1)
+    training, plan, run = charter.training, clusters.predict_pass(charter, options), Run(charter).of_round(1)
     assert (training.fragments, training.fragment_layout) == (fragments, "contiguous")
     assert training.batch_size * training.sequence_length == step_tokens
     assert training.round_steps == int(training.round_seconds / plan["step_s"])
@@ -57,7 +59,7 @@ def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
     assert 2 * needed_s < scaled_deadlines(run, Phase.REDUCE).ceiling_s < 10 * training.round_seconds
     assert run.pass_s > run.state_bytes / 1e9
     assert charter.deadlines.fastest_bps == max(10**9, link_mbit * 10**6)
-    assert not clusters.warnings(charter, options)
+    assert not clusters.round_warnings(charter, options)
 
 
 @pytest.mark.parametrize(
@@ -86,9 +88,11 @@ def test_only_the_chosen_experts_count_for_a_step() -> None:
 
 def test_typed_values_stay_and_get_a_warning_if_they_do_not_fit() -> None:
     charter, options = planned(DENSE, round_seconds=1.0)
-    assert charter.training.round_seconds == 1 and "raise --round-seconds" in clusters.warnings(charter, options)[0]
+    assert (
+        charter.training.round_seconds == 1 and "raise --round-seconds" in clusters.round_warnings(charter, options)[0]
+    )
     charter, options = planned(DENSE, inner_steps=2, link_mbit=100)
-    assert charter.training.inner_steps == 2 and "raise --inner-steps" in clusters.warnings(charter, options)[0]
+    assert charter.training.inner_steps == 2 and "raise --inner-steps" in clusters.round_warnings(charter, options)[0]
 
 
 @pytest.mark.parametrize(("parameters", "fragments"), [(10**6, 1), (10**7, 2), (10**8, 4), (10**9, 4), (MOE, 105)])
@@ -101,11 +105,11 @@ def test_a_large_model_has_fragments_under_secure_sums_too(parameters: int, frag
 
 def test_the_wait_for_secure_sums_is_in_the_plan() -> None:
     charter, options = planned(DENSE, aggregation="secure_sum", link_mbit=1e5)
-    plan = clusters.document(charter, options)
+    plan = clusters.predict_pass(charter, options)
     assert plan["pass_s"] == pytest.approx(
         charter.training.inner_steps * plan["step_s"] + node_seconds(charter, options)
     )
-    assert summary.plan_document(charter, options)["decayed_day"] == pytest.approx(90)
+    assert summary.plan_json(charter, options)["decayed_day"] == pytest.approx(90)
 
 
 def test_only_members_and_clusters_get_contiguous_fragments() -> None:

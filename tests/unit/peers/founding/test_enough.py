@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
-from peers.founding.useful_size import predicted
+from peers.founding.useful_size import predict_useful_size
 from swarm.charter.manifest import RateDecay
 from tests.unit.peers.founding.test_presets import founded
 
@@ -16,14 +16,14 @@ PUBLIC = RunOptions(tokens=20 * 10**9, batch_size=32, round_seconds=300)
 
 def test_the_critical_batch_size_is_the_published_one() -> None:
     """The law gives 678 sequences of 2,048 for a billion tokens at the least, and the run needs twice as many."""
-    enough = predicted(founded(1e8, RunOptions(tokens=2 * 10**9, batch_size=32, round_seconds=10)))
+    enough = predict_useful_size(founded(1e8, RunOptions(tokens=2 * 10**9, batch_size=32, round_seconds=10)))
     assert (enough.cause, enough.critical_batch_tokens, enough.gpus) == ("critical_batch", 1_400_000, 21)
 
 
 @pytest.mark.parametrize("round_seconds", [1, 300])
 def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_seconds: float) -> None:
     charter = founded(1e9, changed(PUBLIC, tokens=10**8, round_seconds=round_seconds))
-    enough, steps = predicted(charter), max(1, round_seconds / step_seconds(charter))
+    enough, steps = predict_useful_size(charter), max(1, round_seconds / step_seconds(charter))
     rounds = 10**8 / (enough.gpus_by_outer_steps * steps * 32 * 2048)
     assert rounds / charter.training.fragments == pytest.approx(20, rel=0.05)
 
@@ -40,14 +40,14 @@ def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_second
     ],
 )
 def test_the_smaller_limit_is_named(parameters: float, options: RunOptions, least: int, most: int, cause: str) -> None:
-    enough = predicted(founded(parameters, options))
+    enough = predict_useful_size(founded(parameters, options))
     assert least <= enough.gpus <= most and enough.cause == cause
     assert enough.is_beyond_studies == (enough.gpus > 128)
 
 
 def test_each_remedy_raises_the_figure() -> None:
     def gpus(parameters: float, options: RunOptions) -> int:
-        return predicted(founded(parameters, options)).gpus
+        return predict_useful_size(founded(parameters, options)).gpus
 
     assert gpus(1e9, changed(PUBLIC, batch_size=16)) > gpus(1e9, PUBLIC)
     assert gpus(135e6, RunOptions(tokens=400_000_000)) > gpus(135e6, RunOptions(tokens=4_000_000))
@@ -56,4 +56,4 @@ def test_each_remedy_raises_the_figure() -> None:
 
 def test_a_charter_without_planned_tokens_is_taken_as_compute_optimal() -> None:
     charter = founded(1e9, PUBLIC)
-    assert predicted(replace(charter, lr_decay=RateDecay())) == predicted(charter)
+    assert predict_useful_size(replace(charter, lr_decay=RateDecay())) == predict_useful_size(charter)

@@ -5,9 +5,9 @@ import json
 import msgspec
 import pytest
 
-from peers.founding.default_model import SHAPES, config_of, usual_memory_gb, with_first_model
+from peers.founding.default_model import SHAPES, llama_config, usual_memory_gb, with_default_model
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_settings
+from peers.founding.presets import with_home_link_settings
 from peers.machine.fit import described
 from peers.models import model
 from swarm.charter.countries import all_codes
@@ -19,7 +19,7 @@ from tests.unit.charter import samples
 
 def _draft(words: int) -> Charter:
     charter = samples.charter()
-    config = config_of(SHAPES[-1], 1) | {"vocab_size": words, "bos_token_id": 3, "eos_token_id": 3}
+    config = llama_config(SHAPES[-1], 1) | {"vocab_size": words, "bos_token_id": 3, "eos_token_id": 3}
     draft = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
     return msgspec.structs.replace(charter, model=draft, deadlines=MEASURED_DEADLINES)
 
@@ -27,7 +27,7 @@ def _draft(words: int) -> Charter:
 @pytest.mark.parametrize("words", [256, 8_192, 32_000])
 @pytest.mark.parametrize(("gpu_gb", "least"), [(8, 4.5e8), (12, 1e9), (24, 1.6e9)])
 def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
-    charter = with_settings(with_first_model(_draft(words), RunOptions(gpu_gb=gpu_gb)), RunOptions())
+    charter = with_home_link_settings(with_default_model(_draft(words), RunOptions(gpu_gb=gpu_gb)), RunOptions())
     config = json.loads(charter.model.config_json)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
     needed = described(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8).needs(charter)
@@ -37,7 +37,7 @@ def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float)
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:
     charter, shape = samples.charter(), SHAPES[-1]
-    state = model.initial_state(json.dumps(config_of(shape, 64)), 0, charter.outer, charter.reduce)
+    state = model.initial_state(json.dumps(llama_config(shape, 64)), 0, charter.outer, charter.reduce)
     assert state.parameters == shape.parameters(256)
 
 

@@ -5,8 +5,8 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from peers.cli.arguments import count
-from peers.founding.hyperparameters import gpu_seconds, with_recipe
+from peers.cli.arguments import parse_count
+from peers.founding.hyperparameters import gpu_seconds, with_hyperparameters
 from peers.founding.options import RunOptions
 from peers.training.learning_rate import share_at
 from swarm.charter.manifest import MIN_SHARE, Charter
@@ -25,7 +25,7 @@ def chosen(parameters: float, *, is_pretrained: bool = False, context: int = 819
         config_json=json.dumps({"text_config": {"max_position_embeddings": context}}),
     )
     run = replace(draft.run, expires=draft.run.created + 90 * 86_400)
-    charter = stated(with_recipe(replace(draft, model=model, run=run), RunOptions(**typed)))
+    charter = stated(with_hyperparameters(replace(draft, model=model, run=run), RunOptions(**typed)))
     check_charter(charter)
     return charter
 
@@ -69,10 +69,10 @@ def test_warm_up_and_decay_keep_their_shares_of_the_tokens_in_any_swarm(peers: i
 
 @pytest.mark.parametrize("text", ["1500000", "1,500,000", "1_500_000", "1 500 000", "1.5M", " 1.5 m", "1.5e6", "1500k"])
 def test_tokens_are_read_as_people_write_them(text: str) -> None:
-    assert count(text, "--tokens", MAX_RUN_TOKENS) == 1_500_000
+    assert parse_count(text, "--tokens", MAX_RUN_TOKENS) == 1_500_000
 
 
 @pytest.mark.parametrize("text", ["", "0", "-5", "1,5M", "1,500M", "1.500", "1.000.000", "nan", "1e99", "9" * 5000])
 def test_ambiguous_and_impossible_counts_are_refused(text: str) -> None:
     with pytest.raises(UsageError, match="write it as"):
-        count(text, "--tokens", MAX_RUN_TOKENS)
+        parse_count(text, "--tokens", MAX_RUN_TOKENS)

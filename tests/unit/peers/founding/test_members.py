@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from peers.data.choice import select_data
-from peers.founding.pacing import ADAPTER, PRETRAINED, SHORT
-from peers.founding.presets import FROM_SCRATCH
+from peers.founding.pacing import ADAPTER_OUTER, PRETRAINED_OUTER, SHORT_RUN_OUTER
+from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.privacy.account import Charge, epsilon_of
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS, write_policy
 from peers.privacy.records import sample_rate
@@ -49,7 +49,7 @@ def test_lone_members_of_their_countries_mask_their_updates() -> None:
     charter = drafted(THREE)
     assert [each.jurisdictions for each in charter.regions] == [("DE",), ("FR",), ("ES",)]
     assert charter.aggregation.across_regions and (charter.training.due, charter.quorum.kind) == ("steps", "majority")
-    assert charter.outer == FROM_SCRATCH
+    assert charter.outer == FROM_SCRATCH_OUTER
 
 
 def test_members_of_one_region_go_by_the_clock_under_a_cap() -> None:
@@ -65,10 +65,10 @@ def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
     charter = drafted(f"{THREE} --secure --epsilon 3 --rounds 20 --inner-steps 5")
     rate = sample_rate(PLANNED_RECORDS, BATCH_RECORDS)
     assert 2.85 < epsilon_of([Charge(charter.privacy.noise_multiplier, rate, 100)], 1e-6) <= 3
-    assert not charter.quorum.island and charter.outer == SHORT
+    assert not charter.quorum.island and charter.outer == SHORT_RUN_OUTER
 
 
-@pytest.mark.parametrize(("privacy", "outer"), [("", ADAPTER), ("--epsilon 8", PRETRAINED)])
+@pytest.mark.parametrize(("privacy", "outer"), [("", ADAPTER_OUTER), ("--epsilon 8", PRETRAINED_OUTER)])
 def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy: str, outer: Nesterov) -> None:
     adopted = ("--adopt", make_model("llama", tmp_path / "model"), "--lora=2")
     done("found", "run", "--name=r", *adopted, *f"{THREE} --secure {privacy}".split())

@@ -6,7 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.founding.pacing import ADAPTER, BESIDE, LONG, PRETRAINED, SHORT, paced, pacing_in_words
+from peers.founding.pacing import (
+    ADAPTER_OUTER,
+    LONG_RUN_OUTER,
+    OVERLAPPED_OUTER,
+    PRETRAINED_OUTER,
+    SHORT_RUN_OUTER,
+    explain_pacing,
+    with_pacing,
+)
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.model import Adapter
 from swarm.charter.rules import check_charter
@@ -43,17 +51,17 @@ def of_size(parameters: int) -> Charter:
 def test_a_run_gets_what_its_rounds_cost(
     parameters: int, options: RunOptions, waits: bool, fragments: int, why: str
 ) -> None:
-    made = paced(of_size(parameters), options)
-    said = pacing_in_words(made, options)
+    made = with_pacing(of_size(parameters), options)
+    said = explain_pacing(made, options)
     assert (made.training.waits, made.training.fragments) == (waits, fragments) and why in said
 
 
 def test_two_bits_are_for_rounds_that_take_long_otherwise() -> None:
-    rules = [paced(of_size(size), FAST).reduce for size in (1_000_000, 100_000_000, 1_000_000_000)]
+    rules = [with_pacing(of_size(size), FAST).reduce for size in (1_000_000, 100_000_000, 1_000_000_000)]
     assert [(rule.codec, rule.result_codec) for rule in rules] == [("int8", ""), ("int2", "int3"), ("int2", "int3")]
     rounds = replace(rules[1], result_codec="int8")
-    assert paced(replace(of_size(100_000_000), reduce=replace(rounds, codec="int8")), FAST).reduce == rounds
-    assert paced(of_size(1_000_000_000), fast(codec="int8")).reduce.codec == "int8"
+    assert with_pacing(replace(of_size(100_000_000), reduce=replace(rounds, codec="int8")), FAST).reduce == rounds
+    assert with_pacing(of_size(1_000_000_000), fast(codec="int8")).reduce.codec == "int8"
 
 
 def test_only_the_adapter_of_three_members_or_more_takes_a_longer_outer_step() -> None:
@@ -61,31 +69,39 @@ def test_only_the_adapter_of_three_members_or_more_takes_a_longer_outer_step() -
     adopted = replace(made, model=replace(made.model, checkpoint_digest="ab" * 32))
     adapted = replace(adopted, model=replace(adopted.model, adapter=Adapter(rank=8)))
     of_two = replace(adapted, members=adapted.members[:2])
-    assert [paced(each, FAST).outer for each in (adopted, adapted, of_two)] == [PRETRAINED, ADAPTER, PRETRAINED]
-    assert paced(adapted, fast(outer_lr=0.7)).outer == made.outer
+    assert [with_pacing(each, FAST).outer for each in (adopted, adapted, of_two)] == [
+        PRETRAINED_OUTER,
+        ADAPTER_OUTER,
+        PRETRAINED_OUTER,
+    ]
+    assert with_pacing(adapted, fast(outer_lr=0.7)).outer == made.outer
 
 
 def test_results_have_whole_blocks_in_chunks_of_any_size() -> None:
     odd = of_size(100_000_000)
-    made = paced(replace(odd, reduce=replace(odd.reduce, chunk_elements=3001 * 128)), FAST)
+    made = with_pacing(replace(odd, reduce=replace(odd.reduce, chunk_elements=3001 * 128)), FAST)
     check_charter(made)
     assert (made.reduce.codec, made.reduce.result_codec) == ("int2", "int2")
 
 
 def test_a_round_takes_the_time_of_an_update_and_of_the_results() -> None:
     """Two vectors as large as the results would take 6.3 s, which is too long to wait for."""
-    made = paced(of_size(100_000_000), FAST)
-    why = pacing_in_words(made, FAST)
+    made = with_pacing(of_size(100_000_000), FAST)
+    why = explain_pacing(made, FAST)
     assert made.training.waits and "about 5.5 s" in why
 
 
 def test_only_who_goes_on_gets_another_outer_step_and_nobody_who_has_asked_for_one() -> None:
     large, small = of_size(1_000_000_000), of_size(1_000_000)
-    assert paced(small, fast(outer_lr=0.7)) == small
-    assert [paced(small, fast(rounds=rounds)).outer for rounds in (50, 5000, None)] == [SHORT, LONG, LONG]
-    made = paced(large, FAST)
-    assert made.outer == BESIDE and made.needs
-    assert paced(large, fast(outer_lr=0.7)).outer == large.outer
-    secure = paced(replace(large, aggregation=SecureSum()), FAST)
-    why = pacing_in_words(secure, FAST)
+    assert with_pacing(small, fast(outer_lr=0.7)) == small
+    assert [with_pacing(small, fast(rounds=rounds)).outer for rounds in (50, 5000, None)] == [
+        SHORT_RUN_OUTER,
+        LONG_RUN_OUTER,
+        LONG_RUN_OUTER,
+    ]
+    made = with_pacing(large, FAST)
+    assert made.outer == OVERLAPPED_OUTER and made.needs
+    assert with_pacing(large, fast(outer_lr=0.7)).outer == large.outer
+    secure = with_pacing(replace(large, aggregation=SecureSum()), FAST)
+    why = explain_pacing(secure, FAST)
     assert secure.training == large.training and why.endswith("trainers wait for it, as gradients and secure sums need")

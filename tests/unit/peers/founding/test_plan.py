@@ -43,33 +43,33 @@ def test_a_terminal_is_asked_for_what_is_missing(
     with monkeypatch.context() as patch:
         patch.setattr(sys, "stdin", Terminal(keys))
         patch.setattr(sys, "stderr", screen := Terminal())
-        options = expected_swarm.asked(given)
+        options = expected_swarm.ask_for_expected_swarm(given)
     assert (options.peers, options.tflops) == wanted and not capsys.readouterr().out
     assert ("answer cpu" in screen.getvalue()) == (given.tflops is None)
 
 
 def test_a_script_reads_what_was_assumed() -> None:
-    options = expected_swarm.asked(RunOptions())
-    said = "\n".join(summary.plan_lines(founded(1e9, options), options))
+    options = expected_swarm.ask_for_expected_swarm(RunOptions())
+    said = "\n".join(summary.format_plan(founded(1e9, options), options))
     assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said and "--tflops 0.05" in said
     with pytest.raises(UsageError, match="--tflops takes a number"):
-        expected_swarm.asked(RunOptions(tflops=math.nan))
+        expected_swarm.ask_for_expected_swarm(RunOptions(tflops=math.nan))
     with pytest.raises(UsageError, match="give --tflops 2000 or less"):
-        expected_swarm.asked(RunOptions(tflops=25_600, lora=16))
+        expected_swarm.ask_for_expected_swarm(RunOptions(tflops=25_600, lora=16))
 
 
 @pytest.mark.parametrize("peers", [8, 50, 200])
 def test_the_tokens_last_the_expected_swarm_for_all_days(peers: int) -> None:
     charter = founded(1e9, options := RunOptions(peers=peers, tflops=30))
     assert charter.lr_decay.tokens == pytest.approx(peers * 5000 * 90 * 86_400)
-    assert "after about 72 days, and is at a hundredth after 90 days" in summary.plan_lines(charter, options)[1]
+    assert "after about 72 days, and is at a hundredth after 90 days" in summary.format_plan(charter, options)[1]
 
 
 @pytest.mark.parametrize(("billions", "remedy"), [(3, "run finish"), (900, "raise --days")])
 def test_repeats_and_tokens_that_do_not_fit_the_days_are_named(billions: int, remedy: str) -> None:
     options = RunOptions(peers=8, tflops=10, tokens=billions * 10**9)
     text = Corpus(name="laws", digest="", bytes=1, tokens=10**9, licences=(), share=1)
-    *_, advice, repeats = summary.plan_lines(replace(founded(1e9, options), data=Data(corpora=(text,))), options)
+    *_, advice, repeats = summary.format_plan(replace(founded(1e9, options), data=Data(corpora=(text,))), options)
     assert remedy in advice and f"laws is read {billions}.00 times" in repeats
 
 
@@ -85,14 +85,14 @@ def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
     training = replace(charter.training, waits=True, fragments=1, round_seconds=0)
     charter = replace(charter, training=training, aggregation=SecureSum())
     fields, lines = summary.report(charter, options)
-    said = "\n".join([*lines, summary.auxiliary_line(charter), *summary.small_server_lines(charter)])
+    said = "\n".join([*lines, summary.format_auxiliary_peers(charter), *summary.format_small_server(charter)])
     assert "after everybody's steps" in said and "trainers wait" in said and "--round-seconds" not in said
     assert fields["plan"]["tokens_per_day"] == pytest.approx(3 * 30 * 65_536 * 86_400 / (1180 + 1600), rel=0.01)
     assert fields["plan"]["decay_day"] == pytest.approx(72)
 
 
 def days_of(options: RunOptions) -> int:
-    return summary.document(with_spare_days(founded(1e9, options), options))["days"]
+    return summary.hyperparameters_json(with_spare_days(founded(1e9, options), options))["days"]
 
 
 @pytest.mark.parametrize(("peers", "name"), [(8, "decay-8"), (50, "seed-0/home"), (200, "decay-200")])

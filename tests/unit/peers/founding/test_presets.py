@@ -7,7 +7,7 @@ from benchmarks.home.charters import of_found
 from peers.founding import summary
 from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_ranges, with_settings
+from peers.founding.presets import with_home_link_settings, with_secure_sum_ranges
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import MIN_SHARE, Charter, Genesis, Reduce, SecureSum
@@ -27,7 +27,7 @@ def founded(parameters: float, options: RunOptions) -> Charter:
         members=draft.members[:1],
         genesis=Genesis(peers=draft.genesis.peers[:1]),
     )
-    charter = with_settings(draft, options)
+    charter = with_home_link_settings(draft, options)
     check_charter(charter)
     return charter
 
@@ -67,11 +67,11 @@ def test_large_models_get_larger_chunks(parameters: float, elements: int, chunks
 
 def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
     options = RunOptions(round_seconds=10, tokens=20 * 10**9)
-    link, step = summary.warnings(founded(1e9, options), options)
-    assert "too much for --gpu-gb 8" in summary.warnings(founded(3e9, options), options)[1]
+    link, step = summary.hyperparameter_warnings(founded(1e9, options), options)
+    assert "too much for --gpu-gb 8" in summary.hyperparameter_warnings(founded(3e9, options), options)[1]
     assert "need rounds of 300 s" in link and "lower --batch-size" in step
     options = RunOptions(tokens=20 * 10**9)
-    assert not summary.warnings(founded(1e9, options), options)
+    assert not summary.hyperparameter_warnings(founded(1e9, options), options)
 
 
 @pytest.mark.parametrize("parameters", [1e6, 135e6, 1e9])
@@ -102,16 +102,18 @@ def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(p
 
 def test_found_says_how_many_auxiliary_peers_the_bytes_need() -> None:
     public, on_fibre = of_found(10**9, 20), of_found(10**9, 100)
-    assert "1 for 50 PCs, 2 for 200 PCs, 6 for 1,000 PCs" in summary.auxiliary_line(public)
-    assert summary.auxiliary_document(on_fibre)[-1]["needed"] > 6, "shorter rounds need more"
+    assert "1 for 50 PCs, 2 for 200 PCs, 6 for 1,000 PCs" in summary.format_auxiliary_peers(public)
+    assert summary.auxiliary_peers_json(on_fibre)[-1]["needed"] > 6, "shorter rounds need more"
 
 
 def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
     usual, other = founded(1e9, RunOptions()), founded(1e9, RunOptions(inner_optimizer="adamw"))
-    assert [summary.document(each)["inner_optimizer"] for each in (usual, other)] == ["muon", "adamw"]
-    assert any("Muon" in line and "--inner-optimizer" in line for line in summary.lines(usual, RunOptions()))
+    assert [summary.hyperparameters_json(each)["inner_optimizer"] for each in (usual, other)] == ["muon", "adamw"]
+    assert any(
+        "Muon" in line and "--inner-optimizer" in line for line in summary.format_hyperparameters(usual, RunOptions())
+    )
     adopted = replace(usual, model=replace(usual.model, checkpoint_digest="0" * 64))
-    assert with_settings(adopted, RunOptions(inner_optimizer="muon")).training.recipe.optimizer == "muon"
+    assert with_home_link_settings(adopted, RunOptions(inner_optimizer="muon")).training.recipe.optimizer == "muon"
 
 
 def test_secure_sums_by_seconds_expect_the_steps_of_that_time() -> None:
@@ -119,7 +121,7 @@ def test_secure_sums_by_seconds_expect_the_steps_of_that_time() -> None:
         made = founded(135e6, RunOptions(batch_size=8, sequence_length=1024))
         training = replace(made.training, inner_lr=3e-5, inner_steps=inner_steps, round_seconds=round_seconds)
         training = replace(training, fragments=fragments)
-        rule = with_ranges(replace(made, training=training, aggregation=SecureSum())).aggregation
+        rule = with_secure_sum_ranges(replace(made, training=training, aggregation=SecureSum())).aggregation
         assert isinstance(rule, SecureSum)
         return rule.initial_rms, rule.floor_rms
 

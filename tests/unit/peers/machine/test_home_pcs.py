@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from peers.founding.default_model import Shape, config_of, planned_run
+from peers.founding.default_model import Shape, llama_config, planned_run
 from peers.machine import drivers
 from peers.machine.device import is_out_of_memory
 from peers.machine.discovery import find
@@ -19,7 +19,7 @@ from peers.machine.sandboxed import SandboxResult
 from peers.machine.trainer_memory import DRIVER_BYTES
 
 GB, WORDS, SHAPE = 10**9, 32_768, Shape(1280, 3456, 24)
-RUN = planned_run(json.dumps(config_of(SHAPE, 2048) | {"vocab_size": WORDS}), SHAPE.parameters(WORDS), "muon")
+RUN = planned_run(json.dumps(llama_config(SHAPE, 2048) | {"vocab_size": WORDS}), SHAPE.parameters(WORDS), "muon")
 RX_7900, RX_6700, OF_RYZEN, RADEON_780M = (192, 110000), (80, 100301), (4, 100306), (24, 110003)
 
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from peers.founding import summary
-from peers.founding.default_model import llamas
+from peers.founding.default_model import planned_llama_runs
 from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.daily import PeerInRun, RunPeers
@@ -144,7 +144,7 @@ def test_the_node_of_a_loop_places_its_vectors_once_it_has_the_charter() -> None
 
 
 def test_the_largest_model_of_a_rung_is_the_last_that_fits() -> None:
-    runs, pc = llamas(), described(16, 64)
+    runs, pc = planned_llama_runs(), described(16, 64)
     found = largest(runs, pc)
     assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest(runs, described(0, 64))
     for memory_mode, run in found.items():

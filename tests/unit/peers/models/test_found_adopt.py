@@ -13,7 +13,7 @@ from peers.data.locations import find_location
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_documents
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.founding.turn_end import tokenizer_with
+from peers.founding.turn_end import prepare_tokenizer
 from peers.models.files import files_of, licence_in
 from swarm.charter import files
 from swarm.corpora import model_files
@@ -159,7 +159,7 @@ def test_a_given_chat_template_becomes_a_model_file() -> None:
     assert read_source(folder).template == template != read_source(Path("model")).template
     stops = json.loads((folder / "generation_config.json").read_bytes())["eos_token_id"]
     assert ChatTemplate(folder).end_of_turn() in stops and EOS in stops
-    with tokenizer_with(Path("model"), folder) as copy:
+    with prepare_tokenizer(Path("model"), folder) as copy:
         assert tokenizer_digest_of(copy) == model.tokenizer_digest
 
 

@@ -8,7 +8,7 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from peers.founding.hyperparameters import rate_of, with_adapter_batch
+from peers.founding.hyperparameters import peak_learning_rate, with_adapter_batch
 from peers.founding.options import RunOptions
 from peers.models.lora.frozen import adapted
 from peers.models.model import load_vector, vector_parameters
@@ -54,7 +54,7 @@ def test_charter_new_takes_the_same_options(model: Path, tmp_path: Path, typed: 
     tapestry("charter", "new", out, "--name", "x", *people, *adapter, "--batch-size", 3)
     made = files.read(out).charter
     assert made.model.adapter.targets == ("q_proj", "v_proj")
-    assert (made.training.batch_size, made.training.inner_lr) == (3, rate_of(made.model))
+    assert (made.training.batch_size, made.training.inner_lr) == (3, peak_learning_rate(made.model))
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_the_recipe_follows_the_frozen_model(charter: Charter) -> None:
     adapter = replace(charter.model.adapter, frozen_parameters=8 * 10**9)
     large = replace(charter, model=replace(charter.model, config_json=config, adapter=adapter))
     training = with_adapter_batch(large, RunOptions()).training
-    assert (training.batch_size, training.sequence_length, rate_of(large.model)) == (4, 2048, 2e-4)
+    assert (training.batch_size, training.sequence_length, peak_learning_rate(large.model)) == (4, 2048, 2e-4)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from html.parser import HTMLParser
 import pytest
 from msgspec.structs import replace
 
-from peers.terminal.figures import in_percent, in_short
+from peers.terminal.figures import format_percent, format_short_number
 from peers.tools.page.figures import Loss, Machine, State, figures_of
 from peers.tools.page.markup import TOP_PEERS, chart, render_files
 from peers.tools.page.sums import Share, Sums
@@ -79,8 +79,8 @@ def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> N
 def test_an_adapter_run_names_both_sizes() -> None:
     told = replace(figures(3, 9), parameters=42 * 10**6, frozen_parameters=8 * 10**9, origin="acme/loom")
     page = render_files(told)["index.html"].decode()
-    assert f"adapter of {in_short(told.parameters)} parameters for <bdi>acme/loom</bdi>" in page
-    assert f"frozen language model of {in_short(told.frozen_parameters)} parameters" in page
+    assert f"adapter of {format_short_number(told.parameters)} parameters for <bdi>acme/loom</bdi>" in page
+    assert f"frozen language model of {format_short_number(told.frozen_parameters)} parameters" in page
 
 
 @pytest.mark.parametrize("losses", [(3.0,), (0.0, 0.0), (3.0, 3.0), (0.0, 1000.0), (10.8, 0.0), (3.0, 1000.0, 2.9)])
@@ -93,13 +93,13 @@ def test_every_curve_stays_inside_its_chart(losses: tuple[float, ...], tokens: i
 
 
 def test_numbers_are_short_and_never_claim_too_much() -> None:
-    assert [in_short(count).replace("\xa0", " ") for count in (0, 999, 999_999, 1_234e6)] == [
+    assert [format_short_number(count).replace("\xa0", " ") for count in (0, 999, 999_999, 1_234e6)] == [
         "0",
         "999",
         "1 M",
         "1.23 B",
     ]
-    assert [in_percent(share) for share in (0, 1e-5, 0.042, 0.999, 1.2)] == ["0%", "<0.1%", "4.2%", "99%", "100%"]
+    assert [format_percent(share) for share in (0, 1e-5, 0.042, 0.999, 1.2)] == ["0%", "<0.1%", "4.2%", "99%", "100%"]
 
 
 @pytest.mark.parametrize(
