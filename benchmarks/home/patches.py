@@ -40,11 +40,11 @@ _KEPT_STEPS, _KEPT_ANNOUNCEMENTS = 16, 4096
 @contextmanager
 def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     """While this lasts, a long frame on its way counts as a sign of life, and limits in bytes are shrunk."""
-    ask, scale = SilenceDetector._ask, network.scale
+    ask, scale = SilenceDetector._probe, network.scale
 
     async def ask_if_still(silence: SilenceDetector, peer: PeerId) -> None:
         if network.is_moving(silence._caller.peer_id, peer):
-            silence._is_there(peer)
+            silence._mark_alive(peer)
         else:
             await ask(silence, peer)
 
@@ -60,7 +60,7 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         patch.object(examiner, "audit_bytes", return_value=audit_bytes),
         patch.object(Donor, "_record_turn", record_turn),
         patch.object(spreading, "is_long", is_really_long),
-        patch.object(SilenceDetector, "_ask", ask_if_still),
+        patch.object(SilenceDetector, "_probe", ask_if_still),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
         patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.finer),

@@ -166,7 +166,7 @@ class PeerInRun:
         else:
             if min(self._reduced(1 / dialable)) < _MEASURED_BYTES:
                 rates_bps = [0] * dialable
-            weights = OwnerLimits.of(run, frozenset()).cap_at_half(
+            weights = OwnerLimits.for_run(run, frozenset()).cap_at_half(
                 owner_shares(rates_bps, participants), rates_bps, participants
             )
         return [weight / sum(weights) for weight in weights]

@@ -132,7 +132,7 @@ class Inspector:
         self.own_fault = ""
         """The first wrong result of this peer itself, in words."""
 
-    def bounded(
+    def apply_limits(
         self,
         chunk: int,
         taken: ClosedSum,
@@ -166,7 +166,7 @@ class Inspector:
         is_zero = min(rms, most) < _ZEROED * self.limits.least_rms(chunk, bitmap)
         return ClosedSum(frozenset(), np.zeros_like(mean_n)) if is_zero else taken
 
-    def with_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
+    def attach_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
         """This peer's own mean with its inner products, where the charter wants them."""
         if not self.run.checks_means or updates is None:
             return mean
@@ -182,7 +182,7 @@ class Inspector:
         rows = [found[peers[participant]] for participant in self.roster.contributors(mean.contributors)]
         return msgspec.structs.replace(mean, products=np.array(rows, _FLOAT).tobytes())
 
-    def signed(self, mean: Mean) -> Mean:
+    def sign(self, mean: Mean) -> Mean:
         """This peer's own mean with its statement. A wrong one is signed too: that is how others learn of the fault."""
         made = self._statement(mean)
         sealed = wire.seal(self.identity, made)

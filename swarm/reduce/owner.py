@@ -355,7 +355,7 @@ class Owner:
         inspector = self._attempt.inspector
         if inspector is None:
             return taken, self._encode(chunk, taken, codec)
-        taken = inspector.bounded(chunk, taken, rounding, self._share(chunk, taken), codec)
+        taken = inspector.apply_limits(chunk, taken, rounding, self._share(chunk, taken), codec)
         try:
             return taken, self._encode(chunk, taken, codec)
         except ValueError:  # NaN from checked parts: this machine's fault, which its signed statement then shows
@@ -377,7 +377,7 @@ class Owner:
 
     def _signed(self, mean: Mean, taken: ClosedSum | None) -> Mean:
         inspector = self._attempt.inspector
-        return mean if inspector is None else inspector.signed(inspector.with_products(mean, taken and taken.updates))
+        return mean if inspector is None else inspector.sign(inspector.attach_products(mean, taken and taken.updates))
 
 
 def _is_confessed(passed: wire.Sum) -> bool:

@@ -232,7 +232,7 @@ class SilenceDetector:
     def heard(self, peer: PeerId) -> None:
         """Notes that a peer has sent something that was due."""
         self._came_s[peer] = monotonic_s()
-        self._is_there(peer)
+        self._mark_alive(peer)
 
     async def watch(self, awaited: Callable[[], Mapping[PeerId, float]], beat_s: float = 0.0) -> None:
         """Watches until cancelled.
@@ -253,9 +253,9 @@ class SilenceDetector:
                     self._on_silent(peer)
             quiet = [peer for peer in due.keys() - self._undialable if now_s - self._heard_s[peer] >= quiet_s]
             quiet.sort(key=lambda peer: (self._heard_s[peer], peer))
-            await asyncio.gather(*(self._ask(peer) for peer in quiet[:_ASKED_AT_ONCE]))
+            await asyncio.gather(*(self._probe(peer) for peer in quiet[:_ASKED_AT_ONCE]))
 
-    async def _ask(self, peer: PeerId) -> None:
+    async def _probe(self, peer: PeerId) -> None:
         asked_s = monotonic_s()
         try:
             await self._caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ANSWER_LIMIT_S)
@@ -268,8 +268,8 @@ class SilenceDetector:
             if self._missed[peer] == _MISSED:
                 self._on_silent(peer)
             return
-        self._is_there(peer)
+        self._mark_alive(peer)
 
-    def _is_there(self, peer: PeerId) -> None:
+    def _mark_alive(self, peer: PeerId) -> None:
         self._heard_s[peer] = monotonic_s()
         self._missed.pop(peer, None)

@@ -52,7 +52,7 @@ class OwnerLimits:
     fastest_bps: int = MAX_RATE_BPS
 
     @classmethod
-    def of(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "OwnerLimits":
+    def for_run(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "OwnerLimits":
         bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
         fastest_bps = run.charter.deadlines.fastest_bps
@@ -112,13 +112,13 @@ class ReducePlan:
         chunks: int,
         levels: int,
         least_members: int = 1,
-        owning: OwnerLimits | None = None,
+        limits: OwnerLimits | None = None,
         fastest_bps: int = MAX_RATE_BPS,
     ) -> None:
         """`least_members` is the number of members that a region's sum needs before it may cross a border."""
         self._roster = roster
         self._chunks = chunks
-        self._owning = owning
+        self._owning = limits
         self._fastest_bps = fastest_bps
         by_region: dict[str, list[int]] = {}
         for number, participant in enumerate(roster.participants):

@@ -56,14 +56,14 @@ class Masking:
         self._participant = roster.index[self._peer.me]
         self._secrets = self._masks.take(roster.ballot)
         self._ranges_K = ranges_K
-        self.circles: MaskingGroups = form_masking_groups(self._run, roster, plan, self._ranges_K)
+        self.masking_groups: MaskingGroups = form_masking_groups(self._run, roster, plan, self._ranges_K)
 
     def takes(self, offer: Offer) -> bool:
         """Whether this peer's update goes into a secure sum. If its region is too small for one, an event says so and
         the update is kept."""
         if not self._roster.participants[self._participant].contributes or offer.is_spent or self._secrets is None:
             return False
-        if self._participant not in self.circles.contributors:
+        if self._participant not in self.masking_groups.contributors:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
             denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
             self._peer.sink(denial_event(self._roster.round, denied))
@@ -83,7 +83,7 @@ class Masking:
             roster=self._roster,
             plan=self._plan,
             index=self._participant,
-            circles=self.circles,
+            masking_groups=self.masking_groups,
             ranges_K=self._ranges_K,
             secrets=None if offer is None else self._secrets,
             seal=self._peer.seal,
@@ -166,7 +166,7 @@ class Aggregator:
         """The owners of a roster's chunks. Under secure sums groups must not shrink to fit their owners' links."""
         service = self._replica.voter_set.origin.service
         owning = (
-            OwnerLimits.of(run, unproven_volunteers(roster, service), refused_owners(roster, service))
+            OwnerLimits.for_run(run, unproven_volunteers(roster, service), refused_owners(roster, service))
             if run.secure is None
             else None
         )
@@ -189,7 +189,7 @@ class Aggregator:
             return PlainSums(Delivery(run, given, self._replica.residuals), sums)
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
         taken = offer if offer is not None and masking.takes(offer) else None
-        circle = masking.circles.summed_by(plan.neighbours(roster.index[self._peer.me]))
+        circle = masking.masking_groups.summed_by(plan.neighbours(roster.index[self._peer.me]))
         given = await self._contribution(roster, plan, taken, count_members(roster, circle))
         return MaskedSums(run, roster, given, masking.stage(taken), self._replica.residuals)
 

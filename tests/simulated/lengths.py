@@ -203,7 +203,7 @@ FAULTS: dict[str, Callable[[Vector, Vector], Vector]] = {
 @contextmanager
 def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
     """Beside each result, owners make one with each fault. Yields their agreements, and whether each is refused."""
-    found, random, real = {name: [] for name in FAULTS}, np.random.default_rng(0), Inspector.with_products
+    found, random, real = {name: [] for name in FAULTS}, np.random.default_rng(0), Inspector.attach_products
 
     def with_products(inspector: Inspector, mean: Any, updates: GuardedSum | None) -> Any:
         if (honest := real(inspector, mean, updates)).products and isinstance(mean, wire.ChunkResult):
@@ -216,7 +216,7 @@ def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
                 found[name].append((made.agreement, is_proof(made)))
         return honest
 
-    with patch.object(Inspector, "with_products", with_products):
+    with patch.object(Inspector, "attach_products", with_products):
         yield found
 
 
@@ -231,7 +231,7 @@ class Story:
     _shares: list[float] = field(default_factory=list[float])
 
     async def play(self) -> list[Phase]:
-        bounded = Inspector.bounded
+        bounded = Inspector.apply_limits
 
         def measuring(inspector: Inspector, chunk: int, taken: ClosedSum, *more: Any) -> ClosedSum:
             if taken.counted:
@@ -239,7 +239,7 @@ class Story:
                 self._shares.append(rms_of(taken.values_n) / most)
             return bounded(inspector, chunk, taken, *more)
 
-        with self.fleet.training(), patch.object(Inspector, "bounded", measuring):
+        with self.fleet.training(), patch.object(Inspector, "apply_limits", measuring):
             await self._play()
             await self.fleet.sim.finish()
         assert not self.fleet.sim.errors and not self.fleet.sim.network.errors

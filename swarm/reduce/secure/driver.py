@@ -59,7 +59,7 @@ class SecureSumDriver:
     roster: Roster
     plan: ReducePlan
     index: int
-    circles: MaskingGroups
+    masking_groups: MaskingGroups
     ranges_K: Vector
     secrets: Secrets | None
     """None for a peer that gives nothing."""
@@ -69,7 +69,7 @@ class SecureSumDriver:
     sink: events.Sink
 
     def __post_init__(self) -> None:
-        self.circle = self.circles.summed_by(self.plan.neighbours(self.index))
+        self.circle = self.masking_groups.summed_by(self.plan.neighbours(self.index))
         self.on_change: Callable[[], None] = lambda: None
         """Called when a self-mask has come."""
         self.on_end: Callable[[str], None] = lambda reason: None
@@ -84,17 +84,17 @@ class SecureSumDriver:
         self._held: dict[int, tuple[blake3.blake3, int]] = {}
         """By seat, a digest of all parts from it, and the number of chunks still to come."""
         self._revealing: asyncio.Task[None] | None = None
-        participant, circles, near = self.index, self.circles, self.plan.neighbours(self.index)
+        participant, masking_groups, near = self.index, self.masking_groups, self.plan.neighbours(self.index)
         chunks = range(self.run.grid.chunks)
         due = {
             self.plan.upstream(participant, chunk, frozenset())
             for chunk in chunks
-            if participant in circles.contributors
+            if participant in masking_groups.contributors
         }
         self._phases = phases.Phases(
-            index=participant if participant in circles.contributors else None,
-            contributors=circles.contributors,
-            due=frozenset(above for above in due if above is not None and (circles.is_across or above in near)),
+            index=participant if participant in masking_groups.contributors else None,
+            contributors=masking_groups.contributors,
+            due=frozenset(above for above in due if above is not None and (masking_groups.is_across or above in near)),
         )
 
     def start(self) -> None:
@@ -127,18 +127,20 @@ class SecureSumDriver:
 
     def pair_keys(self, chunk: int) -> Mapping[int, bytes]:
         """The keys of a chunk's pairwise masks, by the other peer's seat."""
-        return {other: chunk_key(secret, self.circles.group, "pair", chunk) for other, secret in self._pairs.items()}
+        return {
+            other: chunk_key(secret, self.masking_groups.group, "pair", chunk) for other, secret in self._pairs.items()
+        }
 
     def own_key(self, chunk: int) -> bytes:
         """The key of this peer's self-mask for a chunk. Raises ProtocolError after the secure sum has ended."""
         if (secrets := self.secrets) is None:
             raise ProtocolError("the secure sum is over")
-        return chunk_key(secrets.seed, self.circles.group, "self", chunk)
+        return chunk_key(secrets.seed, self.masking_groups.group, "self", chunk)
 
     def self_keys(self, chunk: int) -> Mapping[int, bytes]:
         """The keys of a chunk's known self-masks in the circle, by seat."""
         return {
-            participant: chunk_key(seed, self.circles.group, "self", chunk)
+            participant: chunk_key(seed, self.masking_groups.group, "self", chunk)
             for participant, seed in self._phases.seeds.items()
         }
 
@@ -167,12 +169,12 @@ class SecureSumDriver:
         self._held[participant] = digest, left - 1
         if left == 1 and not self.is_over:
             sender = self.roster.peers[participant]
-            receipt = wire.PartsKept(self.run.id, self.circles.group, sender, digest.digest())
+            receipt = wire.PartsKept(self.run.id, self.masking_groups.group, sender, digest.digest())
             on_loop(outbox.put_nowait, wire.KeptIs(self.seal(receipt)))
 
     def _is_masked_between(self, participant: int) -> bool:
         """Whether parts and sums between this peer and a seat are masked; otherwise they are plain means."""
-        return self.circles.is_across or participant in self.plan.neighbours(self.index)
+        return self.masking_groups.is_across or participant in self.plan.neighbours(self.index)
 
     def _chunks_from(self, participant: int) -> int:
         chunks = range(self.run.grid.chunks)
@@ -229,12 +231,12 @@ class SecureSumDriver:
 
     def _author(self, sealed: wire.Sealed, run_id: str, *, anybody: bool = False) -> int:
         author = self.roster.index.get(sealed.author)
-        if author is None or run_id != self.run.id or not (anybody or author in self.circles.contributors):
+        if author is None or run_id != self.run.id or not (anybody or author in self.masking_groups.contributors):
             raise ProtocolError("a statement of a secure sum by a peer that has no part in it")
         return author
 
     def _is_of_group(self, author: int, group: bytes) -> bool:
-        if group != self.circles.group:
+        if group != self.masking_groups.group:
             peer = self.roster.peers[author]
             self.fail(Code.OTHER_GROUP, f"{peer} is in another roster, or goes by other ranges, in the same attempt")
         return not self.is_over
@@ -257,7 +259,7 @@ class SecureSumDriver:
         for each in todo:
             match each:
                 case phases.SendAck():
-                    word = wire.AllKept(self.run.id, self.circles.group)
+                    word = wire.AllKept(self.run.id, self.masking_groups.group)
                     self._say(self.index, wire.AllKeptIs(self.seal(word)))
                 case phases.Reveal():
                     self._revealing = asyncio.create_task(self._reveal())
@@ -281,7 +283,7 @@ class SecureSumDriver:
         if self.is_over:
             return
         seed = self.secrets.seed
-        self._say(self.index, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.circles.group, seed))))
+        self._say(self.index, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.masking_groups.group, seed))))
         self._do(phases.advance(self._phases, phases.Seed(self.index, seed)))
         self.on_change()
 
@@ -292,6 +294,6 @@ class SecureSumDriver:
 
     def _put(self, outbox: "asyncio.Queue[Statement]", participant: int, author: int, statement: Statement) -> None:
         """Queues a statement, but not for its author. Self-masks go only to peers that sum the same parts."""
-        is_near = self.circles.is_across or participant in self.plan.neighbours(author)
+        is_near = self.masking_groups.is_across or participant in self.plan.neighbours(author)
         if participant != author and (is_near or not isinstance(statement, wire.SelfMaskIs)):
             outbox.put_nowait(statement)

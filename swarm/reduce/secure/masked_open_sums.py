@@ -28,7 +28,7 @@ class MaskedOpenSums(OpenSums):
 
     def __init__(self, run: Run, roster: Roster, stage: SecureSumDriver, parts: MaskedParts) -> None:
         super().__init__(run, roster)
-        self._contributors = stage.circles.contributors
+        self._contributors = stage.masking_groups.contributors
         self._stage = stage
         self._parts = parts
         self._sums: dict[int, Words] = {}
@@ -38,7 +38,7 @@ class MaskedOpenSums(OpenSums):
         self._add(chunk, {participant}, data)
 
     def add_sum(self, participants: Set[int], passed: wire.Sum) -> None:
-        if self._stage.circles.is_across:
+        if self._stage.masking_groups.is_across:
             self._add(passed.chunk, participants, passed.data)
         else:
             super().add_sum(participants, passed)

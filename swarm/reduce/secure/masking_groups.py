@@ -79,10 +79,13 @@ def count_members(roster: Roster, participants: Iterable[int]) -> int:
     return len({roster.participants[participant].member for participant in participants})
 
 
-def _may_cross(roster: Roster, circle: frozenset[int], circles: list[frozenset[int]], least: int) -> bool:
+def _may_cross(roster: Roster, circle: frozenset[int], masking_groups: list[frozenset[int]], least: int) -> bool:
     """Whether enough members of a circle's region give for its sum to cross a border."""
     region = roster.participants[min(circle)].region
     givers = [
-        participant for each in circles for participant in each if roster.participants[participant].region == region
+        participant
+        for each in masking_groups
+        for participant in each
+        if roster.participants[participant].region == region
     ]
     return count_members(roster, givers) >= least

@@ -59,6 +59,6 @@ class MaskedParts(Delivery):
         """This peer's part of a chunk as codes, and the loss."""
         x_n = self._own(chunk)
         codes = self._run.secure_codes
-        key = chunk_key(self.driver.rounding, self.driver.circles.group, "rounding", chunk)
+        key = chunk_key(self.driver.rounding, self.driver.masking_groups.group, "rounding", chunk)
         lost_n = scratch(x_n.size)
         return codes.encode(x_n, self.driver.ranges(chunk), stream(key, x_n.size), lost_n), lost_n

@@ -107,7 +107,7 @@ class MaskedOwner(Owner):
     def members_behind(self, passed: wire.Sum) -> int:
         """A masked sum hides each update among the members of the whole circle."""
         members = super().members_behind(passed)
-        is_masked = members and self._stage.circles.is_across
+        is_masked = members and self._stage.masking_groups.is_across
         return count_members(self._attempt.roster, self._stage.circle) if is_masked else members
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
@@ -127,7 +127,7 @@ class MaskedOwner(Owner):
             super()._finish(chunk)
 
     def _pass_up(self, chunk: int) -> None:
-        if self._stage.circles.is_across:
+        if self._stage.masking_groups.is_across:
             self._send_up(chunk, *self._masked.take_masked(chunk))
         else:
             super()._pass_up(chunk)

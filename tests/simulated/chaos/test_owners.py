@@ -69,7 +69,7 @@ def hiding() -> ExitStack:
         )
 
     stack = ExitStack()
-    stack.enter_context(patch.object(Inspector, "signed", signed))
+    stack.enter_context(patch.object(Inspector, "sign", signed))
     return stack
 
 

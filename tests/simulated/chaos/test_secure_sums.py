@@ -76,9 +76,9 @@ class Tap:
         peer = next(peer for peer in self.sim.peers.values() if peer.id == source)
         reduction = context(peer).aggregator.reduction
         assert reduction is not None and isinstance(reduction.sums, MaskedSums)
-        circles = reduction.sums.driver.circles
-        assert circles.group == group
-        return {reduction.roster.peers[participant] for participant in circles.contributors}
+        masking_groups = reduction.sums.driver.masking_groups
+        assert masking_groups.group == group
+        return {reduction.roster.peers[participant] for participant in masking_groups.contributors}
 
 
 def context(peer: SimPeer) -> Context:
@@ -238,7 +238,7 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
         def lying(self: MaskedParts, chunk: int) -> Words:
             found = masked(self, chunk)
             ctx = context(sim.peers[1])
-            group = self.driver.circles.group
+            group = self.driver.masking_groups.group
             is_liar = ctx.aggregator.reduction is not None and ctx.aggregator.reduction.delivery is self
             if is_liar and ctx.round == 2 and (not liars or group in liars):
                 liars.add(group)

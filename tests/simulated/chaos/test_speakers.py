@@ -21,7 +21,7 @@ Word = Callable[[Reduction, int, bytes], wire.Sum | wire.GetReduced]
 
 def forged_sum(reduction: Reduction, chunk: int, victims: bytes) -> wire.Sum:
     """A sum with the sender's own numbers and the weight of others in its region."""
-    return reduction.inspector.signed(wire.Sum(chunk, victims, memoryview(reduction.delivery.encode_part(chunk))))
+    return reduction.inspector.sign(wire.Sum(chunk, victims, memoryview(reduction.delivery.encode_part(chunk))))
 
 
 def nothing(reduction: Reduction, chunk: int, victims: bytes) -> wire.GetReduced:

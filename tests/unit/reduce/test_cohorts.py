@@ -39,7 +39,7 @@ def plan_of(
     )
     roster = Roster(1, wire.Ballot(1, participants[0].peer), participants, (1,) * len(participants))
     unproven = frozenset(() if are_proven else roster.peers[len(servers_bps) :])
-    return ReducePlan(roster, CHUNKS, 2, owning=OwnerLimits.of(RUN, unproven)), roster
+    return ReducePlan(roster, CHUNKS, 2, limits=OwnerLimits.for_run(RUN, unproven)), roster
 
 
 def longest_s(plan: ReducePlan, roster: Roster) -> float:

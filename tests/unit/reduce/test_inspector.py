@@ -49,7 +49,7 @@ def inspector(number: int, run: Run = RUN, roster: Roster = ROSTER, seen: list |
 
 def result(rms: float, chunk: int = 0, by: int = 1) -> wire.ChunkResult:
     data = RUN.codec.encode(np.full(512, rms, np.float32))
-    return inspector(by).signed(wire.ChunkResult(chunk, ALL, memoryview(data)))
+    return inspector(by).sign(wire.ChunkResult(chunk, ALL, memoryview(data)))
 
 
 def statement(rms: float, by: int = 1) -> wire.Sealed:
@@ -102,9 +102,9 @@ def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
     for small in (0.0, *np.geomspace(1e-3, 1, 60)):
         for scale in (0.0, 1e-30, 1e-14, 1e-12, 1e6):
             mean_n = np.where(np.arange(512) % 256, small * scale, scale).astype(np.float32)
-            taken = owner.bounded(0, ClosedSum(frozenset(range(4)), mean_n), None)
+            taken = owner.apply_limits(0, ClosedSum(frozenset(range(4)), mean_n), None)
             data = memoryview(run.result_codec.encode(taken.values_n))
-            receiver.check(owner.signed(wire.ChunkResult(0, ROSTER.bitmap(taken.counted), data)), IDS[1])
+            receiver.check(owner.sign(wire.ChunkResult(0, ROSTER.bitmap(taken.counted), data)), IDS[1])
 
 
 def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
@@ -167,7 +167,7 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
 
     service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
     plan, failed = (
-        ReducePlan(ROSTER, 4, 2, owning=OwnerLimits.of(RUN, unproven_volunteers(ROSTER, service), ids(bad))),
+        ReducePlan(ROSTER, 4, 2, limits=OwnerLimits.for_run(RUN, unproven_volunteers(ROSTER, service), ids(bad))),
         set[int](),
     )
     while (participant := plan.owner(plan.root, 0, failed)) is not None:

@@ -32,13 +32,13 @@ def made(run: Run, parts_Pn: Vector, rounding: AuxiliaryResidual | None = None, 
     sums, owner, codec = GuardedOpenSums(run, ROSTER, Judge()), inspector(1, run), run.result_codec
     for participant, x_n in enumerate(parts_Pn):
         sums.add_part(0, participant, run.codec.encode(x_n))
-    taken = owner.bounded(0, sums.take(0, 1, goes_up=False), rounding and rounding.begin(1))
+    taken = owner.apply_limits(0, sums.take(0, 1, goes_up=False), rounding and rounding.begin(1))
     data = rounding.encode(0, taken.values_n, codec) if rounding else codec.encode(times * taken.values_n)
     if rounding:
         rounding.digests[0] = b"committed"
         rounding.settle([b"committed"])
     result = wire.ChunkResult(0, ROSTER.bitmap(taken.counted), memoryview(data))
-    return owner.signed(owner.with_products(result, taken.updates))
+    return owner.sign(owner.attach_products(result, taken.updates))
 
 
 def disputes(run: Run, result: wire.ChunkResult, x_n: Vector) -> bool:
@@ -109,7 +109,7 @@ def test_any_signed_bytes_are_refused_or_read_without_an_error() -> None:
     for _ in range(count):
         odd = random.choice([0, 1, 1, -1, np.nan, np.inf, -np.inf, 3e38], 8).astype("<f4").tobytes()
         products = odd if random.random() < 0.5 else random.bytes(random.choice([0, 7, 24, 32, 33]))
-        result = inspector(1, run).signed(replace(good, products=products))
+        result = inspector(1, run).sign(replace(good, products=products))
         disputes(run, result, USUAL_Pn[0])
         with suppress(WrongMeanError):
             inspector(0, run).check(result, IDS[1])

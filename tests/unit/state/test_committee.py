@@ -68,13 +68,13 @@ def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
 @pytest.mark.parametrize(("behind_nat", "new", "owned"), [(8, "", 47), (8, "12", 95), (48, "", 95)])
 def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, new: str, owned: int) -> None:
     roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
-    plan = ReducePlan(roster, 95, 2, owning=OwnerLimits(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
+    plan = ReducePlan(roster, 95, 2, limits=OwnerLimits(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
     assert plan.root.owned[0] == owned and plan.root.owned.total() == 95
 
 
 def test_a_straggler_owns_no_chunks_and_does_not_limit_the_lanes_of_others() -> None:
     roster = roster_of("member auxiliary", "", "", "slow")
-    plan = ReducePlan(roster, 95, 2, owning=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000))
+    plan = ReducePlan(roster, 95, 2, limits=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000))
     assert not plan.root.owned[3] and plan.lane_rate_bps(1, 95) == 10**7
 
 
@@ -123,6 +123,6 @@ def test_one_server_sums_for_more_peers_than_a_cohort_holds() -> None:
         roster_of("member auxiliary", *["nat"] * 99),
         95,
         2,
-        owning=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000),
+        limits=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000),
     )
     assert plan.summing_groups == (frozenset(range(100)),)
