@@ -20,7 +20,7 @@ from swarm.observer.rollback import restore_limit_s
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES
 from swarm.sync.download import Download
-from swarm.sync.partial import Partials, Target
+from swarm.sync.partial import DownloadStore, Target
 
 _LOOK_EVERY_S, _TRY_AGAIN_S = 1.0, 30.0
 _MAX_OFFERS = 4096
@@ -79,7 +79,9 @@ async def _copy_checkpoints(engine: Engine, peer: PeerId, last: int, state: Path
         offered.remove(number)
         if (digest := stored_state_digest(run, store.load_record, number)) is None:
             continue
-        partials = Partials(run, None, lambda _: None, ChunkStores(IN_FILES, state))  # memory may hold only one state
+        partials = DownloadStore(
+            run, None, lambda _: None, ChunkStores(IN_FILES, state)
+        )  # memory may hold only one state
         download = Download(run, engine.caller, partials, Target(number, digest), set(), lambda _: None)
         try:
             if (vectors := await download.run([peer])) is not None:
@@ -89,7 +91,7 @@ async def _copy_checkpoints(engine: Engine, peer: PeerId, last: int, state: Path
                     ):  # or a rollback has undone that round
                         await store.save_snapshot(number, vectors)
                         sink(events.Note(text=f"this server has copied the checkpoint of round {number}"))
-            elif download.is_in_line or not download.is_refused:
+            elif download.is_queued or not download.is_refused:
                 raise StreamLostError(f"{peer} did not give round {number}")
         finally:
             await partials.clear()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
-from bootstrap.opening import LOOK_EVERY_S, Opening
+from bootstrap.opening import POLL_EVERY_S, Opening
 from swarm import events
 from swarm.chain.position import carried_documents
 from swarm.chain.restarts import next_term, read_restarts
@@ -60,9 +60,9 @@ from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
-from swarm.sync.donor import Donor
+from swarm.sync.donor import StateServer
 from swarm.sync.records import donor_source
-from swarm.sync.upload import free_upload
+from swarm.sync.upload import unlimited_upload
 
 _PASSPORT_S = 600.0
 _ASK_LIMIT_S = 5.0
@@ -129,10 +129,10 @@ class BootstrapNode:
         self._leaves = None if base_N is None else leaves_of_zero(self._run, base_N)
         self._evidence: Evidence | None = None
         """Checks peers' ledgers. Exists once the node listens."""
-        self._donor = Donor(self._run, self._store, free_upload())
+        self._donor = StateServer(self._run, self._store, unlimited_upload())
         of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
         self._gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.least_members)
-        self._giver = CorpusServer(self._gate, free_upload(), self._say)
+        self._corpus_server = CorpusServer(self._gate, unlimited_upload(), self._log)
         if of_model is not None:
             self.serve(of_model)
             if self._run.charter.model.is_adapter:
@@ -145,20 +145,20 @@ class BootstrapNode:
         issued = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
         self._issued = read_document(issued, passports.MAX_PASSPORT_BYTES, PassportError) if issued.exists() else b""
         self._dht: KademliaDHT | None = None
-        self._shelf = DocumentStore(self._store, sink)
-        self._shelf.look(self._witness.chain.mark.rules)
+        self._documents = DocumentStore(self._store, sink)
+        self._documents.look(self._witness.chain.mark.rules)
         check_not_expired(self._run_now.charter, unix_s())
 
     def serve(self, corpus: CorpusFolder) -> None:
         """Gives a corpus to peers as long as the charter names it."""
-        self._giver.offer(corpus)
+        self._corpus_server.offer(corpus)
 
     async def run(self, announce: Announce) -> None:
         """Serves until Ctrl+C, SIGTERM or a closed terminal."""
         stopping = asyncio.Event()
         stop_in_loop(stopping.set)
         async with open_network(
-            self._identity_path, [self._listen], self._say, outside=self._chosen, forward_port=self._forward_port
+            self._identity_path, [self._listen], self._log, outside=self._chosen, forward_port=self._forward_port
         ) as network:
             transport, stack = network.transport, network.stack
             ledger = stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
@@ -189,7 +189,7 @@ class BootstrapNode:
                 wall_clock=unix_s,
                 observe=observatory.answer,
                 judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
-                documents=lambda: self._shelf.held,
+                documents=lambda: self._documents.held,
                 proposals=Board(self._newest, unix_s, self._state / BOARD_NAME),
             )
             await audited.serve(server.handle)
@@ -222,18 +222,18 @@ class BootstrapNode:
         """Asks the peers in turn for their records. A witness gets them from leaders instead."""
         chain = self._witness.chain
         for turn in count():
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_EVERY_S)
             peers = opening.with_final_records(await self._present())
             if peers and not self._is_witness:
                 try:
                     await follow(chain, self._caller(door), peers[turn % len(peers)])
                 except StateError as error:
-                    self._say(f"{error}: this node keeps no further records until it is started again")
+                    self._log(f"{error}: this node keeps no further records until it is started again")
                     return
-                if chain.mark.rules.since != self._shelf.carried_since:  # newcomers ask this node for documents
-                    since = self._shelf.carried_since = chain.mark.rules.since
-                    await self._shelf.save(self._shelf.hold(carried_documents(self._store.load_record, since)))
-                    self._shelf.drop_outvoted(chain.mark.rules)
+                if chain.mark.rules.since != self._documents.carried_since:  # newcomers ask this node for documents
+                    since = self._documents.carried_since = chain.mark.rules.since
+                    await self._documents.save(self._documents.hold(carried_documents(self._store.load_record, since)))
+                    self._documents.drop_outvoted(chain.mark.rules)
                 if chain.mark.round:
                     opening.end()
 
@@ -256,7 +256,7 @@ class BootstrapNode:
             case wire.GetState(round=0) if self._leaves is not None:
                 await self._donor.give_vectors(stream, request, self._zero, self._leaves)
             case wire.GetCorpus() | wire.GetCorpusPieces():
-                await self._giver.answer(stream, request, self._run_now.charter.shared)
+                await self._corpus_server.answer(stream, request, self._run_now.charter.shared)
             case wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():
                 await stream.send(wire.Missing())
             case wire.Prepare() if self._is_witness:
@@ -275,7 +275,7 @@ class BootstrapNode:
                 if self._is_witness:
                     await self._witness.restart(documents)
             case wire.PushDocuments(documents):
-                await self._shelf.save(self._shelf.take(self._witness.chain.mark.rules, documents))
+                await self._documents.save(self._documents.take(self._witness.chain.mark.rules, documents))
             case wire.GetRestarts():
                 await stream.send(wire.RestartsAre(self._witness.chain.restarts))
             case _:
@@ -292,11 +292,11 @@ class BootstrapNode:
         """The run under the rules in force. Only a witness knows the round; other nodes use the newest amendment."""
         mark = self._witness.chain.mark
         open_round = mark.round + 1 if self._is_witness else None
-        return self._run.under(in_force_now(mark.rules, self._shelf.held, open_round))
+        return self._run.under(in_force_now(mark.rules, self._documents.held, open_round))
 
     def _newest(self) -> tuple[Rules, int]:
         mark = self._witness.chain.mark
-        return newest_of(mark.rules, self._shelf.held), next_term(self._run, mark.voter_set.term)
+        return newest_of(mark.rules, self._documents.held), next_term(self._run, mark.voter_set.term)
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         self._sink(events.Note(text=text))

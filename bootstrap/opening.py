@@ -35,7 +35,7 @@ ARRIVING_S = 60.0
 """Time for a named peer to appear in the DHT."""
 AWAY_S = 600.0
 """After a longer absence, the node does not let its run begin anew."""
-LOOK_EVERY_S = 5.0
+POLL_EVERY_S = 5.0
 
 Present = Sequence[wire.Announcement]
 """Announcements of the peers in the DHT."""
@@ -107,7 +107,7 @@ class Opening:
         Raises as `hand_over`.
         """
         while not self.is_over:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_EVERY_S)
             present = await look()
             if not _is_young(present):
                 self.end()

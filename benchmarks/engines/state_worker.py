@@ -21,7 +21,7 @@ from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.storage.store import DiskStore
 from swarm.sync.catchup import CatchUp
-from swarm.sync.partial import Partials
+from swarm.sync.partial import DownloadStore
 
 
 class Donor(TapestryWorker):
@@ -56,7 +56,7 @@ class Newcomer(Worker):
             DiskStore(self._folder),
             Caller(transport, hello),
             footing.peers,
-            Partials(run, self._folder / "download", lambda _: None),
+            DownloadStore(run, self._folder / "download", lambda _: None),
             self._watch,
         )
         began_s = monotonic_s()

@@ -17,7 +17,7 @@ from swarm.chain.position import last_round
 from swarm.clock import monotonic_s
 from swarm.storage import write_budget
 from swarm.storage.memory_store import MemoryStore
-from swarm.sync.partial import Partial, Partials
+from swarm.sync.partial import DownloadStore, PartialState
 from swarm.vector.grid import Buffer, Readable, bytes_of
 
 _SYNC_S = 0.01
@@ -78,10 +78,10 @@ class Disk(MemoryStore):
         await self._write(len(data) * self._scale.times)
         await super().save_residual([data])
 
-    def count_downloads(self, partials: Partials) -> None:
+    def count_downloads(self, partials: DownloadStore) -> None:
         """Counts the pieces that a process would write into its download's file, and into a state in files."""
 
-        async def write(partial: Partial, index: int, data: Buffer) -> None:
+        async def write(partial: PartialState, index: int, data: Buffer) -> None:
             self.written_bytes += len(data) * self._scale.times * (2 if self._filed_state_bytes else 1)
 
         partials._write = write  # pyright: ignore[reportPrivateUsage]

@@ -17,7 +17,7 @@ from peers.data.shards.writing import SHARD_TOKENS
 from swarm import events
 from swarm.charter import passport
 from swarm.clock import monotonic_s
-from swarm.corpora.shares import MIXED
+from swarm.corpora.shares import MAX_MIXED_SHARDS
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
 from swarm.node.engine import Engine
@@ -33,7 +33,7 @@ _NODE_START_S, _TRAINER_START_S = 10.0, 45.0
 """Assumed: the network's start-up, and the trainer's imports and model."""
 _SEEDS = 16
 """Peers that a starting peer has connections to."""
-_SHARD_BYTES, _SHARDS_AHEAD, _LOOK_EVERY_S = 2 * SHARD_TOKENS, 2 * MIXED, 60.0
+_SHARD_BYTES, _SHARDS_AHEAD, _LOOK_EVERY_S = 2 * SHARD_TOKENS, 2 * MAX_MIXED_SHARDS, 60.0
 _FIRST_SHARDS = 2
 """A trainer starts when it has the held-out text and one more shard."""
 

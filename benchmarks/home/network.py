@@ -297,8 +297,8 @@ class HomeDHT:
         self._network.addresses.pop(self._peer, None)
         return found
 
-    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
-        entries, total = self._network.dht.some(self._peer, named)
+    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
+        entries, total = self._network.dht.sample(self._peer, named)
         await self._read(len(named), [sealed for sealed, _ in entries.values()])
         if total > WHOLE_ENTRIES:
             self._network.addresses.setdefault(self._peer, set()).update(entries)

@@ -27,7 +27,7 @@ from swarm.round import spreading
 from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor
 from swarm.sync import catchup, download, upload
-from swarm.sync.donor import Donor
+from swarm.sync.donor import StateServer
 from swarm.vector.grid import Buffer
 from swarm.vector.outer import OuterStep
 from swarm.vector.stored import pin_all
@@ -51,14 +51,14 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     def is_really_long(frame: bytes) -> bool:
         return scale.of_frame(kind_of(frame), len(frame))[0] > spreading.SHORT_BYTES
 
-    def record_turn(donor: Donor, size_bytes: int) -> Awaitable[None]:
+    def record_turn(donor: StateServer, size_bytes: int) -> Awaitable[None]:
         """Records keep their real size. Counted as they are, they would make a donor's uplink seem endless."""
         return donor._upload.turn(scale.shrunk(size_bytes))
 
     audit_bytes = examiner.audit_bytes(scale.real, scale.audited_chunks) / scale.times
     with (
         patch.object(examiner, "audit_bytes", return_value=audit_bytes),
-        patch.object(Donor, "_record_turn", record_turn),
+        patch.object(StateServer, "_record_turn", record_turn),
         patch.object(spreading, "is_long", is_really_long),
         patch.object(SilenceDetector, "_probe", ask_if_still),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.

@@ -24,9 +24,9 @@ class MemoryDHT:
         self._entries[peer] = (until_s, sealed)
         self._listing.put(peer, sealed, until_s)
 
-    def some(self, asker: PeerId, named: Collection[PeerId]) -> tuple[dict[PeerId, Entry], int]:
+    def sample(self, asker: PeerId, named: Collection[PeerId]) -> tuple[dict[PeerId, Entry], int]:
         """A node's answer, as the real DHT chooses it."""
-        return self._listing.some(asker, named, asyncio.get_running_loop().time())
+        return self._listing.sample(asker, named, asyncio.get_running_loop().time())
 
     def live(self) -> Sequence[bytes]:
         now = asyncio.get_running_loop().time()
@@ -47,8 +47,8 @@ class MemoryDHTView:
     async def announcements(self) -> Sequence[bytes]:
         return self.shared.live()
 
-    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
-        return self.keep(*self.shared.some(self.peer, named))
+    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
+        return self.keep(*self.shared.sample(self.peer, named))
 
     def keep(self, entries: Mapping[PeerId, Entry], total: int) -> AnnouncementSample:
         """Adds an answer to the earlier ones that have not expired, as `KademliaDHT` does."""

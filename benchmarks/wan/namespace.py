@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from swarm.sandbox.kernel import LIBC, checked
+from swarm.sandbox.kernel import LIBC, check_result
 
 _Found = TypeVar("_Found")
 _CLONE_NEWNET = 0x4000_0000
@@ -36,7 +36,7 @@ def leave_for_new() -> int:
         OSError: without the right to make one.
     """
     try:
-        checked(LIBC.unshare(_CLONE_NEWNET), "unshare")
+        check_result(LIBC.unshare(_CLONE_NEWNET), "unshare")
     except OSError as error:
         raise OSError(f"{error.strerror}: only root, or root of a user namespace, makes network namespaces") from None
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
@@ -44,7 +44,7 @@ def leave_for_new() -> int:
 
 def enter(namespace: int) -> None:
     """Moves this thread into the namespace behind an open descriptor."""
-    checked(LIBC.setns(namespace, _CLONE_NEWNET), "setns")
+    check_result(LIBC.setns(namespace, _CLONE_NEWNET), "setns")
 
 
 def enter_path(path: Path) -> None:

@@ -92,7 +92,7 @@ def choose_level(
     """
     if not is_enough(allowed.lowest, allowed.required):
         raise UsageError(
-            f'--sandbox {levels.typed(allowed.lowest)}: the policy demands isolation "{allowed.required}" or more'
+            f'--sandbox {levels.format_option(allowed.lowest)}: the policy demands isolation "{allowed.required}" or more'
         )
     chosen = replace(_for_host(allowed, shown), has_driver=device.kind != "cpu")
     if chosen.has_driver:
@@ -160,8 +160,10 @@ def _refusal(allowed: Allowed, cause: str, works: str, *remedies: str) -> Policy
         why = f'the policy demands isolation "{allowed.required}", and {cause}'
         return PolicyError("; ".join((why, *remedies)), Reason.ISOLATION_TOO_LOW)
     effect = "lets the trainer use the network" if works == NONE else "works here"
-    remedies = (*remedies, f"--sandbox {levels.typed(works)} {effect}")
+    remedies = (*remedies, f"--sandbox {levels.format_option(works)} {effect}")
     if allowed.typed:
-        return UsageError("; ".join((f"--sandbox {levels.typed(allowed.typed)} was given, and {cause}", *remedies)))
+        return UsageError(
+            "; ".join((f"--sandbox {levels.format_option(allowed.typed)} was given, and {cause}", *remedies))
+        )
     why = f"this text needs a trainer without network, and {cause}"
     return PolicyError("; ".join((why, *remedies)), Reason.ISOLATION_TOO_LOW)

@@ -121,7 +121,7 @@ def files_of(state: Path, model: Model) -> Path | None:
     """
     if not model.files_digest:
         return find_tokenizer(state, model.tokenizer_digest) if model.tokenizer_digest else None
-    folder = model_files.verified(state, model.files_digest)
+    folder = model_files.open_verified(state, model.files_digest)
     if folder is None:
         raise ModelError(
             f"{state / model_files.FOLDER_NAME} lacks files of this run's model, or they were changed: "

@@ -19,7 +19,7 @@ from peers.models import hub
 from peers.models.hub import HubId
 from swarm.clock import process_s
 from swarm.corpora import frozen
-from swarm.corpora.contents import CONTENTS_NAME, Count, File, described, pieces_of, uncounted
+from swarm.corpora.contents import CONTENTS_NAME, Count, File, describe_file, ignore_count, pieces_of
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.printable import printable
@@ -78,12 +78,12 @@ def fill(folder: CorpusFolder, sources: Iterable[Source], report: Callable[[str]
     return not folder.lacking()
 
 
-def fault_of(path: Path, file: File, count: Count = uncounted) -> str:
+def fault_of(path: Path, file: File, count: Count = ignore_count) -> str:
     """How a file differs from the charter's, as a sentence; empty if it does not."""
     try:
         if (size := path.stat().st_size) != file.bytes:
             return f"{path} has {size:,} bytes, and the charter's has {file.bytes:,}"
-        is_same = described(file.name, pieces_of(path), count) == file
+        is_same = describe_file(file.name, pieces_of(path), count) == file
     except FileNotFoundError:
         return f"{path} {MISSING}"
     except OSError as error:
@@ -171,7 +171,7 @@ def _share(source: Path, folder: CorpusFolder, number: int, count: Count) -> Non
     with suppress(OSError):
         os.link(source.resolve(), target)  # never by way of the part, which a download writes to
         return
-    frozen.require_room(folder)
+    frozen.check_free_space(folder)
     for index, piece in enumerate(pieces_of(source)):
         count(0)  # the check has counted these bytes
         folder.put(number, index, piece)
@@ -203,11 +203,11 @@ class Hub:
 
             self.named = None if constants.HF_HUB_OFFLINE else self.named
 
-    def fetch(self, patience_s: float, tell: Count, folder: CorpusFolder, count: Count = uncounted) -> list[str]:
+    def fetch(self, patience_s: float, tell: Count, folder: CorpusFolder, count: Count = ignore_count) -> list[str]:
         """Unfinished files stay, for peers or for the next try. `tell` gets the bytes that are here, and may raise."""
         if (named := self.named) is None:
             return []
-        frozen.require_room(folder)
+        frozen.check_free_space(folder)
         download = _Download(named, folder, tell, count, patience_s, process_s())
         try:
             for number in folder.lacking():

@@ -10,7 +10,7 @@ from peers.running.options import Options
 from swarm.charter.manifest import Charter
 from swarm.errors import PolicyError, TapestryError, UnlabelledDataError, UsageError
 from swarm.sandbox.levels import SITE, is_enough
-from swarm.sandbox.places import overlap
+from swarm.sandbox.places import find_overlap
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, POLICY_NAME, Policy, find_policy, read_policy
 from swarm.sovereignty.reasons import Reason
@@ -32,7 +32,7 @@ def folder_faults(typed: Options) -> Iterator[TapestryError]:
         "the policy": (typed.policy, typed.data and typed.data / POLICY_NAME),
         "the program": (Path(sys.prefix), Path(__file__).parents[1]),
     }
-    inside = [f"the state folder {typed.folder}"] if overlap([typed.folder], [str(folder)]) else []
+    inside = [f"the state folder {typed.folder}"] if find_overlap([typed.folder], [str(folder)]) else []
     for what, paths in kept_out.items():
         inside += [f"{what} {path}" for path in paths if path and Path(os.path.realpath(path)).is_relative_to(folder)]
     if inside:

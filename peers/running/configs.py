@@ -38,7 +38,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.web import parse_address
 from swarm.node.lifecycle.config import ANY_PORT, NodeConfig, Service
 from swarm.node.sinks.keys import TRACKIO_ADDRESS, WANDB_KEY, key_of
-from swarm.sandbox.places import program
+from swarm.sandbox.places import program_paths
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.attestation import Refused, attest
 from swarm.sovereignty.labels import Label
@@ -136,7 +136,7 @@ def for_trainer(
     shown = [
         *filter(None, (None if options.cluster else options.data, adopted)),
         options.folder,
-        *map(Path, program(command)),
+        *map(Path, program_paths(command)),
     ]
     device = find("cpu" if options.no_trainer or options.cluster else options.device, shown)
     ranks = devices_to_use(

@@ -32,13 +32,13 @@ MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that d
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
 _MACHINE_HELP = "shared: low priority, and rests for games and on battery; auto: shared without --data or a passport."
-_LEVELS = ", ".join(map(levels.typed, levels.LADDER))
+_LEVELS = ", ".join(map(levels.format_option, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
 
 
 def sandbox_level(text: str | None) -> str | None:
     """The level that --sandbox names. Raises UsageError."""
-    level = None if text is None else levels.named(text)
+    level = None if text is None else levels.parse_level(text)
     if text is not None and level is None:
         raise UsageError(f"--sandbox {text!r} is no level: say one of {_LEVELS}")
     return level

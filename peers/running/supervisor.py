@@ -41,7 +41,7 @@ from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, desc
 from swarm.node.sinks.keys import HOLD_KEYS
 from swarm.output_log import trim
 from swarm.sandbox.levels import LEVELS, NONE
-from swarm.sandbox.places import program
+from swarm.sandbox.places import program_paths
 from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.storage.disk import disk_errors
 from swarm.storage.shared_base import EXPORT, set_aside
@@ -336,7 +336,7 @@ class Peer:
             trainer = start_sandboxed(
                 command,
                 **fds,
-                programs=(str(Path(__file__).parents[1]), *program(training.command)),
+                programs=(str(Path(__file__).parents[1]), *program_paths(training.command)),
                 data=training.readable(state),
                 scratch=scratch,
                 output=output if training.command else subprocess.DEVNULL,

@@ -32,7 +32,7 @@ Count = Callable[[int], None]
 """Gets the number of bytes of each piece that was read."""
 
 
-def uncounted(size_bytes: int) -> None:
+def ignore_count(size_bytes: int) -> None:
     """The default for `Count`."""
 
 
@@ -118,7 +118,7 @@ def pieces_of(path: Path) -> Iterator[bytes]:
             yield piece
 
 
-def described(name: str, pieces: Iterable[bytes], count: Count = uncounted) -> File:
+def describe_file(name: str, pieces: Iterable[bytes], count: Count = ignore_count) -> File:
     """Size and digest of a file. Every whole file is checked by comparing this with its entry in the contents."""
     size_bytes, digests = 0, list[bytes]()
     for piece in pieces:
@@ -129,13 +129,13 @@ def described(name: str, pieces: Iterable[bytes], count: Count = uncounted) -> F
 
 
 def contents_of(
-    folder: Path, common: Sequence[str], shards: Iterable[Sequence[str]], count: Count = uncounted
+    folder: Path, common: Sequence[str], shards: Iterable[Sequence[str]], count: Count = ignore_count
 ) -> Contents:
     """Reads the named files of a corpus and returns its contents. Raises DataError if a file cannot be read."""
 
     def read(name: str) -> File:
         try:
-            return described(name, pieces_of(folder / name), count)
+            return describe_file(name, pieces_of(folder / name), count)
         except OSError as error:
             raise DataError(f"{folder / name} cannot be read: {error.strerror}") from None
 

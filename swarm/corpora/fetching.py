@@ -14,7 +14,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.sync.sources import STALL_LIMIT_S, Pieces, Sources
+from swarm.sync.sources import STALL_LIMIT_S, PieceDownload, PieceScheduler
 
 _CONTENTS_LIMIT_S = 120.0
 """Enough for 32 MiB at 3 Mbit/s."""
@@ -46,7 +46,7 @@ async def fetch_contents(
     return None
 
 
-class FileFetch(Sources):
+class FileFetch(PieceDownload):
     """Fetches one file of a corpus into its folder."""
 
     def __init__(
@@ -54,12 +54,12 @@ class FileFetch(Sources):
         caller: Caller,
         folder: CorpusFolder,
         number: int,
-        liars: set[PeerId],
+        bad_sources: set[PeerId],
         report: Report,
         subject: str = "a shard",
     ) -> None:
         """Donors that send data that is not in the corpus are added to `liars`."""
-        super().__init__(caller, liars, report, subject)
+        super().__init__(caller, bad_sources, report, subject)
         self.progress: Callable[[int], None] = lambda _: None
         """Gets the bytes of the file that are here."""
         self._folder = folder
@@ -82,7 +82,7 @@ class FileFetch(Sources):
     def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
         return wire.GetCorpusPieces(self._folder.digest, self._number, wanted)
 
-    async def _shown(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
+    async def _receive_digests(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
         limit_bytes = self._file.pieces * DIGEST_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES
         async with asyncio.timeout(STALL_LIMIT_S):
             answer = await stream.receive(wire.CorpusFileIs | wire.Missing | wire.Refusal, limit_bytes)
@@ -94,14 +94,14 @@ class FileFetch(Sources):
             if self._pieces is None:
                 self._digests = answer.digests
                 held = await asyncio.to_thread(self._held)
-                self._pieces = Pieces(index for index in range(self._file.pieces) if index not in held)
+                self._pieces = PieceScheduler(index for index in range(self._file.pieces) if index not in held)
                 self._changed.fire()
         return None
 
     def _held(self) -> set[int]:
-        return {index for index, data in enumerate(self._folder.begun(self._number)) if self._is_right(index, data)}
+        return {index for index, data in enumerate(self._folder.begun(self._number)) if self._is_valid(index, data)}
 
-    def _tell(self, *, is_due: bool) -> None:
+    def _report_progress(self, *, is_due: bool) -> None:
         assert self._pieces is not None, "a piece has come"
         self.progress(max(0, self._file.bytes - self._pieces.left * PIECE_BYTES))
 
@@ -110,7 +110,7 @@ class FileFetch(Sources):
             answer = await stream.receive(wire.CorpusPiece | wire.Waiting, PIECE_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES)
         return (answer.index, answer.data) if isinstance(answer, wire.CorpusPiece) else answer
 
-    def _is_right(self, index: int, data: bytes) -> bool:
+    def _is_valid(self, index: int, data: bytes) -> bool:
         begin = index * DIGEST_BYTES
         return blake3.blake3(data).digest() == self._digests[begin : begin + DIGEST_BYTES]
 

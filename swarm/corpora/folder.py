@@ -14,7 +14,7 @@ from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 
-from swarm.corpora.contents import CONTENTS_NAME, PIECE_BYTES, Contents, decode, described, digest_of, pieces_of
+from swarm.corpora.contents import CONTENTS_NAME, PIECE_BYTES, Contents, decode, describe_file, digest_of, pieces_of
 from swarm.errors import DataError, StateError
 from swarm.storage.disk import disk_errors, read_file, replace_file, write_at
 
@@ -84,7 +84,7 @@ class CorpusFolder:
         """Whether a whole file is here, and still has its digest. Raises StateError."""
         file = self.files[number]
         with disk_errors(self.path):
-            return self.has(number) and described(file.name, pieces_of(self.path / file.name)) == file
+            return self.has(number) and describe_file(file.name, pieces_of(self.path / file.name)) == file
 
     def lacking(self) -> list[int]:
         """The places of the files that are not here."""
@@ -163,7 +163,7 @@ class CorpusFolder:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-            if described(file.name, pieces_of(part)) != file:
+            if describe_file(file.name, pieces_of(part)) != file:
                 part.unlink()
                 return False
             part.rename(self.path / file.name)

@@ -29,7 +29,7 @@ FOLDER_NAME = "frozen"
 CONTENTS_NAME = "frozen.pieces"
 SEARCHED_NAME = "frozen.searched"
 MAX_FILES = 1024
-_TELL_EVERY_S = 10.0
+_REPORT_EVERY_S = 10.0
 _NAME = re.compile(r"config\.json|model\.safetensors\.index\.json|[^/]+\.safetensors")
 
 
@@ -54,7 +54,7 @@ def decode(encoded: bytes, adapter: Adapter) -> contents.Contents:
     except DataError as error:
         fault = str(error)
     else:
-        if other := [file.name for file in found.files if not is_name(file.name)]:
+        if other := [file.name for file in found.files if not is_weights_file(file.name)]:
             fault = f"{other[0]} is no config, safetensors file or index"
         elif len(found.files) > MAX_FILES:
             fault = f"they have more than {MAX_FILES} files"
@@ -65,12 +65,12 @@ def decode(encoded: bytes, adapter: Adapter) -> contents.Contents:
     raise ModelError(f"peers refuse these frozen weights ({fault}): the founder must adopt another model")
 
 
-def is_name(name: str) -> bool:
+def is_weights_file(name: str) -> bool:
     """Whether a file of this name may be one of the weights'."""
     return _NAME.fullmatch(name) is not None
 
 
-def require_room(folder: CorpusFolder) -> None:
+def check_free_space(folder: CorpusFolder) -> None:
     """Raises StateError unless the disk can take the rest of the weights."""
     with disk_errors(folder.path):
         needed_bytes, room_bytes = folder.missing_bytes(), free_bytes(folder.path)
@@ -85,7 +85,7 @@ async def fetch(
     caller: Caller,
     donors: Sequence[PeerId],
     folder: CorpusFolder,
-    liars: set[PeerId],
+    bad_sources: set[PeerId],
     report: Report,
     tell: Callable[[int], None],
 ) -> bool:
@@ -98,10 +98,10 @@ async def fetch(
     Raises:
         StateError: the disk refuses, or is too small.
     """
-    require_room(folder)
+    check_free_space(folder)
     for number in folder.lacking():
         before_bytes = folder.whole_bytes()
-        fetching = FileFetch(caller, folder, number, liars, report, folder.files[number].name)
+        fetching = FileFetch(caller, folder, number, bad_sources, report, folder.files[number].name)
         fetching.progress = lambda count: tell(before_bytes + count)  # noqa: B023 - used within the turn
         await fetching.run(donors)  # these donors may have the next file, if not this one
     return not folder.lacking()
@@ -124,7 +124,7 @@ class Progress:
         self.poll()
         self._done_bytes = done_bytes
         if process_s() >= self._next_s:
-            self._next_s = process_s() + _TELL_EVERY_S
+            self._next_s = process_s() + _REPORT_EVERY_S
             text = f"the frozen weights {self.doing}: {done_bytes / 1e6:,.0f} of {self.total_bytes / 1e6:,.0f} MB"
             self.sink(events.Note(text=text, holds_up="files"))
 

@@ -16,9 +16,9 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, Guests, Upload, check_asked
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, DownloadSlots, Upload, note_requested
 
-MAX_GUESTS = 8
+MAX_DOWNLOADERS = 8
 """Peers that get pieces at the same time."""
 _REMEMBERED = 256
 """Files whose pieces' digests are cached: some 2 KiB for a shard, and 32 KiB for a gigabyte."""
@@ -34,8 +34,8 @@ class CorpusServer:
 
     def __init__(self, gate: Gate, upload: Upload, say: Callable[[str], None]) -> None:
         self._gate = gate
-        self._say = say
-        self._guests = Guests(MAX_GUESTS, upload)
+        self._log = say
+        self._slots = DownloadSlots(MAX_DOWNLOADERS, upload)
         self._folders: dict[str, CorpusFolder] = {}
         self._digests: dict[tuple[str, int, _Stamp], asyncio.Task[bytes | None]] = {}
         self._reading = asyncio.Lock()
@@ -76,11 +76,13 @@ class CorpusServer:
         elif isinstance(request, wire.GetCorpus):
             await stream.send(wire.CorpusIs(folder.encoded), permit)
         else:
-            async with self._guests.place(stream.remote) as has_place:
-                if has_place:
+            async with self._slots.take_slot(stream.remote) as has_slot:
+                if has_slot:
                     await self._give(stream, request, folder, permit)
                 else:
-                    await stream.send(wire.Refusal(BUSY, f"this peer gives shards to {MAX_GUESTS} others just now"))
+                    await stream.send(
+                        wire.Refusal(BUSY, f"this peer gives shards to {MAX_DOWNLOADERS} others just now")
+                    )
 
     async def _give(
         self, stream: AuditedStream, request: wire.GetCorpusPieces, folder: CorpusFolder, permit: Permit
@@ -99,7 +101,7 @@ class CorpusServer:
             await stream.send(wire.Missing())
             return
         asked = set[int]()
-        check_asked(request.wanted, asked, len(digests) // DIGEST_BYTES, of="a file")
+        note_requested(request.wanted, asked, len(digests) // DIGEST_BYTES, of="a file")
         await stream.send(wire.CorpusFileIs(digests), permit)
         while True:
             for index in request.wanted:
@@ -107,13 +109,13 @@ class CorpusServer:
                     data = await asyncio.to_thread(folder.read, number, index)
                 except OSError:
                     return  # the supply has deleted this shard to make room
-                await self._guests.turn(stream, len(data))
+                await self._slots.turn(stream, len(data))
                 await stream.send(wire.CorpusPiece(index, data), permit)
             async with asyncio.timeout(IDLE_LIMIT_S):
                 request = await stream.receive(wire.GetCorpusPieces, wire.MAX_REQUEST_BYTES)
             if (request.corpus, request.file) != (folder.digest, number):
                 raise ProtocolError("a request for another file than the stream's")
-            check_asked(request.wanted, asked, len(digests) // DIGEST_BYTES, of="a file")
+            note_requested(request.wanted, asked, len(digests) // DIGEST_BYTES, of="a file")
 
     async def _digests_of(self, folder: CorpusFolder, number: int) -> bytes | None:
         """The digests of a file's pieces; None if the file is not here or differs from the contents.
@@ -146,9 +148,9 @@ class CorpusServer:
         except OSError as error:
             # The cause may pass without a change of the file.
             self._digests = {key: task for key, task in self._digests.items() if key[:2] != (folder.digest, number)}
-            self._say(f"{path} cannot be read ({error.strerror}): nobody gets it from here")
+            self._log(f"{path} cannot be read ({error.strerror}): nobody gets it from here")
             return None
         if file_digest(digests := b"".join(parts)) != file.digest:
-            self._say(f"{path} was changed since it was packed or adopted: nobody gets it from here. Put it back")
+            self._log(f"{path} was changed since it was packed or adopted: nobody gets it from here. Put it back")
             return None
         return digests

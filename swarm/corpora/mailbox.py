@@ -57,7 +57,7 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """None for a spare shard, which a peer reads only while it has no portion. `epoch` is then the peer's own count."""
 
 
-class Offered(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ShardOffer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     turns: tuple[Turn, ...] = ()
     at_once: int = 1
     """Shards to draw from at the same time. Others still have room on the disk then."""
@@ -67,7 +67,7 @@ class Offered(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The tokens of the shard whose held-out sequences all peers score, if it is here."""
 
 
-class Trained(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TrainerProgress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     epoch: int = 0
     done: tuple[ShardId, ...] = ()
     """Spare shards of this epoch that the trainer has finished."""
@@ -87,14 +87,14 @@ class _Mixture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """By the digests of the corpora."""
 
 
-def mix(scratch: Path, corpora: Sequence[Corpus]) -> None:
+def write_mixture(scratch: Path, corpora: Sequence[Corpus]) -> None:
     """Writes the shares of the corpora, and takes back the offers of an earlier node. Raises StateError."""
     _write(scratch / _MIXTURE, _Mixture(shares={corpus.digest: corpus.share for corpus in corpora if corpus.share}))
-    for folder in mixture(scratch):
-        offer(folder, Offered())
+    for folder in read_mixture(scratch):
+        write_offer(folder, ShardOffer())
 
 
-def mixture(scratch: Path) -> dict[Path, float]:
+def read_mixture(scratch: Path) -> dict[Path, float]:
     """The folders in which the node offers shards, each with its share."""
     shares = _read(scratch / _MIXTURE, _Mixture()).shares
     return {folder_of(scratch, digest): share for digest, share in shares.items()} or {scratch: 1.0}
@@ -123,24 +123,24 @@ def has_frozen(scratch: Path) -> bool:
     return _read(scratch / _FROZEN, False)
 
 
-def offer(scratch: Path, offered: Offered) -> None:
+def write_offer(scratch: Path, offered: ShardOffer) -> None:
     """Writes the node's offer. Raises StateError."""
     _write(scratch / _OFFERED, offered)
 
 
-def offered(scratch: Path) -> Offered:
+def read_offer(scratch: Path) -> ShardOffer:
     """Reads the offer for the trainer; empty if there is none."""
-    return _read(scratch / _OFFERED, Offered())
+    return _read(scratch / _OFFERED, ShardOffer())
 
 
-def note(scratch: Path, trained: Trained) -> None:
+def write_progress(scratch: Path, trained: TrainerProgress) -> None:
     """Writes the trainer's progress. Raises StateError."""
     _write(scratch / _TRAINED, trained)
 
 
-def trained(scratch: Path) -> Trained:
+def read_progress(scratch: Path) -> TrainerProgress:
     """The trainer's progress, also after its end; at the beginning without a readable file."""
-    return _read(scratch / _TRAINED, Trained())
+    return _read(scratch / _TRAINED, TrainerProgress())
 
 
 def _write(path: Path, news: msgspec.Struct | bool) -> None:

@@ -82,7 +82,7 @@ def unpack(state0: Path, digest: str, state: Path) -> CorpusFolder | None:
     return folder
 
 
-def verified(state: Path, digest: str) -> CorpusFolder | None:
+def open_verified(state: Path, digest: str) -> CorpusFolder | None:
     """An adopted model's files in a state folder; None if one is missing or changed. Raises StateError."""
     folder = CorpusFolder.open(state / FOLDER_NAME, digest)
     return folder if folder and all(map(folder.is_intact, range(len(folder.files)))) else None
@@ -106,11 +106,11 @@ async def fetch(
         raise ModelError("the untrained tensors beside this run's weights are larger than its model")
     if sum(sizes.values()) > MAX_BYTES:
         raise ModelError(f"the files beside this run's weights take more than {MAX_BYTES / 1e6:.0f} MB")
-    liars = set[PeerId]()
+    bad_sources = set[PeerId]()
     for number in wanted:
         if await asyncio.to_thread(folder.is_intact, number):
             continue
-        if not await FileFetch(caller, folder, number, liars, report).run(donors):
+        if not await FileFetch(caller, folder, number, bad_sources, report).run(donors):
             return None
     return folder
 
@@ -124,5 +124,5 @@ def _contents(files: Files) -> bytes:
 
 
 def _encode_contents(names: Sequence[str], pieces: Callable[[str], Iterator[bytes]]) -> bytes:
-    shard = tuple(contents.described(name, pieces(name)) for name in names)
+    shard = tuple(contents.describe_file(name, pieces(name)) for name in names)
     return contents.encode(Contents(common=(), shards=(shard,)))

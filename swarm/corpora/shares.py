@@ -16,7 +16,7 @@ from swarm.corpora.mailbox import Portion, ShardId
 from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims
 
-MIXED = 4
+MAX_MIXED_SHARDS = 4
 """The most shards that a trainer draws from at the same time, so that its batches mix several texts."""
 _PORTIONS_AN_EPOCH = 8
 """Of each peer, at least. With longer portions, some peers would be far into the next epoch before others finish."""
@@ -51,7 +51,7 @@ class ShardQueue:
         self._tokens, self._total, self._share = tokens, sum(tokens.values()), share
         # All epochs have one order, so a corpus that is added later is read whole from wherever the queue stands.
         self._order = shuffled(tokens, run_id)
-        self.holders = defaultdict[ShardId, deque[PeerId]](lambda: deque(maxlen=MIXED))
+        self.holders = defaultdict[ShardId, deque[PeerId]](lambda: deque(maxlen=MAX_MIXED_SHARDS))
         """The last peers that got each shard. They are likely to have it still."""
         self._restart()
 
@@ -110,7 +110,9 @@ class ShardQueue:
         if not self._front:
             epoch, first = divmod(self._dealt_shards, len(self._order))
             # Mixing costs downloads if a peer reads only a part of each shard. Many peers mix texts by their mean.
-            count = min(MIXED, max(-(-2 * MIXED // peers), most_tokens * len(self._order) // self._total))
+            count = min(
+                MAX_MIXED_SHARDS, max(-(-2 * MAX_MIXED_SHARDS // peers), most_tokens * len(self._order) // self._total)
+            )
             shards = tuple(self._order[first : first + count])
             tokens = sum(self._tokens[shard] for shard in shards)
             self._front.append(Portion(epoch=epoch, shards=shards, tokens=tokens, start=0, stop=tokens))

@@ -24,8 +24,8 @@ from swarm.corpora import mailbox
 from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
-from swarm.corpora.mailbox import Offered, Portion, ShardId, Trained, Turn
-from swarm.corpora.shares import MIXED, ShardQueue, shuffled
+from swarm.corpora.mailbox import Portion, ShardId, ShardOffer, TrainerProgress, Turn
+from swarm.corpora.shares import MAX_MIXED_SHARDS, ShardQueue, shuffled
 from swarm.errors import DataError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
@@ -34,7 +34,7 @@ from swarm.storage.tokens import Claims
 
 _MAX_DONORS = 8
 _MAX_REPORTS = 1000
-_LOOK_EVERY_S = 2.0
+_POLL_EVERY_S = 2.0
 _TRY_AGAIN_S = 10.0
 _FULL_PAUSE_S = 60.0
 PATIENCE_S = 60.0
@@ -81,12 +81,12 @@ class ShardSupply:
 
     def __post_init__(self) -> None:
         self._folders: dict[str, CorpusFolder] = {}
-        self._liars = set[PeerId]()
+        self._bad_sources = set[PeerId]()
         self._random = Random(self.caller.peer_id)
-        self._offered: Offered | None = None
+        self._offered: ShardOffer | None = None
         self._absent = set[ShardId]()
         """Shards that no donor had when asked. Other shards come first."""
-        self._again_s: dict[str, float] = {}
+        self._retry_at_s: dict[str, float] = {}
         """When to ask again for a corpus that no donor gave."""
         self._queue = ShardQueue(self.run_id, {})
         self._queued: tuple[list[Corpus], float] = [], 0.0
@@ -95,7 +95,7 @@ class ShardSupply:
         self._own_order = lru_cache(2)(self._shuffled)
         self._since_s = monotonic_s()
         """When a shard last came, or none was missing."""
-        self._said = ""
+        self._last_warning = ""
         self._read = set[ShardId]()
         """Shards that the trainer has finished since they came."""
         self._is_used_up = False
@@ -109,8 +109,8 @@ class ShardSupply:
             try:
                 pause_s = await self.step()
             except StateError as error:
-                self._say(f"{error}: this peer trains on with the shards it has")
-                self._tell_repeats(f"no other shard can be saved ({error}): make room on the disk")
+                self._log(f"{error}: this peer trains on with the shards it has")
+                self._report_repeats(f"no other shard can be saved ({error}): make room on the disk")
                 pause_s = _FULL_PAUSE_S
             await asyncio.sleep(pause_s)
 
@@ -124,16 +124,16 @@ class ShardSupply:
         corpora = self.node.corpora()
         await asyncio.to_thread(self._forget, {corpus.digest for corpus in corpora})
         if not corpora:
-            self._say("the charter names no corpus any more: this peer needs --data to train on", holds_up="files")
+            self._log("the charter names no corpus any more: this peer needs --data to train on", holds_up="files")
         corpora = [corpus for corpus in corpora if self.only in (None, corpus.digest)]
         if not corpora:
-            self._offer(Offered(is_withdrawn=True))
+            self._offer(ShardOffer(is_withdrawn=True))
             return _FULL_PAUSE_S
         begun = [await self._begin(corpus) for corpus in corpora]
         if not any(begun):
-            self._wait_for(f"corpus {corpora[0].name}")
+            self._warn_if_overdue(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
-        trained = mailbox.trained(self.scratch)
+        trained = mailbox.read_progress(self.scratch)
         largest = max(one.shard_bytes(n) for one in self._folders.values() for n in range(len(one.contents.shards)))
         scored = await self._keep_scored(trained, largest)
         if 2 * largest > self.limit_bytes:
@@ -142,31 +142,31 @@ class ShardSupply:
                 f"{self.limit_bytes / 1e9:g} GB{' for each corpus' if self.only else ''}: allow more"
             )
         # The shards to draw from at once may fill half of the room that the scored one leaves.
-        at_once = min(MIXED, (self.limit_bytes - len(scored) * largest) // (2 * largest))
+        at_once = min(MAX_MIXED_SHARDS, (self.limit_bytes - len(scored) * largest) // (2 * largest))
         portions = await asyncio.to_thread(self._portions, self.node.corpora(), self.node.head())
-        coming = await asyncio.to_thread(self._coming, portions, trained, at_once)
+        coming = await asyncio.to_thread(self._next_turns, portions, trained, at_once)
         missing = [turn for turn in coming if not self._has(turn.shard)]
         # The shards of a portion are shuffled together, so the trainer gets all of them or none.
         partial = {turn.portion for turn in missing if turn.portion}
         here = tuple(turn for turn in coming if turn not in missing and turn.portion not in partial)
-        self._offer(Offered(turns=here, at_once=at_once, held_out=scored[0].path if scored else ""))
+        self._offer(ShardOffer(turns=here, at_once=at_once, held_out=scored[0].path if scored else ""))
         self._read.update(trained.done, (shard for _, shard in trained.portions))
         self._is_used_up = bool(trained.now) and all(not turn.portion and turn.shard in self._read for turn in here)
         for turn in missing:
-            if not self._make_room(turn.shard, {*trained.now, *(other.shard for other in (*coming, *scored))}):
+            if not self._free_space(turn.shard, {*trained.now, *(other.shard for other in (*coming, *scored))}):
                 break
             if await self._fetch(turn):
                 return 0.0
             self._absent.add(turn.shard)
-        self._tell_repeats(_NO_DONOR if self._absent else "")
+        self._report_repeats(_NO_DONOR if self._absent else "")
         if self._repeated and not missing:  # every shard was asked for, and a server may be back by now
             self._absent.clear()
             return _TRY_AGAIN_S
         if missing:
-            self._wait_for(f"shards of corpus {self._name(missing[0].shard)}")
+            self._warn_if_overdue(f"shards of corpus {self._name(missing[0].shard)}")
             return _TRY_AGAIN_S
         self._since_s = monotonic_s()
-        return _LOOK_EVERY_S
+        return _POLL_EVERY_S
 
     # --- this peer's share ----------------------------------------------------------------------------------------
 
@@ -187,7 +187,7 @@ class ShardSupply:
             self._absent -= {shard for portion in portions for shard in portion.shards}
         return [portion for portion in portions if self._absent.isdisjoint(portion.shards)]
 
-    def _coming(self, portions: Sequence[Portion], trained: Trained, at_once: int) -> list[Turn]:
+    def _next_turns(self, portions: Sequence[Portion], trained: TrainerProgress, at_once: int) -> list[Turn]:
         """This peer's next turns, with twice `at_once` shards at most: its portions, and then spare shards."""
         found, shards = list[Turn](), set[ShardId]()
         for portion in portions:
@@ -205,14 +205,14 @@ class ShardSupply:
                 spares.setdefault(shard, self._turn(epoch, shard))
         if not spares and self._absent:
             self._absent.clear()
-            return self._coming(portions, trained, at_once)
+            return self._next_turns(portions, trained, at_once)
         return [*found, *spares.values()]
 
     def _shuffled(self, epoch: int, digests: tuple[str, ...]) -> list[ShardId]:
         shards = ((digest, n) for digest in digests for n in range(len(self._folders[digest].contents.shards)))
         return shuffled(shards, f"{self.caller.peer_id} {epoch}")
 
-    async def _keep_scored(self, trained: Trained, largest_bytes: int) -> list[Turn]:
+    async def _keep_scored(self, trained: TrainerProgress, largest_bytes: int) -> list[Turn]:
         """The shard with the run's held-out text, if it can be had and leaves room for two others.
 
         It comes before all others, since a trainer reads held-out text when it starts.
@@ -222,7 +222,7 @@ class ShardSupply:
             return []
         turn = self._turn(0, (self.scored, max(range(len(folder.contents.shards)), key=folder.shard_bytes)))
         may_fetch = not self._has(turn.shard) and turn.shard not in self._absent
-        if may_fetch and not (self._make_room(turn.shard, set(trained.now)) and await self._fetch(turn)):
+        if may_fetch and not (self._free_space(turn.shard, set(trained.now)) and await self._fetch(turn)):
             self._absent.add(turn.shard)
         return [turn] if self._has(turn.shard) else []
 
@@ -231,9 +231,9 @@ class ShardSupply:
         path = folder.path / folder.contents.shards[shard[1]][0].name
         return Turn(epoch=epoch, shard=shard, path=str(path), portion=portion)
 
-    def _offer(self, now: Offered) -> None:
+    def _offer(self, now: ShardOffer) -> None:
         if now != self._offered:
-            mailbox.offer(self.scratch, now)
+            mailbox.write_offer(self.scratch, now)
             self._offered = now
 
     def _has(self, shard: ShardId) -> bool:
@@ -254,7 +254,7 @@ class ShardSupply:
 
     # --- room on the disk -----------------------------------------------------------------------------------------
 
-    def _make_room(self, wanted: ShardId, kept: set[ShardId]) -> bool:
+    def _free_space(self, wanted: ShardId, kept: set[ShardId]) -> bool:
         """Deletes shards that are not needed, the oldest first. Returns whether the wanted one fits then."""
         held = [(digest, number) for digest, folder in self._folders.items() for number in folder.held_shards()]
         size = {shard: self._folders[shard[0]].shard_bytes(shard[1]) for shard in {*held, wanted}}
@@ -272,9 +272,9 @@ class ShardSupply:
         """Gets a corpus's contents and the files that every peer needs. Returns whether they are here."""
         if corpus.digest in self._folders:
             return True
-        if monotonic_s() < self._again_s.get(corpus.digest, 0.0):
+        if monotonic_s() < self._retry_at_s.get(corpus.digest, 0.0):
             return False
-        self._again_s[corpus.digest] = monotonic_s() + _TRY_AGAIN_S
+        self._retry_at_s[corpus.digest] = monotonic_s() + _TRY_AGAIN_S
         path = self.folder / corpus.digest
         folder = await fetch_contents(self.caller, self.node.donors(), corpus.digest, path, self._report)
         if folder is None or not await self._fetch_files(folder, folder.common, self.node.donors()):
@@ -294,9 +294,9 @@ class ShardSupply:
         donors = [peer for peer in dict.fromkeys((*likely, *first, *others)) if peer != self.caller.peer_id]
         if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), donors[:_MAX_DONORS]):
             return False
-        self._since_s, self._said = monotonic_s(), ""
+        self._since_s, self._last_warning = monotonic_s(), ""
         self._read.discard(turn.shard)
-        self._tell_repeats("")
+        self._report_repeats("")
         name, number = self._name(turn.shard), turn.shard[1]
         size, seconds = folder.shard_bytes(number), monotonic_s() - began_s
         self.sink(events.ShardReady(corpus=name, shard=number, epoch=turn.epoch, bytes=size, seconds=seconds))
@@ -305,13 +305,13 @@ class ShardSupply:
     async def _fetch_files(self, folder: CorpusFolder, numbers: range, donors: Sequence[PeerId]) -> bool:
         for number in filterfalse(folder.has, numbers):
             async with self.node.downloading:
-                if not await FileFetch(self.caller, folder, number, self._liars, self._report).run(donors):
+                if not await FileFetch(self.caller, folder, number, self._bad_sources, self._report).run(donors):
                     return False
         return True
 
     # --- telling --------------------------------------------------------------------------------------------------
 
-    def _tell_repeats(self, cause: str) -> None:
+    def _report_repeats(self, cause: str) -> None:
         """Tells once that the trainer repeats text for this cause, if it does. No cause takes that back."""
         if cause and self._is_used_up and not self._repeated:
             self._repeated = ", ".join(self._name((digest, 0)) for digest in self._folders)
@@ -321,19 +321,19 @@ class ShardSupply:
             self._repeated = ""
             self._absent.clear()
 
-    def _wait_for(self, what: str) -> None:
+    def _warn_if_overdue(self, what: str) -> None:
         if monotonic_s() - self._since_s >= PATIENCE_S:
             asked = len(self.node.donors())
-            self._say(
+            self._log(
                 f"nobody gives {what} so far ({asked} peers known): start `tapestry bootstrap --corpus` with it; this "
                 "peer keeps asking",
                 holds_up="files",
             )
 
-    def _say(self, text: str, holds_up: Literal["", "files"] = "") -> None:
+    def _log(self, text: str, holds_up: Literal["", "files"] = "") -> None:
         """Reports a text, but not twice in a row."""
-        if text != self._said:
-            self._said = text
+        if text != self._last_warning:
+            self._last_warning = text
             self.sink(events.Note(text=text, is_warning=True, holds_up=holds_up))
 
     def _report(self, peer: PeerId, reason: str) -> None:

@@ -86,9 +86,9 @@ class HostedCorpora:
     ) -> None:
         """`rules` gives those in force."""
         self._folder = folder
-        self._giver = giver
+        self._corpus_server = giver
         self._rules = rules
-        self._say = say
+        self._log = say
         self._busy = set[str]()
         self._failures = Counter[tuple[str, int]]()
         self._offered_in: dict[str, int] = {}
@@ -98,7 +98,7 @@ class HostedCorpora:
         """Offers the corpora that are here. Deletes those that an amendment withdraws, until cancelled."""
         for path in sorted(self._folder.glob("*")):
             if path.is_dir() and (found := await asyncio.to_thread(CorpusFolder.open, path, path.name)):
-                self._giver.offer(found)
+                self._corpus_server.offer(found)
         while True:
             rules = earlier = self._rules()
             while (earlier := earlier.before) is not None:
@@ -119,7 +119,7 @@ class HostedCorpora:
         try:
             await self._take(stream, entry)
         except (StateError, DataError) as error:
-            self._say(f"corpus {entry.name} was not taken: {error}")
+            self._log(f"corpus {entry.name} was not taken: {error}")
             await stream.send(wire.Refusal("not_kept", str(error)))
         finally:
             self._busy.discard(entry.digest)
@@ -135,7 +135,7 @@ class HostedCorpora:
                 raise DataError("nobody gives it: use `tapestry bootstrap --corpus DIR`")
             folder, wanted = await asyncio.to_thread(self._begin, entry, found.encoded)
             if wanted and not self._failures:
-                self._say(f"copying corpus {entry.name}, {entry.bytes / 1e6:,.1f} MB, to {folder.path}")
+                self._log(f"copying corpus {entry.name}, {entry.bytes / 1e6:,.1f} MB, to {folder.path}")
             # A file that nobody has goes last in the next try, so that it holds up no other.
             for number in sorted(wanted, key=lambda number: self._failures[digest, number]):
                 if digest not in self._rules().charter.shared:
@@ -176,7 +176,7 @@ class HostedCorpora:
                 await asyncio.to_thread(folder.put, number, index, piece.data)
             await asyncio.to_thread(folder.finish, number)
             await stream.send(wire.Missing())
-        self._say(f"a member has handed over corpus {entry.name}: it is in {folder.path}")
+        self._log(f"a member has handed over corpus {entry.name}: it is in {folder.path}")
 
     def _begin(self, entry: Corpus, contents: bytes) -> tuple[CorpusFolder, tuple[int, ...]]:
         """The corpus's folder, and the files that it lacks. Raises StateError if they do not fit."""
@@ -191,5 +191,5 @@ class HostedCorpora:
                 f"its disk has {room_bytes / 1e9:,.1f} GB free, and the text and some checkpoints take "
                 f"{(needed_bytes + spare_bytes) / 1e9:,.1f} GB: make room there"
             )
-        self._giver.offer(folder)
+        self._corpus_server.offer(folder)
         return folder, wanted

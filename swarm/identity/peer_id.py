@@ -66,12 +66,12 @@ def parse_peer_id(text: str) -> PeerId:
 
 def verify(author: PeerId, signature: bytes, domain: str, message: bytes) -> bool:
     """Whether `author` signed `message` for `domain` (see `Identity.sign`). False for a malformed id; never raises."""
-    return _holds(author, signature, signed_bytes(domain, message))
+    return _verify_signature(author, signature, signed_bytes(domain, message))
 
 
 def verify_dsse(author: PeerId, signature: bytes, payload_type: str, payload: bytes) -> bool:
     """Whether `author` signed this payload in a DSSE envelope (see `Identity.sign_dsse`); never an error."""
-    return _holds(author, signature, pre_authentication(payload_type, payload))
+    return _verify_signature(author, signature, pre_authentication(payload_type, payload))
 
 
 def pre_authentication(payload_type: str, payload: bytes) -> bytes:
@@ -88,7 +88,7 @@ def _verifier(author: PeerId) -> Ed25519PublicKey:
     return Ed25519PublicKey.from_public_bytes(public_key_of(author))
 
 
-def _holds(author: PeerId, signature: bytes, message: bytes) -> bool:
+def _verify_signature(author: PeerId, signature: bytes, message: bytes) -> bool:
     try:
         _verifier(author).verify(signature, message)
     except (InvalidSignature, ValueError):

@@ -307,8 +307,8 @@ class AuditedDHT:
     async def announcements(self) -> Sequence[bytes]:
         return await self._dht.announcements()
 
-    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
-        return await self._dht.some(named)
+    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
+        return await self._dht.sample(named)
 
 
 def is_service(recipient: str) -> bool:

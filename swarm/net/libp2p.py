@@ -197,7 +197,9 @@ class LibP2PTransport:
             has_door = bool(current.addresses)
             try:
                 if peer in self.tunnels.open:
-                    lane = self.lanes.again(peer) or await self.lanes.dial_by(self.tunnels.another(peer), peer, current)
+                    lane = self.lanes.again(peer) or await self.lanes.dial_by(
+                        self.tunnels.open_another(peer), peer, current
+                    )
                 else:
                     lane = await self.lanes.dial(peer, current)
             except StreamLostError:

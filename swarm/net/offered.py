@@ -24,12 +24,12 @@ class OfferedAddresses:
 
     addresses: tuple[str, ...]
     """At least one multiaddr. The address that most machines can use is the first."""
-    reaches: AddressScope
+    scope: AddressScope
 
     @property
     def limits(self) -> str:
         """Says which machines cannot join; empty if all can."""
-        match self.reaches:
+        match self.scope:
             case AddressScope.WORLD:
                 return ""
             case AddressScope.NETWORK | AddressScope.LINK:

@@ -109,7 +109,7 @@ class DHT(Protocol):
         """Every sealed announcement that can be found now, in no order, not yet verified."""
         ...
 
-    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
+    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         """The announcements of up to 64 named peers, or else a sample, with those found before that have not expired.
 
         In a small swarm a sample has all. Nodes of releases before 0.9 may not answer.

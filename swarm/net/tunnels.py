@@ -112,7 +112,7 @@ class Tunnels:
             raise StreamLostError(f"{peer} cannot be reached through the proxy {self.proxy}")
         await self.connect(self._worked[peer])
 
-    async def another(self, peer: PeerId) -> Streams:
+    async def open_another(self, peer: PeerId) -> Streams:
         """A further tunnel to a peer that has an open one. Raises ProxyError."""
         if self._proxy is None or peer not in self.open:
             raise ProxyError(f"the tunnel to {peer} has ended")

@@ -31,10 +31,10 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import StoredChain, encode_restarts, load_restarts
-from swarm.sync.catchup import CatchUp, Choose
+from swarm.sync.catchup import CatchUp, ChooseDonors
 from swarm.sync.client import survey
 from swarm.sync.forks import Fork, find_fork
-from swarm.sync.partial import Partials
+from swarm.sync.partial import DownloadStore
 from swarm.sync.records import donor_source
 from swarm.vector.grid import Readable
 
@@ -68,7 +68,7 @@ class ChainSwitch:
 
     ctx: Context
     caller: Caller
-    partials: Partials
+    partials: DownloadStore
     checkpoints: Checkpoints
     restorer: Restorer
     sink: events.Sink
@@ -231,7 +231,7 @@ class ChainSwitch:
         self._ignored_until_s[peer] = now_s + _IGNORED_S
         self._say(f"{peer} does not give the state of its heavier chain: this peer goes on, and asks again later")
 
-    async def _switch(self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | Choose) -> bool:
+    async def _switch(self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseDonors) -> bool:
         """Goes on from the latest verified state after `at`. Returns False if there is none.
 
         `start` is the same point as the other chain has it: under a restart it has another electorate.
@@ -245,7 +245,7 @@ class ChainSwitch:
         return True
 
     async def _reach(
-        self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | Choose, staged: Store
+        self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseDonors, staged: Store
     ) -> Head | None:
         catching = CatchUp(self.ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
         with await self.restorer.take(at) or nullcontext() as restored:

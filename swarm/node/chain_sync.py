@@ -27,7 +27,7 @@ from swarm.storage.head import Head
 from swarm.storage.resume import resume
 from swarm.storage.store import Store
 from swarm.sync.catchup import CatchUp, CaughtUp
-from swarm.sync.partial import Partials
+from swarm.sync.partial import DownloadStore
 
 MAX_DONORS = 8
 """Peers asked at once for their head; the next try asks others."""
@@ -96,7 +96,7 @@ class ChainSync:
     store: Store
     caller: Caller
     presence: Presence
-    partials: Partials
+    partials: DownloadStore
     sink: events.Sink
     seeds: Sequence[PeerId] = ()
     """A few of the peers that this one was given at its start."""
@@ -132,7 +132,7 @@ class ChainSync:
                     break
                 last, answers = catching.records.mark, catching.answers
                 is_refused = bool(answers.refusals) and not answers.statuses
-                is_waiting = catching.is_in_line or (last.round > 0 and not is_refused)
+                is_waiting = catching.is_queued or (last.round > 0 and not is_refused)
                 fruitless = 0 if is_waiting or catching.received_bytes > received else fruitless + 1
                 if fruitless == CATCH_UP_TRIES:
                     raise

@@ -55,8 +55,8 @@ from swarm.storage.history import History
 from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
-from swarm.sync.donor import Donor
-from swarm.sync.partial import Partials
+from swarm.sync.donor import StateServer
+from swarm.sync.partial import DownloadStore
 from swarm.sync.upload import Upload
 
 
@@ -129,13 +129,13 @@ class Engine:
         self._gate = gate
         gate.follow_charter(lambda: self.run_now.border)
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
-        self._donor = Donor(run, store, self._upload)
+        self._donor = StateServer(run, store, self._upload)
         self.giver = CorpusServer(gate, self._upload, self._say)
         """Gives shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
         self.hosted: HostedCorpora | None = None
         """Takes corpora from members, in a member's auxiliary peer."""
         self._evidence = evidence
-        self._partials = Partials(run, downloads, self._say, store.chunks)
+        self._partials = DownloadStore(run, downloads, self._say, store.chunks)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
         self.history, self.restorer = history, Restorer(run, store, wall_clock, self._say)
         self._following = ChainSync(

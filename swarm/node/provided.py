@@ -66,7 +66,7 @@ def labelled(config: NodeConfig, charter: Charter) -> NodeConfig:
     replace_file(path, [_policy(corpora, charter).encode()])
     rules = read_policy(path)
     keep_policy(Path(config.state), rules)
-    mailbox.mix(Path(config.state) / SCRATCH_NAME, corpora)
+    mailbox.write_mixture(Path(config.state) / SCRATCH_NAME, corpora)
     return msgspec.structs.replace(
         config,
         policy=rules.digest,
@@ -135,7 +135,7 @@ def works(
 async def _until_more_text(config: NodeConfig, engine: Engine) -> None:
     """Returns when a record has added a corpus, or changed the shares. The supplies see to withdrawn corpora."""
     known, state = {used.digest for used in config.data}, Path(config.state)
-    mixed = mailbox.mixture(state / SCRATCH_NAME)
+    mixed = mailbox.read_mixture(state / SCRATCH_NAME)
     while True:
         await asyncio.sleep(_LOOK_EVERY_S)
         corpora = engine.head.rules.charter.data.corpora
@@ -168,7 +168,7 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
     )
     scratch = state / SCRATCH_NAME
     digest_at = {mailbox.folder_of(scratch, digest): digest for digest in digests}
-    folders = mailbox.mixture(scratch)
+    folders = mailbox.read_mixture(scratch)
     # By the founding charter, so that the held-out loss of all rounds is of one text.
     main = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
     return [

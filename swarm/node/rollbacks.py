@@ -22,7 +22,7 @@ from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.replica import Replica
 from swarm.storage.resume import Restorer
 from swarm.storage.stored_chain import load_restarts
-from swarm.sync.client import shows_state_zero, survey
+from swarm.sync.client import offers_initial_state, survey
 
 _NAMED, _OTHERS = 3, 6
 _LOOK_EVERY_S = 0.05
@@ -49,7 +49,7 @@ async def serve_rollback(
     is_own = is_new and await restorer.prepare(restart.round, bytes.fromhex(restart.record))
     # State 0 may lie only at a bootstrap node that does not vote. That node keeps it for good.
     is_had = is_own or (
-        is_new and not restart.round and await shows_state_zero(replica.run, local.caller, nodes, SHORT_CALL_S)
+        is_new and not restart.round and await offers_initial_state(replica.run, local.caller, nodes, SHORT_CALL_S)
     )
     if restart.term < _next_term(replica):
         if not replica.news.restarts:

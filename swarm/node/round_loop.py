@@ -34,7 +34,7 @@ from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.residual import LeftOver, Residual
 from swarm.storage.stored_chain import Archive
-from swarm.sync.donor import Donor
+from swarm.sync.donor import StateServer
 
 MAX_RECIPIENTS_TOLD = 64
 """Recipients listed in one event; in a larger swarm the ledger has the rest."""
@@ -44,7 +44,13 @@ class TrainerRounds:
     """The rounds' link to a trainer (`TrainerLink`). In each round call `begin`, then `end`."""
 
     def __init__(
-        self, ctx: Context, trainer: Trainer, left: LeftOver, presence: Presence, checkpoints: Checkpoints, donor: Donor
+        self,
+        ctx: Context,
+        trainer: Trainer,
+        left: LeftOver,
+        presence: Presence,
+        checkpoints: Checkpoints,
+        donor: StateServer,
     ) -> None:
         """`left` is the residual that an earlier process has saved."""
         self._ctx, self._presence, self._checkpoints, self._donor = ctx, presence, checkpoints, donor
@@ -173,7 +179,7 @@ class RoundLoop:
     sync: ChainSync
     switch: ChainSwitch
     checkpoints: Checkpoints
-    donor: Donor
+    donor: StateServer
     history: History | None
     training: TrainerRounds | None = None
     _voters: frozenset[PeerId] = frozenset()

@@ -35,7 +35,7 @@ from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
-from swarm.sync.client import shows_state_zero
+from swarm.sync.client import offers_initial_state
 from swarm.sync.records import donor_source, fetch_records
 
 _MAX_OFFERS = 100_000
@@ -151,7 +151,7 @@ class Rollback:
         by_round = {past.round: past for found in reversed(answers) for past in found}  # the first holder wins
         if 0 not in by_round:  # any voter can fetch state 0 from a bootstrap node that does not vote
             nodes = [peer for peer, status in self._chain.donors.items() if status.phase == BOOTSTRAP]
-            if await shows_state_zero(self._run, self._entrance.caller, nodes, restore_limit_s(self._run)):
+            if await offers_initial_state(self._run, self._entrance.caller, nodes, restore_limit_s(self._run)):
                 by_round[0] = Past(0, holders[0], None)
         return [by_round[number] for number in sorted(by_round)]
 

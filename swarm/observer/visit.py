@@ -36,7 +36,7 @@ from swarm.storage.placement import IN_FILES
 from swarm.storage.store import DiskStore, Store
 from swarm.storage.stored_chain import Archive
 from swarm.sync.download import Download
-from swarm.sync.partial import Partials, Target
+from swarm.sync.partial import DownloadStore, Target
 from swarm.sync.results import fetch_results
 from swarm.vector.stored import StoredVector, pin_all
 
@@ -81,7 +81,7 @@ class ModelDownload:
         self._caller = caller
         self._say = say
         self._scratch = scratch or MemoryStore()
-        self._partials = Partials(run, None, say, self._scratch.chunks)
+        self._partials = DownloadStore(run, None, say, self._scratch.chunks)
         self.chain = VisitorChain(run, caller, say, store)
         self._claimed = 0
         """The furthest round that any node speaks of."""

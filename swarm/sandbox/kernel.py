@@ -96,7 +96,7 @@ def is_supported() -> bool:
     return sys.platform == "linux" and _COLUMN is not None
 
 
-def number(name: str) -> int:
+def syscall_number(name: str) -> int:
     assert _COLUMN is not None, "asked is_supported first"
     return _NUMBERS[name][_COLUMN]
 
@@ -104,13 +104,13 @@ def number(name: str) -> int:
 def system_call(name: str, *arguments: int | bytes | None) -> int:
     """Makes a system call; bytes are passed as a pointer to them. Raises OSError."""
     converted = [ctypes.c_long(each) if isinstance(each, int) else ctypes.c_char_p(each) for each in arguments]
-    return checked(LIBC.syscall(ctypes.c_long(number(name)), *converted), name)
+    return check_result(LIBC.syscall(ctypes.c_long(syscall_number(name)), *converted), name)
 
 
 def prctl(option: int, *arguments: int) -> int:
     """Calls the C function. Raises OSError."""
     values = [ctypes.c_ulong(each) for each in (*arguments, 0, 0, 0, 0)[:4]]
-    return checked(LIBC.prctl(option, *values), "prctl")
+    return check_result(LIBC.prctl(option, *values), "prctl")
 
 
 def die_with_parent(by: int = _SIGKILL) -> None:
@@ -119,7 +119,7 @@ def die_with_parent(by: int = _SIGKILL) -> None:
         prctl(_PR_SET_PDEATHSIG, by)
 
 
-def keep_from_new_privileges() -> None:
+def forbid_new_privileges() -> None:
     """Keeps programs that this process starts from gaining rights by set-user-id bits or file capabilities."""
     prctl(_PR_SET_NO_NEW_PRIVS, 1)
 
@@ -157,7 +157,7 @@ def start_loopback() -> None:
         os.close(descriptor)
 
 
-def checked(result: int, name: str) -> int:
+def check_result(result: int, name: str) -> int:
     """Returns the result of a C function. Raises OSError if the result is an error."""
     if result < 0:
         code = ctypes.get_errno()

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from swarm.sandbox.kernel import is_supported, keep_from_new_privileges, system_call
+from swarm.sandbox.kernel import forbid_new_privileges, is_supported, system_call
 
 MIN_ABI = 2
 """Linux 5.19; before it, files cannot be renamed from folder to folder at all, which a state folder needs."""
@@ -91,7 +91,7 @@ def make_ruleset(rules: Rules) -> int:
 
 def restrict_self(ruleset: int) -> None:
     """Puts the rules on this thread and on all it starts, for good. Raises OSError."""
-    keep_from_new_privileges()
+    forbid_new_privileges()
     system_call("landlock_restrict_self", ruleset, 0)
 
 

@@ -97,7 +97,7 @@ def _enter_namespaces(spec: Spec, missing: dict[str, str]) -> Namespaces:
         missing[levels.FILTERED] = f"no sandbox is built for {sys.platform} on {kernel.MACHINE}"
         return Namespaces()
     if spec.highest != levels.CONFINED:
-        missing[levels.above(spec.highest)] = "no higher level was asked for"
+        missing[levels.next_level(spec.highest)] = "no higher level was asked for"
     own = namespaces.find(spec.highest, _view(spec), missing)
     try:
         own.enter()
@@ -152,7 +152,7 @@ def _enter_view(spec: Spec, own: Namespaces) -> tuple[str, ...]:
     except OSError as error:
         _fail(f"the host refuses a file system that it gave a moment ago ({error}): try again")
     if len(os.environ.get("TMPDIR", "")) > _LONGEST_TEMPORARY:
-        os.environ["TMPDIR"] = view.SHORT
+        os.environ["TMPDIR"] = view.SHORT_TMPDIR
     return uncovered
 
 
@@ -168,7 +168,7 @@ def _filter_calls(sockets: seccomp.Sockets, missing: dict[str, str]) -> None:
     """Drops all capabilities, and allows only the system calls that a trainer needs."""
     try:
         kernel.drop_capabilities()
-        kernel.keep_from_new_privileges()
+        kernel.forbid_new_privileges()
         seccomp.install(seccomp.trainer_filter(sockets))
     except OSError as error:
         missing[levels.FILTERED] = f"the kernel has no system call filters ({error.strerror})"
@@ -185,7 +185,7 @@ def _become_program(spec: Spec, own: Namespaces, missing: dict[str, str], uncove
             done += f", Landlock {landlock.abi()}"
         except OSError as error:
             missing[levels.CONFINED] = f"the host refuses Landlock ({error.filename}: {error.strerror})"
-    level, detail = levels.judge(missing, done)
+    level, detail = levels.level_reached(missing, done)
     if uncovered:
         lacks = "connections" if spec.has_driver else "unix sockets"
         detail += f"; no {lacks}, because no overlay can be put over {uncovered[0]}"
@@ -237,7 +237,7 @@ def _shared_memory(spec: Spec) -> tuple[str, ...]:
     """The host's /dev/shm, unless the data or the state folder with the peer's key lies in it."""
     os.umask(0o077)  # other users list that folder too
     own = map(Path, (*spec.read, *spec.write))
-    return () if places.overlap(own, (view.SHARED_MEMORY,)) else (view.SHARED_MEMORY,)
+    return () if places.find_overlap(own, (view.SHARED_MEMORY,)) else (view.SHARED_MEMORY,)
 
 
 def _end_like(status: int) -> NoReturn:

@@ -35,7 +35,7 @@ _REMEDIES = {
 UNCONFINED = (NONE, "the training script is the user's own process")
 
 
-def judge(missing: Mapping[str, str], done: str) -> tuple[str, str]:
+def level_reached(missing: Mapping[str, str], done: str) -> tuple[str, str]:
     """The level reached and a sentence on it.
 
     Args:
@@ -54,24 +54,24 @@ def is_enough(reached: str, required: str) -> bool:
     return LEVELS.index(reached) >= LEVELS.index(required)
 
 
-def of_cluster(gateway_level: str, detail: str) -> tuple[str, str]:
+def cluster_level(gateway_level: str, detail: str) -> tuple[str, str]:
     """The level of a job and its gateway together, and a sentence on it. The weaker of the two decides."""
     if gateway_level == NONE:
         return NONE, f"a cluster's job trains, and its gateway has no sandbox: {detail}"
     return SITE, f'the owner states that the site keeps the job off the internet; the gateway is at "{gateway_level}"'
 
 
-def above(level: str) -> str:
+def next_level(level: str) -> str:
     return LADDER[LADDER.index(level) + 1]
 
 
-def named(text: str) -> str | None:
+def parse_level(text: str) -> str | None:
     """The level that a person has typed, in any letter case and with hyphens or underscores for spaces."""
     words = " ".join(text.lower().replace("-", " ").replace("_", " ").split())
     return words if words in LADDER else None
 
 
-def typed(level: str) -> str:
+def format_option(level: str) -> str:
     """A level as one word, for a command line."""
     return level.replace(" ", "-")
 

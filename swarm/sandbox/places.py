@@ -14,7 +14,7 @@ _SETTINGS = (
 )
 
 
-def python() -> tuple[str, ...]:
+def python_paths() -> tuple[str, ...]:
     """The system's programs and libraries, this interpreter with its packages, and this library."""
     prefixes = (sys.prefix, sys.base_prefix, sys.exec_prefix, str(Path(sys.executable).resolve().parents[1]))
     packages = (path for path in sys.path if Path(path).name in ("site-packages", "dist-packages"))
@@ -24,12 +24,12 @@ def python() -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(Path(place).absolute()) for place in places if place not in ("", "/")))
 
 
-def settings() -> tuple[str, ...]:
+def system_settings() -> tuple[str, ...]:
     """The files in /etc that a program without a network reads."""
     return tuple(path for path in _SETTINGS if Path(path).exists())
 
 
-def program(words: Iterable[str]) -> tuple[str, ...]:
+def program_paths(words: Iterable[str]) -> tuple[str, ...]:
     """The paths in a command line: its program with its virtual environment, its scripts' folders, and other files."""
     found: list[str] = []
     for word in words:
@@ -43,7 +43,7 @@ def program(words: Iterable[str]) -> tuple[str, ...]:
     return tuple(found)
 
 
-def overlap(hidden: Iterable[Path], given: Iterable[str]) -> tuple[str, str] | None:
+def find_overlap(hidden: Iterable[Path], given: Iterable[str]) -> tuple[str, str] | None:
     """A folder to be hidden and a given one, if one of them lies in the other; None if all are apart."""
     allowed = [Path(os.path.realpath(place)) for place in given]
     for folder in hidden:

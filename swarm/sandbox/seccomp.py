@@ -14,7 +14,7 @@ import struct
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from swarm.sandbox.kernel import MACHINE, number, prctl
+from swarm.sandbox.kernel import MACHINE, prctl, syscall_number
 
 _TALKING = ("accept", "accept4", "sendmsg", "sendmmsg")
 REFUSED = (
@@ -68,7 +68,7 @@ def trainer_filter(sockets: Sockets) -> bytes:
     types = (_SOCK_STREAM, _SOCK_SEQPACKET, *((_SOCK_DGRAM,) if sockets is Sockets.ALL_OWN else ()))
     only_unix = (
         *(_argument(0), *_unless_one_of((_AF_UNIX,), refuse)),
-        *(_argument(1), _step(_AND, _SOCK_TYPE_MASK), *_unless_one_of(types, refuse)),
+        *(_argument(1), _instruction(_AND, _SOCK_TYPE_MASK), *_unless_one_of(types, refuse)),
     )
     match sockets:
         case Sockets.PAIRS:
@@ -76,7 +76,7 @@ def trainer_filter(sockets: Sockets) -> bytes:
         case Sockets.UNCONNECTED:
             # CUDA looks for NVIDIA's MPS daemon, and goes on without it if its socket does not exist.
             no_connect = _refuse(("connect",), errno.ENOENT)
-            of_sockets = (*_when("socket", *only_unix), *no_connect, *_refuse(_TALKING, errno.EPERM))
+            of_sockets = (*_for_call("socket", *only_unix), *no_connect, *_refuse(_TALKING, errno.EPERM))
         case Sockets.LOOPBACK:
             of_sockets = _in_own_network(refuse)
         case Sockets.ALL_OWN:
@@ -87,10 +87,16 @@ def trainer_filter(sockets: Sockets) -> bytes:
             *_check_table(),
             *_refuse(REFUSED, errno.EPERM),
             *_refuse(("clone3",), errno.ENOSYS),
-            *_when("clone", _argument(0), _step(_ANY_BIT, _CLONE_NEW_NAMESPACES, 0, 1), refuse),
+            *_for_call("clone", _argument(0), _instruction(_ANY_BIT, _CLONE_NEW_NAMESPACES, 0, 1), refuse),
             *of_sockets,
-            *_when("socketpair", *only_unix),
-            *_when("ioctl", _argument(1), _step(_EQUAL, _TIOCSTI, 1, 0), _step(_EQUAL, _TIOCLINUX, 0, 1), refuse),
+            *_for_call("socketpair", *only_unix),
+            *_for_call(
+                "ioctl",
+                _argument(1),
+                _instruction(_EQUAL, _TIOCSTI, 1, 0),
+                _instruction(_EQUAL, _TIOCLINUX, 0, 1),
+                refuse,
+            ),
             _return(_ALLOW),
         )
     )
@@ -100,11 +106,11 @@ def _in_own_network(refuse: bytes, *more_families: int) -> tuple[bytes, ...]:
     """Allows sockets where the network is the trainer's own, but no other family and no raw or rare protocol."""
     families = (_AF_INET, _AF_INET6, _AF_NETLINK, *more_families)
     internet = (
-        *(_argument(1), _step(_AND, _SOCK_TYPE_MASK), *_unless_one_of((_SOCK_STREAM, _SOCK_DGRAM), refuse)),
+        *(_argument(1), _instruction(_AND, _SOCK_TYPE_MASK), *_unless_one_of((_SOCK_STREAM, _SOCK_DGRAM), refuse)),
         *(_argument(2), *_unless_one_of((_ANY_PROTOCOL, _TCP, _UDP), refuse)),
     )
     family = _argument(0)
-    return _when(
+    return _for_call(
         "socket",
         *(family, *_unless_one_of(families, refuse)),
         *_given(_AF_INET, *internet, family),
@@ -113,7 +119,7 @@ def _in_own_network(refuse: bytes, *more_families: int) -> tuple[bytes, ...]:
     )
 
 
-def refusing(names: Iterable[str], code: int) -> bytes:
+def refusing_filter(names: Iterable[str], code: int) -> bytes:
     """A program that answers these calls with an error number and lets all others pass."""
     return b"".join((*_check_table(), *_refuse(names, code), _return(_ALLOW)))
 
@@ -127,44 +133,46 @@ def install(program: bytes) -> None:
 
 def _check_table() -> tuple[bytes, ...]:
     """Kills processes that use another processor's table of calls (32 bit), then loads the call's number."""
-    x32 = (_step(_AT_LEAST, _X32_FIRST, 0, 1), _return(_ERROR | errno.EPERM)) if MACHINE == "x86_64" else ()
+    x32 = (_instruction(_AT_LEAST, _X32_FIRST, 0, 1), _return(_ERROR | errno.EPERM)) if MACHINE == "x86_64" else ()
     return (
-        _step(_LOAD, _AT_ARCH),
-        _step(_EQUAL, _AUDIT_ARCH[MACHINE], 1, 0),
+        _instruction(_LOAD, _AT_ARCH),
+        _instruction(_EQUAL, _AUDIT_ARCH[MACHINE], 1, 0),
         _return(_KILL),
-        _step(_LOAD, _AT_NUMBER),
+        _instruction(_LOAD, _AT_NUMBER),
         *x32,
     )
 
 
 def _refuse(names: Iterable[str], code: int) -> tuple[bytes, ...]:
-    return tuple(step for name in names for step in (_step(_EQUAL, number(name), 0, 1), _return(_ERROR | code)))
+    return tuple(
+        step for name in names for step in (_instruction(_EQUAL, syscall_number(name), 0, 1), _return(_ERROR | code))
+    )
 
 
-def _when(name: str, *steps: bytes) -> tuple[bytes, ...]:
+def _for_call(name: str, *steps: bytes) -> tuple[bytes, ...]:
     """Steps for one call, which end by loading its number again: no other call passes through them."""
-    return _given(number(name), *steps, _step(_LOAD, _AT_NUMBER))
+    return _given(syscall_number(name), *steps, _instruction(_LOAD, _AT_NUMBER))
 
 
 def _given(value: int, *steps: bytes) -> tuple[bytes, ...]:
     """Steps that are passed over unless `value` is loaded."""
-    return (_step(_EQUAL, value, 0, len(steps)), *steps)
+    return (_instruction(_EQUAL, value, 0, len(steps)), *steps)
 
 
 def _unless_one_of(values: tuple[int, ...], refuse: bytes) -> tuple[bytes, ...]:
     """Refuses a call unless one of the values is loaded."""
-    return (*(_step(_EQUAL, value, len(values) - place, 0) for place, value in enumerate(values)), refuse)
+    return (*(_instruction(_EQUAL, value, len(values) - place, 0) for place, value in enumerate(values)), refuse)
 
 
 def _argument(index: int) -> bytes:
     """Loads the lower half of an argument; flags and types fit into it."""
-    return _step(_LOAD, 16 + 8 * index)
+    return _instruction(_LOAD, 16 + 8 * index)
 
 
 def _return(action: int) -> bytes:
-    return _step(_RETURN, action)
+    return _instruction(_RETURN, action)
 
 
-def _step(code: int, value: int, if_true: int = 0, if_false: int = 0) -> bytes:
+def _instruction(code: int, value: int, if_true: int = 0, if_false: int = 0) -> bytes:
     """One BPF instruction: struct sock_filter."""
     return struct.pack("=HBBI", code, if_true, if_false, value)

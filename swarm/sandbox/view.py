@@ -18,7 +18,7 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
-from swarm.sandbox.kernel import LIBC, checked, system_call
+from swarm.sandbox.kernel import LIBC, check_result, system_call
 from swarm.sandbox.places import SYSTEM
 
 _RDONLY, _NOSUID, _NODEV, _NOEXEC, _REMOUNT = 1, 2, 4, 8, 32
@@ -37,7 +37,7 @@ ACCELERATORS = (
 SHARED_MEMORY = "/dev/shm"
 TEMPORARY = ("/tmp", SHARED_MEMORY)
 """Private and empty folders, which are gone with the process."""
-SHORT = "/t"
+SHORT_TMPDIR = "/t"
 """A link to the folder for temporary files, whose own path may be too long for sockets in it."""
 _EMPTY = "/.empty"
 """An empty folder: an overlay that is never written needs two folders."""
@@ -81,14 +81,14 @@ def enter(view: View, *, has_processes: bool) -> tuple[str, ...]:
         _show(root, path, writable=True)
     uncovered = _show_all(root, view)
     if "TMPDIR" in os.environ:
-        Path(root + SHORT).symlink_to(os.environ["TMPDIR"])
+        Path(root + SHORT_TMPDIR).symlink_to(os.environ["TMPDIR"])
     for path in (*view.read, *view.write):
         if _is_folder(path) is not None:
             _link(root, Path(path))
     _mount("none", root, None, _REMOUNT | _BIND | _RDONLY | _NOSUID | _NODEV)
     os.chdir(root)
     system_call("pivot_root", b".", b".")
-    checked(LIBC.umount2(b".", _DETACH), "umount2")
+    check_result(LIBC.umount2(b".", _DETACH), "umount2")
     os.chdir("/")
     return uncovered
 
@@ -208,4 +208,4 @@ def _link(root: str, path: Path) -> None:
 def _mount(source: str, target: str, kind: str | None, flags: int, data: str | None = None) -> None:
     encoded = [None if text is None else os.fsencode(text) for text in (kind, data)]
     result = LIBC.mount(os.fsencode(source), os.fsencode(target), encoded[0], flags, encoded[1])
-    checked(result, f"mount {kind}" if kind else f"mount {target}")
+    check_result(result, f"mount {kind}" if kind else f"mount {target}")

@@ -28,11 +28,11 @@ from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive, StoredChain
 from swarm.sync.client import ChainClient, Survey, survey
 from swarm.sync.download import Download
-from swarm.sync.partial import Partials, Target
+from swarm.sync.partial import DownloadStore, Target
 from swarm.sync.results import fetch_results
 from swarm.vector.grid import Buffer
 
-_MAX_LOOKS = 6
+_MAX_PASSES = 6
 """Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""
 _ROUNDS_AT_ONCE = 8
 _BYTES_AT_ONCE = 2**22
@@ -43,11 +43,11 @@ _LONG_ROUND_S = 30.0
 _HELD_FOR_S = 300.0
 _COLLECTED_BYTES = 2**28
 """The download of a held state moves on after this time, or once the results since then take this much memory."""
-_LOOKS_A_ROUND = 20
-_SHORTEST_LOOK_S = 0.5
-_TELL_EVERY_S = 15.0
+_POLLS_PER_ROUND = 20
+_MIN_POLL_S = 0.5
+_REPORT_EVERY_S = 15.0
 
-Choose = Callable[[ChainPosition], Awaitable[Sequence[PeerId]]]
+ChooseDonors = Callable[[ChainPosition], Awaitable[Sequence[PeerId]]]
 """Names the donors for one look; gets the end of the verified chain."""
 
 
@@ -68,8 +68,8 @@ class CatchUp:
         run: Run,
         store: Store,
         caller: Caller,
-        donors: Sequence[PeerId] | Choose,
-        partials: Partials,
+        donors: Sequence[PeerId] | ChooseDonors,
+        partials: DownloadStore,
         sink: events.Sink,
     ) -> None:
         self._run = run
@@ -80,16 +80,16 @@ class CatchUp:
         self._sink = sink
         self.records = StoredChain(run, store, ChainPosition.genesis(run))
         """The verified records, which may reach beyond the head."""
-        self._client = ChainClient(self.records, self._tell, self._say)
+        self._client = ChainClient(self.records, self._report_progress, self._log)
         self.answers = Survey()
         self._state_bytes = 0
-        self.is_in_line = False
+        self.is_queued = False
         """Whether a donor of the last download had no place for this peer yet."""
         self._head: Head | None = None
         self._has_begun = self._has_downloaded = False
         self._collected: dict[bytes, dict[int, Buffer]] = {}
         """Results that no outer step has used yet, by the digest of their value and by chunk."""
-        self._told_s = monotonic_s()
+        self._reported_s = monotonic_s()
 
     @property
     def received_bytes(self) -> int:
@@ -118,10 +118,10 @@ class CatchUp:
             await self.records.load(head.mark if head else start or self.records.start)
             self._has_begun = True
         looks, is_close = 0, False
-        while looks < _MAX_LOOKS:
+        while looks < _MAX_PASSES:
             before, known = self._reached, self.records.mark
             if not is_close:
-                await self._look()
+                await self._sync_records()
             elif self.answers.donors:  # only the best donor, since silent ones cost time
                 await self._client.fetch(self._caller, self.answers.donors[0])
             # Nobody keeps the states of a chain that founders have given up: the caller has to switch chains.
@@ -155,7 +155,7 @@ class CatchUp:
 
     # --- records ------------------------------------------------------------------------------------------------------
 
-    async def _look(self) -> None:
+    async def _sync_records(self) -> None:
         """Asks all donors for their heads, and takes their new records."""
         await self._survey()
         answers = self.answers
@@ -191,7 +191,7 @@ class CatchUp:
             found |= more
         return True
 
-    async def _insist(self, number: int, chunks: Sequence[int] | None = None) -> bool:
+    async def _collect_with_retry(self, number: int, chunks: Sequence[int] | None = None) -> bool:
         """As `_collect`, with a second try among fresh donors: missing results cost a far larger download."""
         if await self._collect(number, chunks):
             return True
@@ -213,18 +213,18 @@ class CatchUp:
             if number > fetched:
                 fetched = min(last, head.round + at_once)
                 await asyncio.gather(*map(self._collect, range(number, fetched + 1)))
-            if not await self._insist(number):
+            if not await self._collect_with_retry(number):
                 return False
             results = [data for _, data in sorted(self._collected.pop(decided.digest).items())]
             after = await replay_round(run, head.pin(), decided, results)
             if after is None:
-                self._say(f"round {number} does not replay to the state its quorum signed; downloading instead")
+                self._log(f"round {number} does not replay to the state its quorum signed; downloading instead")
                 return False
             self._move_to(after)
             if not decided.value.keeps_base:
                 await self._store.save_results(number, decided.digest, results)
             if number < last:
-                self._tell(f"replaying missed rounds: round {number} of {last}")
+                self._report_progress(f"replaying missed rounds: round {number} of {last}")
         if self._reached == last:
             await self._partials.clear()
         return self._reached == last
@@ -237,7 +237,7 @@ class CatchUp:
         last = self.records.mark
         download = await self._download_at(last)
         if download.is_refused and not download.leaves:
-            await self._look()
+            await self._sync_records()
             for mark in self._older_states() if self.records.mark == last else ():
                 download = await self._download_at(mark)
                 if download.leaves:
@@ -267,7 +267,7 @@ class CatchUp:
                 break
             before = self.records.at(number - 1)
             decided = None if before is None else self.records.after(before)
-            if decided is None or not await self._insist(number, self._partials.steppable(partial)):
+            if decided is None or not await self._collect_with_retry(number, self._partials.steppable(partial)):
                 break  # the pieces stay until a donor shows a newer state, so an outage costs none of them
             await self._partials.step(partial, decided, self._collected.pop(decided.digest))
         self._collected.clear()
@@ -275,12 +275,12 @@ class CatchUp:
     async def _download_at(self, mark: ChainPosition) -> Download:
         """Asks for the pieces of one state. If they are complete, that state becomes the head."""
         follows = self.records.mark.rules.charter.training.round_seconds >= _LONG_ROUND_S and mark == self.records.mark
-        target, liars = Target(mark.round, mark.state_digest), set(self._partials.liars)
-        download = Download(self._run, self._caller, self._partials, target, liars, self._sink, follows=follows)
+        target, bad_sources = Target(mark.round, mark.state_digest), set(self._partials.bad_sources)
+        download = Download(self._run, self._caller, self._partials, target, bad_sources, self._sink, follows=follows)
 
         await first_of(download.run(self.answers.donors), self._until_outdated(download))
         self._state_bytes += download.received_bytes
-        self.is_in_line = download.is_in_line
+        self.is_queued = download.is_queued
         if download.vectors is not None:
             self._move_to(Head.at(mark, await self._partials.finish(self._store), download.leaves))
             self._has_downloaded = True
@@ -293,7 +293,7 @@ class CatchUp:
         answers, collected = self.answers, first
         current = [donor for donor, status in answers.statuses.items() if status.head >= first - 1]
         for donor in cycle(current or answers.donors):
-            await asyncio.sleep(max(_SHORTEST_LOOK_S, round_s / _LOOKS_A_ROUND))
+            await asyncio.sleep(max(_MIN_POLL_S, round_s / _POLLS_PER_ROUND))
             await self._client.fetch(self._caller, donor)
             while collected < self.records.mark.round:
                 size_bytes = (collected - first) * self._run.of_round(1).encoded_bytes_total
@@ -302,10 +302,10 @@ class CatchUp:
                 collected += 1
                 await self._collect(collected)  # now, since donors keep results for a few rounds only
 
-    def _tell(self, progress: str) -> None:
-        if monotonic_s() - self._told_s >= _TELL_EVERY_S:
-            self._told_s = monotonic_s()
+    def _report_progress(self, progress: str) -> None:
+        if monotonic_s() - self._reported_s >= _REPORT_EVERY_S:
+            self._reported_s = monotonic_s()
             self._sink(events.Note(text=progress, holds_up="peer"))
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         self._sink(events.Note(text=text))

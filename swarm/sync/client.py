@@ -26,7 +26,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.forks import Fork, find_fork
-from swarm.sync.records import OldRecords, RecordSource, donor_source, verified
+from swarm.sync.records import OldRecords, RecordSource, donor_source, verify_records
 from swarm.vector.digest import root_by_turns
 
 _SURVEY_LIMIT_S = 2.0
@@ -74,7 +74,7 @@ async def survey(caller: Caller, donors: Sequence[PeerId]) -> Survey:
     return found
 
 
-async def shows_state_zero(run: Run, caller: Caller, peers: Iterable[PeerId], limit_s: float) -> bool:
+async def offers_initial_state(run: Run, caller: Caller, peers: Iterable[PeerId], limit_s: float) -> bool:
     """Whether one of these peers offers the state that the charter names."""
     for peer in peers:
         shown = await caller.try_ask(peer, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
@@ -100,7 +100,7 @@ class ChainClient:
         self.is_rolled_back = False
         """Whether the last `sync` stopped because a donor proved a rollback to a round before `floor`."""
         self._progress = progress
-        self._say = say
+        self._log = say
         self._claimed_round = 0
         self._end: ChainPosition | None = None
         """Set while the later records in the store do not count, such as cached ones that no donor stands on."""
@@ -135,10 +135,10 @@ class ChainClient:
     async def take(self, source: RecordSource) -> str:
         """Adds the records that a source has after the stored ones. Returns the fault that ended them, if any."""
         try:
-            async with aclosing(verified(self.stored.run, source, self.stored.mark)) as records:
+            async with aclosing(verify_records(self.stored.run, source, self.stored.mark)) as records:
                 async for decided in records:
                     await self.stored.add(decided)
-                    self._grew(len(decided.record))
+                    self._note_growth(len(decided.record))
         except (StreamLostError, ProtocolError) as error:
             return str(error)
         return ""
@@ -155,20 +155,20 @@ class ChainClient:
         """
         fault, ours = await self.take(source), self.stored.mark
         if fault and (fork := await self._fork(source, ours.round)) is not None:
-            await self._go_over(fork, ours, 0)
+            await self._switch_if_better(fork, ours, 0)
             return ""
         return fault
 
     async def switch(self, source: RecordSource, their_round: int, floor: int = 0) -> bool:
         """Takes a source's chain if it is the better one and has our round `floor`. Returns whether it did."""
         ours, fork = self.stored.mark, await self._fork(source, their_round)
-        return fork is not None and await self._go_over(fork, ours, floor)
+        return fork is not None and await self._switch_if_better(fork, ours, floor)
 
     async def _fork(self, source: RecordSource, their_round: int) -> Fork | None:
         our_round = self.stored.mark.round
         return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_look=1)
 
-    async def _go_over(self, fork: Fork, ours: ChainPosition, floor: int) -> bool:
+    async def _switch_if_better(self, fork: Fork, ours: ChainPosition, floor: int) -> bool:
         if not fork.theirs:
             return False
         if fork.at.round < floor:
@@ -187,17 +187,17 @@ class ChainClient:
 
     def position(self, round_number: int) -> ChainPosition:
         """The point after a round. Raises StateError if its record is damaged."""
-        return self.stored.at(round_number) or self._damaged(round_number)
+        return self.stored.at(round_number) or self._raise_damaged(round_number)
 
     def decided(self, round_number: int) -> Decided:
         """A round from 1 on, verified again. Raises StateError if its record is damaged."""
-        return self.stored.after(self.position(round_number - 1)) or self._damaged(round_number)
+        return self.stored.after(self.position(round_number - 1)) or self._raise_damaged(round_number)
 
     async def _extend(self, caller: Caller, donors: Mapping[PeerId, wire.Status]) -> None:
         """Moves `end` along the stored chain and beyond it, as far as some donors of one term stand on it."""
         term = self.stored.mark.voter_set.term
         ahead = {donor: status for donor, status in donors.items() if status.term >= term}
-        await OldRecords(self.stored, caller, self._grew, self._blame).take(ahead)
+        await OldRecords(self.stored, caller, self._note_growth, self._blame).take(ahead)
         for donor, status in donors.items():
             if status.head > self.stored.mark.round and donor in ahead:
                 await self.fetch(caller, donor)
@@ -208,15 +208,15 @@ class ChainClient:
         is_within = 0 <= status.head <= self.stored.mark.round
         return is_within and stored_digest(self.stored.store.load_record, status.head) == status.head_digest
 
-    def _grew(self, size_bytes: int) -> None:
+    def _note_growth(self, size_bytes: int) -> None:
         self._end = None
         self.received_bytes += size_bytes
         if self.end.round < self._claimed_round:
             self._progress(f"verifying the run's records: round {self.end.round} of {self._claimed_round}")
 
     def _blame(self, donor: PeerId, fault: str) -> None:
-        self._say(f"{donor} gave records up to round {self.stored.mark.round}: {fault}")
+        self._log(f"{donor} gave records up to round {self.stored.mark.round}: {fault}")
 
-    def _damaged(self, round_number: int) -> NoReturn:
+    def _raise_damaged(self, round_number: int) -> NoReturn:
         self.stored.cut(self.position(round_number - 1))
         raise StateError(f"the kept record of round {round_number} was damaged, and is set aside: try again")

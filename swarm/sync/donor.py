@@ -22,7 +22,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.storage.head import Head
 from swarm.storage.store import Store
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, Guests, Upload, check_asked
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, DownloadSlots, Upload, note_requested
 from swarm.vector.digest import chunk_bytes, merkle_root, root_by_turns, state_leaf
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector, pin_all, release_all
@@ -36,11 +36,11 @@ HELD_S = 300.0
 """How long a state is held after the last request for it: a newcomer that was killed may come back."""
 _TIMER_SLACK_S = 0.1
 """A timer may fire a little early, and the state would then stay until the next download."""
-_NO_PLACE = wire.Refusal(BUSY, "this peer gives its state to others just now")
+_NO_SLOT = wire.Refusal(BUSY, "this peer gives its state to others just now")
 
 
 @dataclass
-class _Held:
+class _PinnedState:
     """A state that newcomers download. Its vectors do not change while they are held here."""
 
     vectors: Sequence[Readable]
@@ -52,15 +52,15 @@ class _Held:
         release_all([vector_N for vector_N in self.vectors if isinstance(vector_N, StoredVector)])
 
 
-class Donor:
+class StateServer:
     """Serves the head's state, the states held for downloads, and the snapshots on disk."""
 
     def __init__(self, run: Run, store: Store, upload: Upload) -> None:
         self._run = run
         self._store = store
         self._upload = upload
-        self._guests = Guests(MAX_NEWCOMERS, upload)
-        self._held: dict[bytes, _Held] = {}
+        self._slots = DownloadSlots(MAX_NEWCOMERS, upload)
+        self._pinned: dict[bytes, _PinnedState] = {}
         """By state digest, since after a change of chains a round has another state."""
         self._holding = asyncio.Lock()
         self.on_damage: Callable[[], None] = lambda: None
@@ -99,9 +99,9 @@ class Donor:
         if request.follows and request.round == head.round and head.leaves:
             await self.give_vectors(stream, request, head.vectors, head.leaves)
             return
-        async with self._guests.place(stream.remote) as has_place:
+        async with self._slots.take_slot(stream.remote) as has_slot:
             with head.pin() as pinned:  # the next round may commit meanwhile
-                held = await self._hold(request.round, pinned) if has_place else _NO_PLACE
+                held = await self._hold(request.round, pinned) if has_slot else _NO_SLOT
             if isinstance(held, wire.Frame):
                 await stream.send(held)
                 return
@@ -111,14 +111,14 @@ class Donor:
             finally:
                 held.users -= 1
                 held.used_s = monotonic_s()
-                asyncio.get_running_loop().call_later(HELD_S + _TIMER_SLACK_S, self._let_go)
+                asyncio.get_running_loop().call_later(HELD_S + _TIMER_SLACK_S, self._release_unused)
 
     async def give_vectors(
         self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
     ) -> None:
         """As `give_state` for vectors that the caller keeps. If it releases them, the download ends."""
-        async with self._guests.place(stream.remote) as has_place:
-            await (self._give(stream, request, state, leaves) if has_place else stream.send(_NO_PLACE))
+        async with self._slots.take_slot(stream.remote) as has_slot:
+            await (self._give(stream, request, state, leaves) if has_slot else stream.send(_NO_SLOT))
 
     async def _give(
         self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
@@ -129,7 +129,7 @@ class Donor:
         """
         round_number = request.round
         asked = set[int]()
-        check_asked(request.wanted, asked, len(leaves), of="a state")
+        note_requested(request.wanted, asked, len(leaves), of="a state")
         await stream.send(wire.StateIs(leaves))
         if stream.patience_s is not None:
             stream.patience_s *= self._run.coarseness
@@ -148,7 +148,7 @@ class Donor:
                     self.on_damage()
                     stream.close()
                     return
-                await self._guests.turn(stream, len(data))
+                await self._slots.turn(stream, len(data))
                 await stream.send(wire.StateChunk(index, data))
                 self.gave_s = monotonic_s()
                 await asyncio.sleep(0)
@@ -156,42 +156,42 @@ class Donor:
                 request = await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)
             if request.round != round_number:
                 raise ProtocolError("a request for another state than the stream's")
-            check_asked(request.wanted, asked, len(leaves), of="a state")
+            note_requested(request.wanted, asked, len(leaves), of="a state")
 
-    def _let_go(self) -> None:
+    def _release_unused(self) -> None:
         """Releases states that no newcomer has asked for during `HELD_S`."""
         now_s = monotonic_s()
-        for digest, held in list(self._held.items()):
+        for digest, held in list(self._pinned.items()):
             if not held.users and now_s - held.used_s >= HELD_S:
                 self._drop(digest)
 
     def _drop(self, digest: bytes) -> None:
-        if (held := self._held.pop(digest, None)) is not None:
+        if (held := self._pinned.pop(digest, None)) is not None:
             held.release()
 
-    async def _hold(self, round_number: int, head: Head) -> _Held | wire.Missing | wire.Refusal:
+    async def _hold(self, round_number: int, head: Head) -> _PinnedState | wire.Missing | wire.Refusal:
         """The state after a round of this peer's chain, with its leaves, or the answer if it cannot be given."""
         is_head = round_number == head.round
         digest = head.state_digest if is_head else stored_state_digest(self._run, self._store.load_record, round_number)
         if digest is None:
             return wire.Missing()
         async with self._holding:  # many newcomers come at once, and the state is hashed once
-            self._let_go()
-            held = self._held.get(digest)
+            self._release_unused()
+            held = self._pinned.get(digest)
             if held is None:
-                unused = [other for other, state in self._held.items() if not state.users]
-                if len(self._held) >= HELD_STATES and not unused:
+                unused = [other for other, state in self._pinned.items() if not state.users]
+                if len(self._pinned) >= HELD_STATES and not unused:
                     return wire.Refusal(BUSY, f"this peer gives {HELD_STATES} other states just now")
                 held = await self._read(round_number, head, digest)
                 if held is None:
                     return wire.Missing()
-                if len(self._held) >= HELD_STATES:
-                    self._drop(min(unused, key=lambda other: self._held[other].used_s))
-                self._held[digest] = held
+                if len(self._pinned) >= HELD_STATES:
+                    self._drop(min(unused, key=lambda other: self._pinned[other].used_s))
+                self._pinned[digest] = held
             held.used_s = monotonic_s()
             return held
 
-    async def _read(self, round_number: int, head: Head, digest: bytes) -> _Held | None:
+    async def _read(self, round_number: int, head: Head, digest: bytes) -> _PinnedState | None:
         """None if this peer has no state with that digest."""
         is_head = round_number == head.round
         vectors = head.vectors if is_head else await self._store.fetch_snapshot(round_number) or ()
@@ -201,7 +201,7 @@ class Donor:
             return None
         if await root_by_turns(leaves) != digest:
             return None
-        return _Held(pin_all(head.vectors) if is_head else vectors, leaves, monotonic_s())
+        return _PinnedState(pin_all(head.vectors) if is_head else vectors, leaves, monotonic_s())
 
     async def _leaves_of(self, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
         grid = self._run.grid

@@ -14,8 +14,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.sync.partial import Partial, Partials, Target
-from swarm.sync.sources import STALL_LIMIT_S, Pieces, Sources
+from swarm.sync.partial import DownloadStore, PartialState, Target
+from swarm.sync.sources import STALL_LIMIT_S, PieceDownload, PieceScheduler
 from swarm.vector.digest import LEAF_BYTES, chunk_bytes, root_by_turns, state_leaf
 from swarm.vector.stored import StoredVector
 
@@ -24,16 +24,16 @@ _LEAF_OVERHEAD_BYTES = 8
 """Bytes that a frame adds to each leaf."""
 
 
-class Download(Sources):
+class Download(PieceDownload):
     """One download of `target`. If it fails, its pieces stay in `partials`."""
 
     def __init__(
         self,
         run: Run,
         caller: Caller,
-        partials: Partials,
+        partials: DownloadStore,
         target: Target,
-        liars: set[PeerId],
+        bad_sources: set[PeerId],
         sink: events.Sink,
         *,
         follows: bool = False,
@@ -47,7 +47,7 @@ class Download(Sources):
         def report(donor: PeerId, reason: str) -> None:
             sink(events.PeerLost(round=target.round, peer=donor, role="donor", reason=reason))
 
-        super().__init__(caller, liars, report, "the state")
+        super().__init__(caller, bad_sources, report, "the state")
         self._run = run
         self._beat_s = run.beat_s
         self._partials = partials
@@ -56,13 +56,13 @@ class Download(Sources):
         self.follows = follows
         self.has_gained = False
         """Whether a missing piece came."""
-        self._partial: Partial
+        self._partial: PartialState
         """Opened once a donor has shown the leaves. Until then, the pieces of an earlier download stay."""
         self.leaves: tuple[bytes, ...] = ()
         """Merkle leaves of the state; empty until a donor has shown them."""
         self._checking = asyncio.Lock()
-        self._told_s = monotonic_s()
-        self._told_bytes = 0
+        self._reported_s = monotonic_s()
+        self._reported_bytes = 0
 
     async def run(self, donors: Sequence[PeerId]) -> tuple[StoredVector, ...] | None:
         """Every vector of the state; None if these donors cannot complete it."""
@@ -77,7 +77,7 @@ class Download(Sources):
     def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
         return wire.GetState(self._target.round, wanted, self.follows)
 
-    async def _shown(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
+    async def _receive_digests(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
         """Receives the leaves of the state from a donor and checks them."""
         count = (1 + self._run.rule.vectors) * self._run.grid.chunks
         limit_bytes = count * (LEAF_BYTES + _LEAF_OVERHEAD_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES
@@ -103,8 +103,8 @@ class Download(Sources):
                 await asyncio.sleep(0)
             # Chunk by chunk, since an outer step needs a chunk's pieces of all vectors.
             in_order = sorted(range(len(leaves)), key=lambda index: index % grid.chunks)
-            self._pieces = Pieces(index for index in in_order if index not in partial.held)
-            self._tell(is_due=True)
+            self._pieces = PieceScheduler(index for index in in_order if index not in partial.held)
+            self._report_progress(is_due=True)
             self._changed.fire()
         return None
 
@@ -114,7 +114,7 @@ class Download(Sources):
             answer = await stream.receive(wire.StateChunk | wire.Waiting | wire.Missing, limit_bytes)
         return (answer.index, answer.data) if isinstance(answer, wire.StateChunk) else answer
 
-    def _is_right(self, index: int, data: bytes) -> bool:
+    def _is_valid(self, index: int, data: bytes) -> bool:
         vector, chunk = divmod(index, self._run.grid.chunks)
         return state_leaf(vector, chunk, data) == self.leaves[index]
 
@@ -125,11 +125,11 @@ class Download(Sources):
     def _distrust(self, donor: PeerId) -> None:
         self._partials.distrust(donor)
 
-    def _tell(self, *, is_due: bool) -> None:
+    def _report_progress(self, *, is_due: bool) -> None:
         """Reports the progress: every `_PROGRESS_EVERY_S` at most, unless it is due."""
         assert self._pieces is not None
         now_s = monotonic_s()
-        if not is_due and now_s - self._told_s < _PROGRESS_EVERY_S:
+        if not is_due and now_s - self._reported_s < _PROGRESS_EVERY_S:
             return
         self._sink(
             events.StateProgress(
@@ -138,8 +138,8 @@ class Download(Sources):
                 pieces_total=len(self.leaves),
                 bytes_total=self._run.state_bytes,
                 bytes_received=self.received_bytes,
-                bytes_per_s=(self.received_bytes - self._told_bytes) / max(now_s - self._told_s, 1e-6),
-                donors=len(self._giving),
+                bytes_per_s=(self.received_bytes - self._reported_bytes) / max(now_s - self._reported_s, 1e-6),
+                donors=len(self._active),
             )
         )
-        self._told_s, self._told_bytes = now_s, self.received_bytes
+        self._reported_s, self._reported_bytes = now_s, self.received_bytes

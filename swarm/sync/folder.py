@@ -21,7 +21,7 @@ from swarm.sync.records import RecordSource
 
 
 @dataclass(frozen=True)
-class Step:
+class VerifiedRound:
     """One round of the verified chain."""
 
     decided: Decided
@@ -30,22 +30,22 @@ class Step:
 
 
 _PROGRESS = "verifying the records of all rounds: {:,} of {:,}"
-_STILL_HELD: WeakValueDictionary[bytes, Step] = WeakValueDictionary()
+_VERIFIED_ROUNDS: WeakValueDictionary[bytes, VerifiedRound] = WeakValueDictionary()
 """Steps still in use, by their records. So a command that reads a chain several times verifies it once."""
 
 
 class _Steps(StoredChain):
-    """A chain in memory that keeps every round as a `Step`."""
+    """A chain in memory that keeps every round as a `VerifiedRound`."""
 
-    def __init__(self, run: Run, steps: list[Step]) -> None:
+    def __init__(self, run: Run, steps: list[VerifiedRound]) -> None:
         super().__init__(run, MemoryStore(), end_of(run, steps))
         self._steps = steps
 
     async def add(self, decided: Decided) -> None:
         before = self.mark
         await super().add(decided)
-        self._steps.append(Step(decided, before, self.mark))
-        _STILL_HELD[decided.record] = self._steps[-1]
+        self._steps.append(VerifiedRound(decided, before, self.mark))
+        _VERIFIED_ROUNDS[decided.record] = self._steps[-1]
 
 
 def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda text: None) -> RecordSource:
@@ -61,15 +61,17 @@ def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda t
     return records
 
 
-def walk(run: Run, state: Path, until: int | None = None, say: Callable[[str], None] = lambda text: None) -> list[Step]:
+def verify_folder(
+    run: Run, state: Path, until: int | None = None, say: Callable[[str], None] = lambda text: None
+) -> list[VerifiedRound]:
     """The rounds from 1 to `until` (None: the last on record), each verified from the one before.
 
     Raises:
         LineageError: a record is missing, or its quorum did not sign it.
     """
     until = last_record(state) if until is None else until
-    load, steps = record_reader(state), list[Step]()
-    while len(steps) < until and (held := _STILL_HELD.get(load(len(steps) + 1) or b"")):
+    load, steps = record_reader(state), list[VerifiedRound]()
+    while len(steps) < until and (held := _VERIFIED_ROUNDS.get(load(len(steps) + 1) or b"")):
         if held.before != end_of(run, steps):
             break
         steps.append(held)
@@ -87,7 +89,7 @@ def walk(run: Run, state: Path, until: int | None = None, say: Callable[[str], N
     return steps
 
 
-def end_of(run: Run, steps: Sequence[Step]) -> ChainPosition:
+def end_of(run: Run, steps: Sequence[VerifiedRound]) -> ChainPosition:
     """The point that the rounds from 1 on lead to."""
     return steps[-1].after if steps else ChainPosition.genesis(run)
 

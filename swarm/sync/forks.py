@@ -23,7 +23,7 @@ from swarm.chain.run import Run
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.records import RecordSource, fetch_records
 
-_BEYOND = 256
+_LOOKAHEAD_ROUNDS = 256
 """Rounds beyond this peer's chain after which a better chain is not read on: more records only make it better."""
 
 
@@ -74,7 +74,7 @@ async def find_fork(
     while True:
         start = max(0, min(our_round, their_round) - back)
         mark = chain.saved_at(start)
-        if mark is not None and (theirs := await fetch_records(run, source, mark, our_round + _BEYOND)):
+        if mark is not None and (theirs := await fetch_records(run, source, mark, our_round + _LOOKAHEAD_ROUNDS)):
             break
         if start == 0:
             return None
@@ -87,7 +87,7 @@ async def find_fork(
         at, shared = ours, shared + 1
     kept = islice(walk_stored_chain(run, chain.store.load_record, at), max(0, our_round - at.round))
     fork = Fork(run, at, tuple(decided for _, decided in kept), tuple(theirs[shared:]))
-    if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
+    if fork.is_theirs_better or theirs[-1].value.round < our_round + _LOOKAHEAD_ROUNDS:
         return fork
     more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
     return replace(fork, theirs=(*fork.theirs, *more))

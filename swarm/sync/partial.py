@@ -111,7 +111,7 @@ class DownloadFile:
 
 
 @dataclass
-class Partial:
+class PartialState:
     """One state, as far as its pieces have arrived."""
 
     target: Target
@@ -123,7 +123,7 @@ class Partial:
     """Pieces that were read from the file or computed here, and have yet to be compared with their leaves."""
 
 
-class Partials:
+class DownloadStore:
     """Keeps the download between the tries of one process, and in `folder` between processes."""
 
     def __init__(
@@ -133,19 +133,19 @@ class Partials:
         self._run = run
         self._file = None if folder is None else DownloadFile(folder, run.grid, run.rule.dtypes)
         self._chunks = chunks or ChunkStores()
-        self._say = say
-        self._current: Partial | None = None
-        self._liars: dict[PeerId, None] = {}
+        self._log = say
+        self._current: PartialState | None = None
+        self._bad_sources: dict[PeerId, None] = {}
 
     @property
-    def liars(self) -> Set[PeerId]:
+    def bad_sources(self) -> Set[PeerId]:
         """Donors that are not asked again, because they showed the right leaves and sent other pieces."""
-        return self._liars.keys()
+        return self._bad_sources.keys()
 
     def distrust(self, donor: PeerId) -> None:
-        self._liars[donor] = None
-        if len(self._liars) > MAX_LIARS:
-            del self._liars[next(iter(self._liars))]
+        self._bad_sources[donor] = None
+        if len(self._bad_sources) > MAX_LIARS:
+            del self._bad_sources[next(iter(self._bad_sources))]
 
     def target(self) -> Target | None:
         """The target of the unfinished download. The one in memory goes before one on disk."""
@@ -154,7 +154,7 @@ class Partials:
         found = [] if self._file is None else self._file.targets()
         return max(found, key=lambda target: target.round, default=None)
 
-    async def open(self, target: Target) -> Partial:
+    async def open(self, target: Target) -> PartialState:
         """Resumes or begins the download of a state. Pieces of another state stay unchecked: some may be the same."""
         if self._current is None:
             self._current = await self._resume(self.target() or target)
@@ -164,12 +164,12 @@ class Partials:
             self._rename(self._current, target)
         return self._current
 
-    def steppable(self, partial: Partial) -> list[int]:
+    def steppable(self, partial: PartialState) -> list[int]:
         """The chunks of the next round, in its own grid, of which the pieces of all vectors are here."""
         here = partial.held | partial.unchecked
         return [at for at, chunk in enumerate(self._next_chunks(partial)) if here.issuperset(self._pieces_of(chunk))]
 
-    async def step(self, partial: Partial, decided: Decided, results: Mapping[int, Buffer]) -> None:
+    async def step(self, partial: PartialState, decided: Decided, results: Mapping[int, Buffer]) -> None:
         """Takes the pieces through the next round. `results` are by chunk of its grid; pieces without one are lost."""
         value, peers = decided.value, decided.effective_peers
         run, number, steppable = self._run, partial.target.round + 1, set(self.steppable(partial))
@@ -190,7 +190,7 @@ class Partials:
             await asyncio.sleep(0)
         self._rename(partial, Target(number, value.state_digest))
 
-    async def keep(self, partial: Partial, index: int, data: Buffer) -> None:
+    async def keep(self, partial: PartialState, index: int, data: Buffer) -> None:
         """Puts a verified piece into its vector and onto the disk."""
         partial.held.add(index)
         await self._put(partial, index, np.frombuffer(data, partial.vectors[index // self._run.grid.chunks].dtype))
@@ -214,17 +214,17 @@ class Partials:
         if self._file is not None:
             await asyncio.to_thread(self._file.remove_all_but, None)
 
-    def _next_chunks(self, partial: Partial) -> range:
+    def _next_chunks(self, partial: PartialState) -> range:
         return self._run.fragments.chunks(self._run.fragments.of_round(partial.target.round + 1))
 
     def _pieces_of(self, chunk: int) -> range:
         return range(chunk, (1 + self._run.rule.vectors) * self._run.grid.chunks, self._run.grid.chunks)
 
-    async def _resume(self, target: Target) -> Partial:
+    async def _resume(self, target: Target) -> PartialState:
         """The pieces of this state that its file has. Other downloads are removed."""
         grid, file = self._run.grid, self._file
         stores = [(self._chunks.of_vector(grid, at, dtype), dtype) for at, dtype in enumerate(self._run.rule.dtypes)]
-        partial = Partial(target, tuple(StoredVector.zeros(grid, store, dtype) for store, dtype in stores))
+        partial = PartialState(target, tuple(StoredVector.zeros(grid, store, dtype) for store, dtype in stores))
         with self._or_without_file():
             if file is not None and await asyncio.to_thread(file.open, target):
                 pieces = file.pieces(target)
@@ -234,7 +234,7 @@ class Partials:
                     partial.unchecked.update(self._pieces_of(chunk))
         return partial
 
-    async def _put(self, partial: Partial, index: int, piece_n: StateVector) -> None:
+    async def _put(self, partial: PartialState, index: int, piece_n: StateVector) -> None:
         vector, chunk = divmod(index, self._run.grid.chunks)
         vector_N = partial.vectors[vector]
         # The outer vectors of state 0 are zeros, which take no room.
@@ -242,12 +242,12 @@ class Partials:
             vector_N.write(chunk, piece_n)
             await self._write(partial, index, chunk_bytes(piece_n))
 
-    async def _write(self, partial: Partial, index: int, data: Buffer) -> None:
+    async def _write(self, partial: PartialState, index: int, data: Buffer) -> None:
         if self._file is not None:
             with self._or_without_file():
                 await asyncio.to_thread(self._file.write, partial.target, index, data)
 
-    def _rename(self, partial: Partial, target: Target) -> None:
+    def _rename(self, partial: PartialState, target: Target) -> None:
         before, partial.target = partial.target, target
         if self._file is not None:
             with self._or_without_file():
@@ -268,7 +268,7 @@ class Partials:
         except OSError as error:
             file, self._file = self._file, None
             if file is not None:  # several writes may fail at once
-                self._say(
+                self._log(
                     f"cannot keep what is downloaded in {file.folder} ({error.strerror}): a restart begins it anew"
                 )
                 with suppress(OSError):

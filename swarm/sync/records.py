@@ -75,7 +75,7 @@ async def _next_record(stream: AuditedStream, until_s: float) -> bytes | None:
     return answer.record if isinstance(answer, wire.RecordIs) else None
 
 
-async def verified(run: Run, source: RecordSource, mark: ChainPosition) -> AsyncGenerator[Decided]:
+async def verify_records(run: Run, source: RecordSource, mark: ChainPosition) -> AsyncGenerator[Decided]:
     """A source's records after `mark`, each verified from the one before. Raises ProtocolError or StreamLostError."""
     async with aclosing(source(mark.round + 1)) as records:
         async for record in records:
@@ -89,7 +89,7 @@ async def fetch_records(
     """A source's records after `mark` up to round `until`, as far as they verify."""
     found: list[Decided] = []
     with suppress(ProtocolError, StreamLostError):
-        async with aclosing(verified(run, source, mark)) as records:
+        async with aclosing(verify_records(run, source, mark)) as records:
             async for decided in records:
                 found.append(decided)
                 if decided.value.round >= until:

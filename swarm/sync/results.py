@@ -22,11 +22,11 @@ from swarm.net.transport import StreamLostError
 from swarm.vector.grid import Buffer
 
 _STALL_LIMIT_S = 10.0
-_ALONE_S = 1.0
+_HEAD_START_S = 1.0
 _HELPERS = 5
 """A home link receives about five times as fast as it sends."""
 _BATCHES = 24
-_MAX_OWING = 3
+_MAX_HOLDERS_PER_CHUNK = 3
 """Holders that one chunk is asked from at a time."""
 MAX_ASKED = 8_192
 """Chunks in one request: their numbers take 40 KiB of the 64 that a request may have."""
@@ -53,7 +53,7 @@ async def fetch_results(
     """
     others = [holder for holder in dict.fromkeys(holders) if holder != caller.peer_id]
     fetch = _Fetch(
-        others, chunks, lambda holder, some: results_from(run, caller, holder, value, digest, some, check), hold
+        others, chunks, lambda holder, some: request_results(run, caller, holder, value, digest, some, check), hold
     )
     if chunks and others:
         await first_of(fetch.complete.wait(), fetch.ask_all())
@@ -82,7 +82,7 @@ class _Fetch:
             first_ends.set()
 
         async def help_later() -> None:
-            pause_s = _ALONE_S
+            pause_s = _HEAD_START_S
             while self.unasked and not first_ends.is_set() and not await set_within(first_ends, pause_s):
                 batch = -(-len(self.chunks) // _BATCHES)
                 await all_of(*(self._work(batch, self.chunks[::-1]) for _ in range(_HELPERS)))
@@ -94,13 +94,13 @@ class _Fetch:
 
     async def _work(self, batch: int, order: Sequence[int]) -> None:
         while self.unasked:
-            await self._from(self.unasked.pop(0), batch, order)
+            await self._fetch_from(self.unasked.pop(0), batch, order)
 
-    async def _from(self, holder: PeerId, batch: int, order: Sequence[int]) -> None:
+    async def _fetch_from(self, holder: PeerId, batch: int, order: Sequence[int]) -> None:
         """Asks one holder until it fails, or has none of the missing chunks."""
         answered = set[int]()
         while missing := [chunk for chunk in order if chunk not in self.found and chunk not in answered]:
-            free = [chunk for chunk in missing if self._owing[chunk] < _MAX_OWING]
+            free = [chunk for chunk in missing if self._owing[chunk] < _MAX_HOLDERS_PER_CHUNK]
             wanted = sorted(free, key=self._owing.__getitem__)[:batch]
             if not wanted:
                 await self._changed.wait()
@@ -122,7 +122,7 @@ class _Fetch:
         self._lacking.append(holder)
 
 
-async def results_from(
+async def request_results(
     run: Run,
     caller: Caller,
     donor: PeerId,

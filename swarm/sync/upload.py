@@ -28,12 +28,12 @@ _MARGIN = 1.5
 _WINDOW_S = 20.0
 """Downloads measure the uplink over this time, beside which the buffers of their streams count little."""
 _KEPT_WINDOWS = 30
-_LINKS_A_PLACE = 5
+_LINKS_PER_SLOT = 5
 """A download has a place for so many times the charter's slowest link: half of a home PC's downlink."""
-_MAX_PLACES = 32
+_MAX_SLOTS = 32
 BUSY = "busy"
 """Code of the refusal that asks a peer to come again a little later."""
-TELL_EVERY_S = 10.0
+KEEP_ALIVE_EVERY_S = 10.0
 """How often a guest is told that its piece waits for its turn: a slow uplink may take minutes for one."""
 IDLE_LIMIT_S = 60.0
 """How long a guest may be silent before it loses its place."""
@@ -62,7 +62,7 @@ class Upload:
         if self._run is None or not self._run.charter.deadlines.are_scaled:
             return 0
         slowest_bps = self._run.charter.deadlines.slowest_bps
-        return min(_MAX_PLACES, int(self._link_bps / (_LINKS_A_PLACE * slowest_bps)))
+        return min(_MAX_SLOTS, int(self._link_bps / (_LINKS_PER_SLOT * slowest_bps)))
 
     @property
     def _link_bps(self) -> float:
@@ -117,12 +117,12 @@ class Upload:
         self._window_bytes += size_bytes
 
 
-def free_upload() -> Upload:
+def unlimited_upload() -> Upload:
     """An unlimited upload, for a donor that takes part in no rounds."""
     return Upload(lambda: 0)
 
 
-class Guests:
+class DownloadSlots:
     """A limited number of places, one for each peer. A fast uplink has more than `most`."""
 
     def __init__(self, most: int, upload: Upload) -> None:
@@ -131,7 +131,7 @@ class Guests:
         self._served: dict[PeerId, asyncio.Task[None]] = {}
 
     @asynccontextmanager
-    async def place(self, guest: PeerId) -> AsyncGenerator[bool]:
+    async def take_slot(self, guest: PeerId) -> AsyncGenerator[bool]:
         """Takes a place for this peer while the block runs; yields whether there was one."""
         # A peer that asks again has given up its earlier stream, and gets the place of that stream.
         earlier = self._served.pop(guest, None)
@@ -153,14 +153,14 @@ class Guests:
         """Waits until so many bytes may go; meanwhile the guest hears that this donor has not stalled."""
         turn = asyncio.create_task(self._upload.turn(size_bytes))
         try:
-            while not (await asyncio.wait([turn], timeout=TELL_EVERY_S))[0]:
+            while not (await asyncio.wait([turn], timeout=KEEP_ALIVE_EVERY_S))[0]:
                 await stream.send(wire.Waiting(0, 0))
             turn.result()
         finally:
             turn.cancel()
 
 
-def check_asked(wanted: Collection[int], asked: set[int], pieces: int, *, of: str) -> None:
+def note_requested(wanted: Collection[int], asked: set[int], pieces: int, *, of: str) -> None:
     """Adds `wanted` pieces to `asked`. Raises ProtocolError for pieces that do not exist or were asked for before."""
     for index in wanted:
         if not 0 <= index < pieces:

@@ -22,14 +22,14 @@ _NVIDIA = ("nvidia0", "nvidiactl", "nvidia-uvm")
 
 
 def refuse(code: int, *calls: str) -> Callable[[], None]:
-    return lambda: seccomp.install(seccomp.refusing(calls, code))
+    return lambda: seccomp.install(seccomp.refusing_filter(calls, code))
 
 
 def apparmor() -> None:
     """Ubuntu: `unshare` succeeds and gives no capability, so the kernel denies writing /proc/self/setgroups."""
     succeed = seccomp._return(seccomp._ERROR | 0)
-    new_user = (seccomp._argument(0), seccomp._step(seccomp._ANY_BIT, _NEW_USER, 0, 1), succeed)
-    steps = (*seccomp._check_table(), *seccomp._when("unshare", *new_user), seccomp._return(seccomp._ALLOW))
+    new_user = (seccomp._argument(0), seccomp._instruction(seccomp._ANY_BIT, _NEW_USER, 0, 1), succeed)
+    steps = (*seccomp._check_table(), *seccomp._for_call("unshare", *new_user), seccomp._return(seccomp._ALLOW))
     seccomp.install(b"".join(steps))
 
 
@@ -57,7 +57,7 @@ def mount_in_data() -> None:
 def wsl() -> None:
     """One device for all GPUs. Its libraries are mounted from Windows below /usr."""
     for name in _NVIDIA:
-        kernel.checked(kernel.LIBC.umount2(f"/dev/{name}".encode(), 0), "umount2")
+        kernel.check_result(kernel.LIBC.umount2(f"/dev/{name}".encode(), 0), "umount2")
         Path("/dev", name).unlink()
     _device("/dev/dxg", "/dev/null")
     Path("/tmp/.layer/wsl").mkdir(parents=True)
@@ -128,7 +128,7 @@ def main() -> None:
     view._mount("none", "/", None, _PRIVATE_ALL)
     _open_ways({folder, *(Path(path).resolve() for path in (sys.prefix, sys.base_prefix, Path(__file__).parents[2]))})
     _make_devices()
-    kernel.keep_from_new_privileges()
+    kernel.forbid_new_privileges()
     for step in HOSTS[host]:
         step()
     if not user:

@@ -24,7 +24,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
 from swarm.corpora.supply import NodeView, ShardSupply
 from swarm.storage.tokens import Claims
-from swarm.sync.upload import free_upload
+from swarm.sync.upload import unlimited_upload
 from tests.simulation import peer_identity
 from tests.unit.corpora.town import Town
 
@@ -83,7 +83,7 @@ async def reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
                 supplies[pc] = ShardSupply(
                     run_id=town.run.id,
                     caller=town.caller(peer_identity(40 + pc)),
-                    giver=CorpusServer(town.gate(), free_upload(), town.said.append),
+                    giver=CorpusServer(town.gate(), unlimited_upload(), town.said.append),
                     node=node,
                     folder=folder / f"{pc}-corpora",
                     scratch=scratch,

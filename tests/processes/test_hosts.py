@@ -64,7 +64,7 @@ def commits_rounds(invite: str, home: Path, command: Sequence[str], level: str, 
     wait_for("the end of all its processes", lambda: not any(map(is_alive, family)))
     assert (home / "state/ledger.jsonl").stat().st_uid != 0
     assert [event.isolation for event in peer.happened(events.TrainerReady)] == [level]
-    assert f"sandbox/{levels.typed(level)}" in {entry["permit"] for entry in peer.ledger()}
+    assert f"sandbox/{levels.format_option(level)}" in {entry["permit"] for entry in peer.ledger()}
     says = "the trainer has no sandbox" if level == levels.NONE else f'has no network (sandbox level "{level}")'
     assert says in peer.stdout
     return peer

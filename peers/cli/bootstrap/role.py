@@ -108,7 +108,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
 
 def limits_of(offered: OfferedAddresses, listen: str) -> str:
     """For a node whose own addresses do not reach other peers: the cause and a remedy."""
-    if offered.reaches in (AddressScope.CONTAINERS, AddressScope.MACHINE):
+    if offered.scope in (AddressScope.CONTAINERS, AddressScope.MACHINE):
         if listen.startswith(("/ip4/0.0.0.0/", "/ip6/::/")):
             return f"{offered.limits}: connect it to a network, or give its outside address with --announce"
         return f"{offered.limits}: --listen {BOOTSTRAP_ADDRESS} lets in others"

@@ -40,7 +40,7 @@ class Mixture:
         return [sentence for text in self._shares for sentence in text.sentences]
 
     def _offered_shares(self) -> dict[ProvidedText, float]:
-        return {self._text_in(folder): share for folder, share in mailbox.mixture(self._scratch).items()}
+        return {self._text_in(folder): share for folder, share in mailbox.read_mixture(self._scratch).items()}
 
     def await_first(self, end: TrainerEnd) -> Path:
         """Waits for a shard of every corpus, and returns the folder of one. Raises NetworkError or DataError."""

@@ -20,7 +20,7 @@ from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Portion, ShardId, Trained, Turn
+from swarm.corpora.mailbox import Portion, ShardId, TrainerProgress, Turn
 from swarm.errors import DataError, NetworkError, StateError
 from swarm.net.wire import TokenBytes
 from swarm.node.training.link import TrainerEnd
@@ -84,7 +84,7 @@ class ProvidedText:
         self._scratch = scratch
         self._training = training
         self._seed = seed
-        self._trained = mailbox.trained(scratch)
+        self._trained = mailbox.read_progress(scratch)
         self._reading: tuple[CorpusPosition, PackedSampler] | None = None
         self._keeping = Lock()
         """The thread that draws and the one that steps both note the place."""
@@ -95,7 +95,7 @@ class ProvidedText:
         Raises:
             NetworkError: the node ended before there was any text.
         """
-        while not (offered := mailbox.offered(self._scratch)).turns:
+        while not (offered := mailbox.read_offer(self._scratch)).turns:
             if offered.is_withdrawn:
                 return None
             if end.has_word(_POLL_INTERVAL_S):
@@ -128,7 +128,7 @@ class ProvidedText:
             except TooShortError as error:
                 cause = f": {error}"
             except DataError:
-                if set(turns) <= set(mailbox.offered(self._scratch).turns):
+                if set(turns) <= set(mailbox.read_offer(self._scratch).turns):
                     raise
                 turns = ()  # the run has withdrawn them
                 continue
@@ -145,7 +145,7 @@ class ProvidedText:
 
     def shared_held_out(self) -> NDArray[np.int64]:
         """[H, L+1] tokens that all peers score; H is 0 if the node offers none. Raises DataError."""
-        path = mailbox.offered(self._scratch).held_out
+        path = mailbox.read_offer(self._scratch).held_out
         return self._held_out_of([shard_path(Path(path))] if path else [])
 
     def _held_out_of(self, paths: Sequence[Path]) -> NDArray[np.int64]:
@@ -169,7 +169,7 @@ class ProvidedText:
 
     def _coming(self, begun: Portion | None = None) -> Sequence[Turn]:
         """The next shards to draw from together: of one portion, the `begun` one if it is still offered, or spares."""
-        offered = mailbox.offered(self._scratch)
+        offered = mailbox.read_offer(self._scratch)
         new = [turn for turn in offered.turns if not self._trained.has_read(turn)]
         new = [turn for turn in new if begun and turn.portion == begun] or new
         return [turn for turn in new if (turn.epoch, turn.portion) == (new[0].epoch, new[0].portion)][: offered.at_once]
@@ -212,7 +212,7 @@ class ProvidedText:
             before = trained.done if trained.epoch == epoch else ()
             self._tell(replace(trained, epoch=epoch, done=tuple(dict.fromkeys((*before, *shards))), now=shards))
 
-    def _tell(self, trained: Trained) -> None:
+    def _tell(self, trained: TrainerProgress) -> None:
         self._trained = trained
         with suppress(StateError):  # if the disk is full, a restart repeats some text
-            mailbox.note(self._scratch, trained)
+            mailbox.write_progress(self._scratch, trained)

@@ -28,7 +28,7 @@ from swarm import events
 from swarm.charter.model import Model
 from swarm.clock import process_s
 from swarm.corpora import frozen, mailbox, model_files
-from swarm.corpora.contents import Count, contents_of, digest_of, encode, uncounted
+from swarm.corpora.contents import Count, contents_of, digest_of, encode, ignore_count
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, UsageError
 from swarm.node.lifecycle.data_cap import DataCap
@@ -96,7 +96,7 @@ def here_bytes(state: Path, adopted: Path | None, model: Model) -> tuple[int, in
     here = linkable = 0
     for place in filter(None, (state / frozen.FOLDER_NAME, adopted, _in_cache(model))):
         with suppress(OSError):
-            found = [path.stat() for path in place.iterdir() if frozen.is_name(path.name.removesuffix(".part"))]
+            found = [path.stat() for path in place.iterdir() if frozen.is_weights_file(path.name.removesuffix(".part"))]
             here = max(here, sum(each.st_size for each in found))
             linkable = max(linkable, sum(each.st_size for each in found if each.st_dev == state.stat().st_dev))
     return min(here, model.adapter.frozen_bytes), min(linkable, model.adapter.frozen_bytes)
@@ -140,8 +140,8 @@ def provide(
     with lock:
         say("looking for the frozen weights")
         fcntl.flock(lock, fcntl.LOCK_EX)  # another command may be downloading them
-        resolver.clean(folder, uncounted)
-        fill(folder, [partial(from_folder, path, uncounted) for path in nearby], lambda fault: None)
+        resolver.clean(folder, ignore_count)
+        fill(folder, [partial(from_folder, path, ignore_count) for path in nearby], lambda fault: None)
         if not fill(folder, (quick, at_peers, patient), faults.append):
             raise NetworkError(f"the frozen weights are not on this machine: {'; '.join(dict.fromkeys(faults))}")
 
@@ -158,7 +158,9 @@ def point_to_frozen(charter: Path, model: Model, typed: Path | None, state: Path
             raise UsageError("--adopt is for the frozen weights of an adapter run, and this run has none: leave it out")
         return False
     state0 = charter.with_suffix(".state0.safetensors")
-    if not (model_files.verified(state, model.files_digest) or model_files.unpack(state0, model.files_digest, state)):
+    if not (
+        model_files.open_verified(state, model.files_digest) or model_files.unpack(state0, model.files_digest, state)
+    ):
         say(f"this node cannot check frozen weights without {state0}: put it there, and start the node again")
         return False
     folder = frozen.folder_in(state, model.adapter)

@@ -33,7 +33,7 @@ from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.disk import read_file, replace_file
-from swarm.sync.folder import Step, end_of, last_record, walk
+from swarm.sync.folder import VerifiedRound, end_of, last_record, verify_folder
 
 ARTEFACTS_NAME = "artefacts.json"
 _OWNER_ONLY = 0o600
@@ -60,7 +60,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     run = read_run(folder, record.base.run_id)
     # Stages may have been trained on a round above the base that was taken back since.
     highest = max((place.base.round for place, _ in record.moves), default=0)
-    rounds = walk(run, folder, max(record.base.round, min(highest, last_record(folder))))
+    rounds = verify_folder(run, folder, max(record.base.round, min(highest, last_record(folder))))
     steps = rounds[: record.base.round]
     base = base_at(run, end_of(run, steps))
     held = replay(run, folder, steps).base_N
@@ -110,7 +110,7 @@ def _require_allowed(build: Path, record: BuildManifest) -> None:
         require_allowed(build, ground, (), record, "sign")
 
 
-def _parents(build: Path, record: BuildManifest, run: Run, rounds: Sequence[Step]) -> list[statement.Parent]:
+def _parents(build: Path, record: BuildManifest, run: Run, rounds: Sequence[VerifiedRound]) -> list[statement.Parent]:
     """The Shared Base first, then the bases that stages were trained on before the build was rebased."""
 
     def shared(relation: statement.Relation, base: BaseRecord, more: str = "") -> statement.Parent:
@@ -134,7 +134,7 @@ def _parents(build: Path, record: BuildManifest, run: Run, rounds: Sequence[Step
 
 
 def _relation(
-    build: Path, record: BuildManifest, run: Run, rounds: Sequence[Step], place: BaseRecord
+    build: Path, record: BuildManifest, run: Run, rounds: Sequence[VerifiedRound], place: BaseRecord
 ) -> statement.Relation:
     """The relation of a stage's earlier base to the chain now. Raises LineageError if the records do not tell."""
     if place.run_id != run.id:

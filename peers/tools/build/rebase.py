@@ -45,7 +45,7 @@ from peers.tools.lineage.history import find_round
 from swarm.clock import unix_s
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.policies import POLICIES_NAME
-from swarm.sync.folder import last_record, walk
+from swarm.sync.folder import last_record, verify_folder
 from swarm.version import running_version
 
 _OWNER_ONLY = 0o600
@@ -191,7 +191,7 @@ def _require_newer(build: Path, record: BuildManifest, source: Path, verified: V
         raise BuildError(f"{build} stands on that Shared Base already (round {base.round})")
     places = [base, *(place.base for place, _ in record.moves)]
     until = min(last_record(verified.state), max(place.round for place in places))
-    steps = walk(run, verified.state, until)
+    steps = verify_folder(run, verified.state, until)
     for place in places:
         found = find_round(run, steps, place.state)
         if found is None and place.round > until:

@@ -119,7 +119,7 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, netw
 
 async def count_peers(run: Run, network: Network, seeds: Sequence[PeerId]) -> RunPeers:
     """The run's peers by its DHT, which shows a sample of a large run. Raises TimeoutError."""
-    sealed, total = await (await network.join_dht(lambda: run, seeds, is_dialable=False)).some()
+    sealed, total = await (await network.join_dht(lambda: run, seeds, is_dialable=False)).sample()
     read = (read_announcement(data, run, unix_s()) for data in sealed)
     present = [each for each in read if each is not None and each.phase != "leaving"]
     auxiliary = sum(each.phase == "auxiliary" for each in present)

@@ -48,7 +48,7 @@ from swarm.sovereignty.signed import Receipt
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import Step, end_of, walk
+from swarm.sync.folder import VerifiedRound, end_of, verify_folder
 
 
 @dataclass(frozen=True)
@@ -122,7 +122,7 @@ def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> 
         run = read_run(state, run_id)
     except UsageError:
         raise LineageError(f"{bundle} holds no charter") from None
-    steps = walk(run, state)
+    steps = verify_folder(run, state)
     mark = end_of(run, steps)
     if base_at(run, mark) != leaving.base:
         raise LineageError(f"{manifests.MANIFEST_NAME} names another head than the records lead to")
@@ -189,7 +189,7 @@ def unpack(bundle: Path, into: Path) -> tuple[PeerId, Manifest]:
     return peer, found
 
 
-def keys_of(run: Run, steps: Sequence[Step], peer: PeerId) -> tuple[Key, ...]:
+def keys_of(run: Run, steps: Sequence[VerifiedRound], peer: PeerId) -> tuple[Key, ...]:
     """Every public key that charter and records name, with its roles."""
     roles: dict[PeerId, set[str]] = {peer: {"made this bundle"}}
     for charter in _charters(run, steps):
@@ -206,7 +206,7 @@ def keys_of(run: Run, steps: Sequence[Step], peer: PeerId) -> tuple[Key, ...]:
     return tuple(Key(id=key, roles=tuple(sorted(roles[key]))) for key in sorted(roles))
 
 
-def _charters(run: Run, steps: Sequence[Step]) -> list[Charter]:
+def _charters(run: Run, steps: Sequence[VerifiedRound]) -> list[Charter]:
     """The charters of all epochs, the genesis charter first."""
     charters = {0: run.genesis.charter} | {step.after.rules.epoch: step.after.rules.charter for step in steps}
     return list(charters.values())
@@ -222,7 +222,7 @@ def _check_keys(into: Path, expected: tuple[Key, ...]) -> None:
         raise LineageError(f"{manifests.KEYS_NAME} is not the list that charter and records give")
 
 
-def _check_passport(into: Path, run: Run, steps: Sequence[Step], peer: PeerId) -> None:
+def _check_passport(into: Path, run: Run, steps: Sequence[VerifiedRound], peer: PeerId) -> None:
     """Checks that the bundle's passport, if any, was valid for this peer under some charter of the run."""
     path = into / manifests.PASSPORT_NAME
     if not path.exists():

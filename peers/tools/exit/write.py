@@ -38,7 +38,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import end_of, walk
+from swarm.sync.folder import end_of, verify_folder
 from swarm.version import DISTRIBUTION
 
 _TEXT = """# How to use this bundle
@@ -201,7 +201,7 @@ def _written(
     pieces = contents.copy_pieces([*contents.state_pieces(state), *of_model], scratch)
     taken = scratch / manifests.STATE_FOLDER
     run = read_run(taken, None)
-    steps = walk(run, taken, say=say)
+    steps = verify_folder(run, taken, say=say)
     head = base_at(run, end_of(run, steps))
     say(f"signing the Shared Base of round {head.round}")
     pieces += contents.folder_pieces(

@@ -24,7 +24,7 @@ from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import snapshot_rounds
-from swarm.sync.folder import Step, end_of, last_record, walk
+from swarm.sync.folder import VerifiedRound, end_of, last_record, verify_folder
 from swarm.vector.grid import Readable
 
 _TRIES = 20
@@ -75,19 +75,19 @@ def verify_base(source: Path, round_number: int | None, say: Callable[[str], Non
 
 def prove_base(
     run: Run, state: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None
-) -> tuple[list[Step], Readable]:
+) -> tuple[list[VerifiedRound], Readable]:
     """The verified rounds up to one (None: the last), and their base, float32 [N]. Raises as `verify_base`.
 
     A running peer removes files meanwhile. So a failure counts only if the folder has not changed.
     """
-    steps: list[Step] = []  # held between the tries, so that `walk` verifies each record once
+    steps: list[VerifiedRound] = []  # held between the tries, so that `walk` verifies each record once
     for tries_left in reversed(range(_TRIES)):
         last, checkpoints = last_record(state), snapshot_rounds(state)
         wanted = last if round_number is None else round_number
         if wanted > last:
             raise StateError(f"the records in {state} end at round {last}")
         try:
-            steps = walk(run, state, wanted)
+            steps = verify_folder(run, state, wanted)
             base_N = restore(run, state, steps, say)
             if base_N is None:
                 others = f"take round {' or '.join(map(str, checkpoints[:3]))}, or another peer's folder"

@@ -12,7 +12,7 @@ from swarm.charter.signing import run_id, verify_charter
 from swarm.errors import CharterError, LineageError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.sync.folder import Step
+from swarm.sync.folder import VerifiedRound
 
 
 def read_run(state: Path, expected_run_id: str | None) -> Run:
@@ -53,13 +53,13 @@ def base_at(run: Run, mark: ChainPosition) -> Base:
     )
 
 
-def find_round(run: Run, steps: Iterable[Step], state: str) -> int | None:
+def find_round(run: Run, steps: Iterable[VerifiedRound], state: str) -> int | None:
     """The first round that led to a state, in hex; None if no round did. `steps` begin with round 1."""
     marks = [ChainPosition.genesis(run), *(step.after for step in steps)]
     return next((mark.round for mark in marks if mark.state_digest.hex() == state), None)
 
 
-def check_parents(run: Run, steps: Iterable[Step], parents: Iterable[Parent]) -> None:
+def check_parents(run: Run, steps: Iterable[VerifiedRound], parents: Iterable[Parent]) -> None:
     """Whether this chain has every Shared Base among the parents, except for those that are called withdrawn.
 
     Raises:
@@ -82,7 +82,7 @@ _Participant = tuple[PeerId, str, str, int]
 """Peer, member, region, weight."""
 
 
-def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
+def spans_of(run: Run, steps: Iterable[VerifiedRound]) -> tuple[Span, ...]:
     """Members' seats and weights over the rounds. Successive rounds with equal rosters and weights form one span.
 
     Where rounds are due after seconds, weights differ in every round, and a span for each would outgrow a statement

@@ -24,7 +24,7 @@ from swarm.sovereignty.files.labelling import LabelledFile, survey
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import Dataset, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.sync.folder import Step
+from swarm.sync.folder import VerifiedRound
 from swarm.vector.grid import Readable
 
 ACCEPTING = "members that accepted it on held-out data of their own"
@@ -33,7 +33,7 @@ CHANGE = "change of the held-out loss, median of what members told"
 _VOTED = (ACCEPTING, REJECTING, CHANGE)
 
 
-def vote_measures(run: Run, steps: Sequence[Step]) -> tuple[Measure, ...]:
+def vote_measures(run: Run, steps: Sequence[VerifiedRound]) -> tuple[Measure, ...]:
     """Members' votes on the base that these rounds lead to; empty if the charter asks for none."""
     taken = next((step.decided for step in reversed(steps) if not step.decided.value.keeps_base), None)
     if taken is None or not taken.value.candidate:
@@ -51,7 +51,7 @@ def vote_measures(run: Run, steps: Sequence[Step]) -> tuple[Measure, ...]:
     return (*found, Measure(name=CHANGE, value=float(median(changes)), unit="per cent")) if changes else tuple(found)
 
 
-def check_vote_measures(run: Run, steps: Sequence[Step], evaluation: Sequence[Measure]) -> None:
+def check_vote_measures(run: Run, steps: Sequence[VerifiedRound], evaluation: Sequence[Measure]) -> None:
     """Checks that a statement reports the votes in the record. Raises LineageError."""
     if tuple(measure for measure in evaluation if measure.name in _VOTED) != vote_measures(run, steps):
         raise LineageError("members' votes on the base in the statement are not those of the commit record")

@@ -25,7 +25,7 @@ from swarm.storage.placement import Placement
 from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
-from swarm.sync.folder import Step, end_of
+from swarm.sync.folder import VerifiedRound, end_of
 from swarm.vector.digest import merkle_root, state_leaves
 from swarm.vector.grid import Readable
 
@@ -51,7 +51,7 @@ class _Checkpoint:
     leaves: tuple[bytes, ...]
 
 
-def replay(run: Run, state: Path, steps: Iterable[Step], zero: Path | None = None) -> Replayed:
+def replay(run: Run, state: Path, steps: Iterable[VerifiedRound], zero: Path | None = None) -> Replayed:
     """Replays verified rounds, in order. `zero` is the charter's state 0 file, for a folder that does not have it.
 
     Raises:
@@ -68,7 +68,7 @@ def replay(run: Run, state: Path, steps: Iterable[Step], zero: Path | None = Non
     return asyncio.run(_replay(run, store, steps, first, lambda text: None))
 
 
-def restore(run: Run, state: Path, steps: Sequence[Step], say: Callable[[str], None]) -> Readable | None:
+def restore(run: Run, state: Path, steps: Sequence[VerifiedRound], say: Callable[[str], None]) -> Readable | None:
     """The base after these rounds from the nearest checkpoint; None if no file leads to it.
 
     `steps` begin with round 1. Raises as `replay`.
@@ -80,7 +80,11 @@ def restore(run: Run, state: Path, steps: Sequence[Step], say: Callable[[str], N
 
 
 async def _replay(
-    run: Run, store: DiskStore, steps: Iterable[Step], held: Head | _Checkpoint | None, say: Callable[[str], None]
+    run: Run,
+    store: DiskStore,
+    steps: Iterable[VerifiedRound],
+    held: Head | _Checkpoint | None,
+    say: Callable[[str], None],
 ) -> Replayed:
     found, rounds = Replayed(), frozenset(store.snapshots())
     for step in steps:
@@ -94,7 +98,9 @@ async def _replay(
     return found
 
 
-async def _outer_step(run: Run, store: DiskStore, held: Head | _Checkpoint, step: Step) -> Head | _Checkpoint | None:
+async def _outer_step(
+    run: Run, store: DiskStore, held: Head | _Checkpoint, step: VerifiedRound
+) -> Head | _Checkpoint | None:
     decided, after = step.decided, step.after
     if decided.value.keeps_base:
         return held if isinstance(held, _Checkpoint) else Head.at(after, held.vectors, held.leaves)

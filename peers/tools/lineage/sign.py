@@ -42,7 +42,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.shared_base import EXPORT, set_aside
-from swarm.sync.folder import Step, end_of, walk
+from swarm.sync.folder import VerifiedRound, end_of, verify_folder
 from swarm.vector.grid import Readable
 
 Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
@@ -81,7 +81,7 @@ def sign_state(
         StateError: a file cannot be read or written.
     """
     run = read_run(state, None)
-    steps = walk(run, state)
+    steps = verify_folder(run, state)
     base_N = replay(run, state, steps).base_N
     if base_N is None:
         raise LineageError(
@@ -116,7 +116,13 @@ def sign_export(
 
 
 def _lineage(
-    run: Run, state: Path, folder: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float
+    run: Run,
+    state: Path,
+    folder: Path,
+    steps: list[VerifiedRound],
+    measured: tuple[Measure, ...],
+    tier: Tier,
+    at: float,
 ) -> Lineage:
     """The checked lineage of the base that these rounds lead to."""
     name, digest = f"state 0 of run {run.charter.run.name}", {STATE_DIGEST: run.genesis.charter.model.state_digest}

@@ -31,7 +31,7 @@ from swarm.chain.run import Run
 from swarm.errors import LineageError, ModelError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import Step, end_of, last_record, walk
+from swarm.sync.folder import VerifiedRound, end_of, last_record, verify_folder
 
 
 @dataclass(frozen=True)
@@ -129,14 +129,14 @@ def verify(path: Path, state: Path | None, expected_run_id: str | None, zero: Pa
     return Verdict(found, signer, role_of(signer, run, steps), coverage)
 
 
-def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tuple[list[Step], Replayed]:
+def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tuple[list[VerifiedRound], Replayed]:
     """The rounds below a statement's base, verified and replayed. Raises LineageError."""
     base = lineage.base
     if last_record(state) < base.round:
         raise LineageError(
             f"a missing parent: the records in {state} end at round {last_record(state)}, the base is of {base.round}"
         )
-    steps = walk(run, state, base.round)
+    steps = verify_folder(run, state, base.round)
     mark = end_of(run, steps)
     if base_at(run, mark) != base:
         raise LineageError(f"the base is not the state of round {base.round} in the chain of {state}")
@@ -150,7 +150,7 @@ def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tup
     return steps, replay(run, state, steps, zero)
 
 
-def role_of(signer: PeerId, run: Run, steps: list[Step]) -> str:
+def role_of(signer: PeerId, run: Run, steps: list[VerifiedRound]) -> str:
     """A peer's role in a verified chain."""
     rounds = sum(signer in step.decided.roster.index for step in steps)
     if rounds:

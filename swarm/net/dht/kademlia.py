@@ -153,7 +153,7 @@ class KademliaDHT:
         self._reads = self._node.ask
         return await self._look(self._reads)
 
-    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
+    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         """Like `announcements`, but asks only for the named peers' entries, or else for a sample."""
         self._reads = partial(self._node.ask_some, named=())
         entries = await self._look(partial(self._node.ask_some, named=named), named)
@@ -173,7 +173,7 @@ class KademliaDHT:
                     await self._ask_all(self._others(), set(), self._reads)
         now_s = unix_s()
         self._entries = {peer: entry for peer, entry in self._entries.items() if entry[1] > now_s}
-        if self._node.keeps and (self._node.node, self._node.me) not in self._holders():
+        if self._node.stores_entries and (self._node.node, self._node.me) not in self._holders():
             # Nobody stores at a node far from the key. Yet it may be the only one that a peer behind a proxy can ask.
             kept = self._node.kept
             for peer, entry in list(self._entries.items()):
@@ -201,7 +201,7 @@ class KademliaDHT:
     def _holders(self) -> list[tuple[int, PeerId]]:
         """The nodes nearest to the key, which may include this one if it keeps records."""
         self._nearest.add(node for node in self._node.near if self.may_ask(node[1]))
-        if self._node.keeps:
+        if self._node.stores_entries:
             self._nearest.add([(self._node.node, self._node.me)])
         return [node for node in self._nearest.nodes() if node[1] == self._node.me or self.may_ask(node[1])]
 

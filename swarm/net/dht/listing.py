@@ -42,7 +42,7 @@ class Listing:
             else:
                 peers.pop(peer, None)
 
-    def some(self, asker: PeerId, named: Collection[PeerId], now_s: float) -> tuple[dict[PeerId, Entry], int]:
+    def sample(self, asker: PeerId, named: Collection[PeerId], now_s: float) -> tuple[dict[PeerId, Entry], int]:
         """The named peers' entries; without names, a sample with the asker's own. Also the number of all entries."""
         if abs(now_s - self._swept_s) >= _SWEEP_EVERY_S:
             self._swept_s = now_s
@@ -89,7 +89,7 @@ class EntryQuota:
         """By peer, the size of its longest entry in bytes, and when its last entry expires."""
         self._bytes = 0
 
-    def takes(self, peer: PeerId, size: int, expires_s: float) -> bool:
+    def try_reserve(self, peer: PeerId, size: int, expires_s: float) -> bool:
         """Whether an entry of `size` bytes may be kept until `expires_s`. If so, it counts as kept."""
         size = -(-(size + _SLACK_BYTES) // _STEP_BYTES) * _STEP_BYTES
         if self._bytes + self._more(peer, size) > self._most_bytes:

@@ -102,7 +102,7 @@ class _Validator(RecordValidatorBase):
         if until_s is None or not record.expiration_time <= min(until_s + _STORE_DELAY_S, unix_s() + _MAX_LIFETIME_S):
             return False  # NaN too
         size = len(record.subkey) + len(record.value) + _ENTRY_OVERHEAD_BYTES
-        return self._room.takes(PeerId(peer), size, record.expiration_time)
+        return self._room.try_reserve(PeerId(peer), size, record.expiration_time)
 
 
 class _FlatSerializer(MSGPackSerializer):
@@ -143,14 +143,14 @@ class NodeAnswer:
 class KademliaNode:
     """One node. If it cannot be dialled it only asks others, because they could not ask it for records."""
 
-    def __init__(self, protocol: "_Protocol", me: PeerID, key: DHTID, *, keeps: bool) -> None:
+    def __init__(self, protocol: "_Protocol", me: PeerID, key: DHTID, *, stores_entries: bool) -> None:
         self._protocol = protocol
         self._key = key
         self.me = PeerId(me.to_base58())
         self.key = int(key)
         """The run's key, near which its entries lie."""
         self.node = int(protocol.node_id)
-        self.keeps = keeps
+        self.stores_entries = stores_entries
 
     @classmethod
     async def start(cls, p2p: Daemon, run_id: str, accept: Accept, *, is_dialable: bool) -> "KademliaNode":
@@ -171,7 +171,7 @@ class KademliaNode:
         assert isinstance(protocol, _Protocol)
         protocol.beside_key = DHTID(key ^ 1)
         protocol.storage = protocol.cache = _Entries()  # hivemind prefers its cache, where strangers may write an entry
-        return cls(protocol, me, key, keeps=is_dialable)
+        return cls(protocol, me, key, stores_entries=is_dialable)
 
     @property
     def near(self) -> Sequence[tuple[int, PeerId]]:
@@ -260,7 +260,7 @@ class _Protocol(DHTProtocol):
             raise ValueError(f"{len(request.keys)} peers in one question")
         assert isinstance(self.storage, _Entries)
         named = [PeerId(key.decode(errors="replace")) for key in request.keys]
-        entries, total = self.storage.listing.some(PeerId(context.remote_id.to_base58()), named, unix_s())
+        entries, total = self.storage.listing.sample(PeerId(context.remote_id.to_base58()), named, unix_s())
         # The key beside the run's has no entries, so hivemind answers with the nearest nodes alone.
         answer = await self.rpc_find(FindRequest(keys=[self.beside_key.to_bytes()], peer=request.peer), context)
         answer.results[0].value = msgspec.msgpack.encode((entries, min(total, MAX_PEERS)))

@@ -161,7 +161,7 @@ class Presence:
         reads_all = self.needs_all()
         try:
             found, total = (
-                AnnouncementSample(await self.dht.announcements(), 0) if reads_all else await self.dht.some(named)
+                AnnouncementSample(await self.dht.announcements(), 0) if reads_all else await self.dht.sample(named)
             )
         except (TimeoutError, OSError):
             return  # the last view stays

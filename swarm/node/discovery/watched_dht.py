@@ -43,8 +43,8 @@ class WatchedDHT:
         self._check(found)
         return found
 
-    async def some(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
-        found = await self.dht.some(named)
+    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
+        found = await self.dht.sample(named)
         self._check(found.entries)
         return found
 

@@ -108,7 +108,7 @@ class Preflight:
             run = await governed(Run(charter), await ask_documents(caller, entries), DiskStore(self._state))
             check_goes_on(run)
         dht = await network.join_dht(lambda: run, peers, is_dialable=False)
-        sealed, total = await dht.some()
+        sealed, total = await dht.sample()
         found = [read_announcement(data, run, unix_s()) for data in sealed]
         present = [each for each in found if each is not None]
         taking_part = [each for each in present if each.phase not in ("auxiliary", "leaving")]

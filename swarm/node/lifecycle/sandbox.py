@@ -55,7 +55,7 @@ def rules(settings: NodeConfig, temporary: Path) -> landlock.Rules:
     if settings.charter is not None:
         credentials.append(str(Path(settings.charter).with_suffix("")) + ".state0.safetensors")
     return landlock.Rules(
-        run=places.python(),
+        run=places.python_paths(),
         read=(*_SETTINGS, resolver_settings(), *credentials),
         write=(settings.state, str(temporary), _SEMAPHORES),
         use=_DEVICES,
@@ -73,8 +73,8 @@ def readable_to_sinks(settings: NodeConfig) -> tuple[str, ...]:
     certificates = ssl.get_default_verify_paths()
     named = filter(None, (certificates.cafile, certificates.capath))
     own = (Path(settings.state), *(Path(path) for path in credentials if path is not None))
-    system = (*places.settings(), *_OF_A_NETWORK, *named) if places.overlap(own, ("/etc",)) else ("/etc",)
-    return (*places.python(), *system, "/run/systemd/resolve", resolver_settings())
+    system = (*places.system_settings(), *_OF_A_NETWORK, *named) if places.find_overlap(own, ("/etc",)) else ("/etc",)
+    return (*places.python_paths(), *system, "/run/systemd/resolve", resolver_settings())
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ def build(settings: NodeConfig, temporary: Path, data: Sequence[Path]) -> Sandbo
         return Sandbox(None, False, "the node process has no state folder to be kept in")
     allowed = rules(settings, temporary)
     ruleset = landlock.make_ruleset(allowed)
-    if shared := places.overlap(data, (*allowed.run, *allowed.read, *allowed.write)):
+    if shared := places.find_overlap(data, (*allowed.run, *allowed.read, *allowed.write)):
         cause = f"{shared[0]} overlaps with {shared[1]}, which the node needs: move one of them"
         return Sandbox(ruleset, False, f"nothing but its program keeps the node process from the data: {cause}")
     hidden = "the data" if data else "files outside its state folder"

@@ -301,6 +301,6 @@ def make_shared_fd() -> int:
     """A file descriptor of anonymous memory, so that nothing is left behind when a process is killed."""
     if sys.platform == "linux":
         # Pythons that are built for an old C library, such as conda-forge's, have no `os.memfd_create`.
-        return kernel.checked(kernel.LIBC.memfd_create(b"tapestry", _MFD_CLOEXEC), "memfd_create")
+        return kernel.check_result(kernel.LIBC.memfd_create(b"tapestry", _MFD_CLOEXEC), "memfd_create")
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())

@@ -7,7 +7,7 @@ from swarm import events
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.training import messages
 from swarm.node.training.spending import PrivateTraining
-from swarm.sandbox.levels import UNCONFINED, of_cluster, typed
+from swarm.sandbox.levels import UNCONFINED, cluster_level, format_option
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import SANDBOX_ENTRY
@@ -49,14 +49,14 @@ class Reports:
             case messages.Confined():
                 self._isolation = (message.isolation, message.detail)
                 if self._is_gateway:  # its sandbox does not hold the job, which reads the text
-                    self._isolation = of_cluster(*self._isolation)
+                    self._isolation = cluster_level(*self._isolation)
                 if self._gate is not None:
                     self._gate.set_isolation(self._isolation[0])
             case messages.Imported():
                 self._startup.trainer_imports_s = message.seconds
             case messages.TrainerHello():
                 level, detail = self._isolation
-                self._ledger.note(detail.encode(), f"{SANDBOX_ENTRY}{typed(level)}")
+                self._ledger.note(detail.encode(), f"{SANDBOX_ENTRY}{format_option(level)}")
                 self._sink(events.TrainerReady(isolation=level, detail=detail))
             case messages.SetUp():
                 self._sink(message.event)

@@ -10,7 +10,7 @@ UNRECORDED = "unrecorded"
 """Stands for the sandbox of a trainer that has no entry for it, as before release 0.9."""
 REFUTED = "This record cannot tell whether text has left, because it is damaged, changed or another peer's"
 _LIMITS = "that other programs sent nothing, or that model updates reveal nothing of the text that they were trained on"
-_OFFLINE = frozenset(map(levels.typed, levels.LADDER[1:]))
+_OFFLINE = frozenset(map(levels.format_option, levels.LADDER[1:]))
 
 
 @dataclass

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from bootstrap.opening import ARRIVING_S, LOOK_EVERY_S, YOUNG_ROUNDS, Opening
+from bootstrap.opening import ARRIVING_S, POLL_EVERY_S, YOUNG_ROUNDS, Opening
 from swarm import events
 from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
@@ -148,11 +148,11 @@ def test_who_waits_for_a_peer_that_has_left_is_told_to_begin(place: Place) -> No
             return place.present
 
         keeping = asyncio.create_task(place.opening.keep(look, place.tell))
-        await asyncio.sleep(LOOK_EVERY_S + 1)
+        await asyncio.sleep(POLL_EVERY_S + 1)
         ((peer, documents),) = place.told
         assert peer == SECOND.peer_id and read_restarts(documents, place.run).peers == (SECOND.peer_id,)
         place.shows(SECOND, YOUNG_ROUNDS + 1)
-        await asyncio.wait_for(keeping, 2 * LOOK_EVERY_S)
+        await asyncio.wait_for(keeping, 2 * POLL_EVERY_S)
         assert not place.has_key and len(place.told) == 1
 
     run_virtual(scenario())
@@ -176,7 +176,7 @@ def test_a_key_that_has_done_its_work_does_not_come_back(place: Place) -> None:
         opened = place.open()
         assert opened is not None
         place.opening = opened
-        await asyncio.wait_for(opened.keep(_nobody, place.tell), LOOK_EVERY_S)
+        await asyncio.wait_for(opened.keep(_nobody, place.tell), POLL_EVERY_S)
         await asyncio.sleep(2 * ARRIVING_S)
         assert not place.has_key and await place.begins(SECOND) == (1, FIRST.peer_id)
 

@@ -158,7 +158,7 @@ def test_a_small_disk_is_named_before_any_download(tmp_path: Path, monkeypatch: 
 
 
 def test_a_donor_reads_a_file_once_after_each_change(tmp_path: Path) -> None:
-    download, liars = Download(tmp_path, 100), set[PeerId]()
+    download, bad_sources = Download(tmp_path, 100), set[PeerId]()
     given = download.copy("donor")
 
     def change(at_s: int) -> None:
@@ -167,12 +167,14 @@ def test_a_donor_reads_a_file_once_after_each_change(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         donors = [await download.town.add(1, given)]
-        fetch = partial(frozen.fetch, download.town.caller(), donors, download.folder, liars, download.town.report, id)
+        fetch = partial(
+            frozen.fetch, download.town.caller(), donors, download.folder, bad_sources, download.town.report, id
+        )
         assert await fetch()
         (download.folder.path / FIRST).unlink()
         change(1)
         assert not await fetch() and not await fetch()
-        assert not liars and len(download.town.said) == 1
+        assert not bad_sources and len(download.town.said) == 1
         change(2)
         assert await fetch()
 

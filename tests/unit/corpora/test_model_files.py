@@ -31,9 +31,9 @@ def test_they_travel_and_damaged_ones_come_again(tmp_path: Path, monkeypatch: py
         donors, caller = [await town.add(1), await town.add(2, source)], town.caller()
         assert await model_files.fetch(caller, donors[:1], charter, state, town.report) is None
         for _ in range(2):
-            assert model_files.verified(state, DIGEST) is None
+            assert model_files.open_verified(state, DIGEST) is None
             folder = await model_files.fetch(caller, donors, charter, state, town.report)
-            assert folder is not None and model_files.verified(state, DIGEST) is not None
+            assert folder is not None and model_files.open_verified(state, DIGEST) is not None
             assert {name: (folder.path / name).read_bytes() for name in FILES} == FILES
             (folder.path / "LICENSE").write_bytes(b"Sell it.")
         sent = town.ledgers[donors[1]].totals

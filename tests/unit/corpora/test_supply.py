@@ -12,13 +12,13 @@ from swarm import events
 from swarm.corpora import mailbox
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
-from swarm.corpora.mailbox import Trained
+from swarm.corpora.mailbox import TrainerProgress
 from swarm.corpora.shares import ShardQueue, shuffled
 from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims
-from swarm.sync.upload import free_upload
+from swarm.sync.upload import unlimited_upload
 from tests.unit.corpora.town import ME, Town, make_folder
 
 SHARD_BYTES = 10_000
@@ -53,7 +53,7 @@ class Home:
         self.supply = ShardSupply(
             run_id=town.run.id,
             caller=town.caller(),
-            giver=CorpusServer(town.gate(), free_upload(), town.said.append),
+            giver=CorpusServer(town.gate(), unlimited_upload(), town.said.append),
             node=NodeView(lambda: self.corpora, lambda: self.head, lambda _: first, lambda: donors),
             folder=self.folder,
             scratch=self.scratch,
@@ -68,7 +68,7 @@ class Home:
             pass
 
     def offered(self) -> list[int]:
-        turns = mailbox.offered(self.scratch).turns
+        turns = mailbox.read_offer(self.scratch).turns
         assert all(Path(turn.path).stat().st_size == SHARD_BYTES for turn in turns)
         return [turn.shard[1] for turn in turns]
 
@@ -95,8 +95,8 @@ def test_a_peer_gets_spare_shards_and_then_its_portion_as_a_whole(source: Corpus
         (portion,), home.head = queue.portions(ME.peer_id), (1, b"first")
         assert {number for _, number in portion.shards} - home.held(source)
         while await home.supply.step() == 0:
-            assert not any(turn.portion for turn in mailbox.offered(home.scratch).turns)
-        turns = mailbox.offered(home.scratch).turns
+            assert not any(turn.portion for turn in mailbox.read_offer(home.scratch).turns)
+        turns = mailbox.read_offer(home.scratch).turns
         assert [(turn.portion, turn.shard) for turn in turns[:4]] == [(portion, shard) for shard in portion.shards]
         assert len(set(home.offered())) == 8
 
@@ -113,12 +113,12 @@ def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
         trained: list[int] = []
         while len(trained) < SHARDS:
             await home.steps()
-            path = mailbox.offered(home.scratch).held_out
+            path = mailbox.read_offer(home.scratch).held_out
             assert Path(path).name == ("shard-0-000000.tokens.bin" if room > 2 else "")
             assert room == 2 or 0 in home.held(source)
             assert len(home.held(source)) <= room and not home.notes()
             trained.append(next(number for number in home.offered() if number not in trained))
-            mailbox.note(home.scratch, Trained(done=_ids(source, trained)))
+            mailbox.write_progress(home.scratch, TrainerProgress(done=_ids(source, trained)))
 
     run_virtual(scenario())
 
@@ -133,14 +133,14 @@ def test_what_was_trained_on_makes_room_for_what_comes_next(source: CorpusFolder
         while len(trained) < SHARDS:
             now = [number for number in home.offered() if number not in trained][:2]
             assert len(now) == 2  # no waiting between two shards
-            mailbox.note(home.scratch, Trained(done=_ids(source, trained), now=_ids(source, now)))
+            mailbox.write_progress(home.scratch, TrainerProgress(done=_ids(source, trained), now=_ids(source, now)))
             await home.steps()
             assert set(now) <= home.held(source) and len(home.held(source)) <= 4
             trained += now
         assert sorted(trained) == [*range(SHARDS)]
-        mailbox.note(home.scratch, Trained(done=_ids(source, trained)))
+        mailbox.write_progress(home.scratch, TrainerProgress(done=_ids(source, trained)))
         await home.steps()
-        assert {turn.epoch for turn in mailbox.offered(home.scratch).turns} == {1}
+        assert {turn.epoch for turn in mailbox.read_offer(home.scratch).turns} == {1}
 
     run_virtual(scenario())
 
@@ -177,23 +177,26 @@ def test_a_peer_says_that_it_repeats_text_until_a_server_is_back(
         town = Town(source)
         home = Home(town, tmp_path / "home", donors := [await town.add(1, source)], room=room)
 
-        async def causes_after(trained: Trained) -> list[str]:
-            mailbox.note(home.scratch, trained)
+        async def causes_after(trained: TrainerProgress) -> list[str]:
+            mailbox.write_progress(home.scratch, trained)
             await asyncio.sleep(300)
             return [event.cause for event in home.seen if isinstance(event, events.TextSupply)]
 
         await home.steps()
         server, held = donors.pop(), _ids(source, home.offered())
         running = asyncio.create_task(home.supply.run())
-        assert not await causes_after(Trained(done=held[:-2], now=held[-2:]))
-        (cause,) = await causes_after(Trained(done=held, now=held[-2:]))
+        assert not await causes_after(TrainerProgress(done=held[:-2], now=held[-2:]))
+        (cause,) = await causes_after(TrainerProgress(done=held, now=held[-2:]))
         assert "start a server" in cause
-        assert await causes_after(again := Trained(epoch=1, done=held[-2:], now=held[-2:])) == [cause]
+        assert await causes_after(again := TrainerProgress(epoch=1, done=held[-2:], now=held[-2:])) == [cause]
         donors.append(server)
         assert await causes_after(again) == [cause, ""]
         assert set(_ids(source, home.offered())) - set(held)
         # A second epoch of a corpus that was read whole is no fault.
-        assert await causes_after(Trained(epoch=1, done=_ids(source, range(SHARDS)), now=held[-2:])) == [cause, ""]
+        assert await causes_after(TrainerProgress(epoch=1, done=_ids(source, range(SHARDS)), now=held[-2:])) == [
+            cause,
+            "",
+        ]
         running.cancel()
 
     run_virtual(scenario())

@@ -101,9 +101,9 @@ def test_a_torn_piece_or_a_silent_donor_leaves_the_rest_to_others(
         bad = await town.add(1, source, answer=showing_digests(town, source, bend))
         good = await town.add(2, source)
         folder = await begun(town, [good], source, tmp_path / "mine")
-        liars = set[PeerId]()
-        assert not await FileFetch(town.caller(), folder, BIG, liars, town.report).run([bad])
-        assert cause in town.reports[bad] and (bad in liars) == (bend is torn)
+        bad_sources = set[PeerId]()
+        assert not await FileFetch(town.caller(), folder, BIG, bad_sources, town.report).run([bad])
+        assert cause in town.reports[bad] and (bad in bad_sources) == (bend is torn)
         assert await FileFetch(town.caller(), folder, BIG, set(), town.report).run([bad, good])
         assert is_same(source, folder, BIG)
 

@@ -18,7 +18,7 @@ from swarm.corpora.uploading import HostedCorpora, upload
 from swarm.errors import DataError, ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.sync.upload import free_upload
+from swarm.sync.upload import unlimited_upload
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.corpora.town import Town, make_folder
@@ -33,7 +33,7 @@ class Host:
         self.rules, self.kept = self.town.run.rules, tmp_path / "hosted" / self.new.digest
         (old,) = self.rules.charter.data.corpora
         self.data = Data(corpora=(old, replace(old, name="new", digest=self.new.digest, bytes=self.new.contents.bytes)))
-        giver = CorpusServer(self.town.gate(), free_upload(), self.town.said.append)
+        giver = CorpusServer(self.town.gate(), unlimited_upload(), self.town.said.append)
         self.hosted = HostedCorpora(tmp_path / "hosted", giver, lambda: self.rules, self.town.said.append)
 
     def run(self, work: Callable[[Callable[[bytes], Awaitable[list[int]]]], Awaitable[None]]) -> None:
@@ -71,7 +71,7 @@ def test_one_signature_brings_the_text_and_a_second_try_sends_only_missing_files
 def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source := make_folder(tmp_path / "source", 10, 20, 30))
-        giver, (entry,) = CorpusServer(town.gate(), free_upload(), town.said.append), town.run.charter.data.corpora
+        giver, (entry,) = CorpusServer(town.gate(), unlimited_upload(), town.said.append), town.run.charter.data.corpora
         hosted = HostedCorpora(tmp_path / "hosted", giver, lambda: town.run.rules, town.said.append)
         caller, donors, lost = town.caller(), [await town.add(1, source)], source.numbers_of(0)[0]
         aside = (path := source.path / source.files[lost].name).rename(tmp_path / "aside")

@@ -25,7 +25,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Permit
-from swarm.sync.upload import free_upload
+from swarm.sync.upload import unlimited_upload
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 NOW_S = CREATED_S + 1000.0
@@ -81,7 +81,7 @@ class Town:
     async def add(self, number: int, *folders: CorpusFolder, answer: Answer | None = None) -> PeerId:
         """Adds one donor with these folders."""
         identity, gate = peer_identity(number), self.gate()
-        giver = CorpusServer(gate, free_upload(), self.said.append)
+        giver = CorpusServer(gate, unlimited_upload(), self.said.append)
         for folder in folders:
             giver.offer(folder)
 

@@ -110,11 +110,11 @@ def test_a_node_keeps_a_thousand_entries_and_gives_a_sample_or_named_ones_like_t
                 await node._node.store(node._node.me, peer, sealed, unix_s() + LIFETIME_S)
                 simulated.put(peer, sealed, LIFETIME_S)
             view, wanted = simulated.of(reader._node.me), [PeerId("peer 777"), PeerId("peer 150")]
-            sample = await reader.some()
-            assert sample == await view.some() and (len(sample.entries), sample.total) == (14, 1000)
+            sample = await reader.sample()
+            assert sample == await view.sample() and (len(sample.entries), sample.total) == (14, 1000)
             assert {entries[PeerId(f"peer {number}")] for number in range(6)} < set(sample.entries)
-            named = await reader.some(wanted)
-            assert named == await view.some(wanted)
+            named = await reader.sample(wanted)
+            assert named == await view.sample(wanted)
             assert set(named.entries) - set(sample.entries) == {entries[peer] for peer in wanted}
             assert await reader._node.ask_some(node._node.me, list(entries)[:65]) is None, "too many names"
             assert set(await reader.announcements()) == set(entries.values())

@@ -39,7 +39,7 @@ def test_an_address_that_leads_others_nowhere_stays_out_while_there_is_a_better_
     known: list[str], given_out: list[str], reaches: AddressScope, said: str
 ) -> None:
     found = offer_addresses(known, bridged={"172.17.0.1"})
-    assert (found.addresses, found.reaches) == (tuple(given_out), reaches)
+    assert (found.addresses, found.scope) == (tuple(given_out), reaches)
     assert said in found.limits and bool(said) == bool(found.limits)
 
 

@@ -60,7 +60,7 @@ class Below(MemoryTransport):
     def reads(self, peer: PeerId) -> str:
         return growing.THIS
 
-    def lane_again(self, peer: PeerId) -> None:
+    def reuse_lane(self, peer: PeerId) -> None:
         return None
 
     async def punch(self, arrange: Arrange, host: str) -> Stream:
@@ -69,7 +69,7 @@ class Below(MemoryTransport):
             await circuit.send(host.encode())
         raise StreamLostError("routers that choose another port each time")
 
-    async def be_punched(self, circuit: Circuit, host: str) -> None:
+    async def answer_punch(self, circuit: Circuit, host: str) -> None:
         self.arranged = [host, bytes(await circuit.receive(100)).decode()]
 
 

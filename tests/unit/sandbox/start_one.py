@@ -20,9 +20,9 @@ from swarm.sandbox.start import Scratch, start_sandboxed
 
 def main() -> None:
     asked = json.loads(sys.argv[1])
-    kernel.keep_from_new_privileges()
+    kernel.forbid_new_privileges()
     for name, code in asked["absent"].items():
-        seccomp.install(seccomp.refusing([name], code))
+        seccomp.install(seccomp.refusing_filter([name], code))
     node, trainer = socket.socketpair()
     process = start_sandboxed(
         asked["command"],

@@ -134,10 +134,13 @@ def test_ctrl_z_stops_it_too_and_it_goes_on_with_its_terminal(folder: Path) -> N
 
 
 def test_the_ladder_counts_only_unbroken_from_below() -> None:
-    assert levels.judge({}, "all") == (levels.CONFINED, "all")
-    assert levels.judge({levels.CONFINED: "a"}, "all") == (levels.NAMESPACES, "a")
-    assert levels.judge({levels.FILTERED: "no filter", levels.CONFINED: "a"}, "all") == (levels.NONE, "no filter; a")
-    assert levels.judge({levels.NETWORK_NAMESPACE: "b"}, "all") == (levels.FILTERED, "b")
+    assert levels.level_reached({}, "all") == (levels.CONFINED, "all")
+    assert levels.level_reached({levels.CONFINED: "a"}, "all") == (levels.NAMESPACES, "a")
+    assert levels.level_reached({levels.FILTERED: "no filter", levels.CONFINED: "a"}, "all") == (
+        levels.NONE,
+        "no filter; a",
+    )
+    assert levels.level_reached({levels.NETWORK_NAMESPACE: "b"}, "all") == (levels.FILTERED, "b")
     for number, required in enumerate(levels.LADDER):
         assert [levels.is_enough(reached, required) for reached in levels.LADDER] == [
             position >= number for position in range(len(levels.LADDER))

@@ -162,7 +162,7 @@ def test_nothing_gets_out(usual: dict) -> None:
 def test_the_level_reached_is_told_with_what_was_done(usual: dict) -> None:
     told = usual["told"]
     assert told["t"] == "Confined"
-    assert told["isolation"] == levels.CONFINED or levels.judge({}, "")[0] != told["isolation"]
+    assert told["isolation"] == levels.CONFINED or levels.level_reached({}, "")[0] != told["isolation"]
     if told["isolation"] == levels.CONFINED:
         assert f"Landlock {landlock.abi()}" in told["detail"]
     else:

@@ -20,9 +20,9 @@ from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.sync.catchup import CatchUp, CaughtUp
-from swarm.sync.donor import Donor
-from swarm.sync.partial import Partials
-from swarm.sync.upload import Upload, free_upload
+from swarm.sync.donor import StateServer
+from swarm.sync.partial import DownloadStore
+from swarm.sync.upload import Upload, unlimited_upload
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import MadeRound, keep
 
@@ -47,7 +47,7 @@ class Crowd:
         self.said: list[str] = []
         self.asked: list[PeerId] = []
         self.store = MemoryStore()
-        self.partials = Partials(run, None, self.said.append)
+        self.partials = DownloadStore(run, None, self.said.append)
         self._gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
 
     def audited(self, identity: Identity) -> AuditedTransport:
@@ -70,7 +70,11 @@ class Crowd:
         await store.save_snapshot(0, (chain[0].before.base_N, *chain[0].before.outer_VN))
         for made in chain:
             await keep(store, made)
-        donor, archive, head = Donor(run, store, upload or free_upload()), Archive(run, store), chain[-1].after
+        donor, archive, head = (
+            StateServer(run, store, upload or unlimited_upload()),
+            Archive(run, store),
+            chain[-1].after,
+        )
 
         async def dispatch(stream: AuditedStream, request: wire.Request, _: Passport) -> None:
             self.asked.append(identity.peer_id)

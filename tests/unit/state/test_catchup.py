@@ -18,7 +18,7 @@ from swarm.net.audited import AuditedStream
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
-from swarm.sync.partial import Partials, Target
+from swarm.sync.partial import DownloadStore, Target
 from swarm.sync.records import DONOR_LIMIT_S
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity
@@ -480,13 +480,13 @@ def test_the_next_process_fetches_no_record_and_no_piece_again_though_rounds_wen
         crowd = Crowd(RUN, CHAIN)
         with pytest.raises(NetworkError):
             await crowd.catch_up([await crowd.add(50, give_only_records)])
-        earlier = Partials(RUN, tmp_path, print)
+        earlier = DownloadStore(RUN, tmp_path, print)
         partial = await earlier.open(Target(1, begun.state_digest))
         for vector, vector_N in enumerate(begun.vectors):
             for chunk in range(kept):
                 data = chunk_bytes(vector_N[RUN.grid.bounds(chunk)])
                 await earlier.keep(partial, vector * RUN.grid.chunks + chunk, data)
-        crowd.partials = Partials(RUN, tmp_path, print)
+        crowd.partials = DownloadStore(RUN, tmp_path, print)
         caught = await crowd.catch_up([await crowd.add(51)])
         assert_is(caught.head, CHAIN[2].after)
         assert caught.bytes_received == 2 * kept * RUN.encoded_bytes(0) + 2 * 4 * RUN.grid.length(kept)

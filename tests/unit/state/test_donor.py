@@ -19,8 +19,8 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
-from swarm.sync.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, Donor
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload, free_upload
+from swarm.sync.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, StateServer
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload, unlimited_upload
 from swarm.vector.digest import merkle_root, state_leaf
 from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity
@@ -45,7 +45,7 @@ class Booth:
     errors: list[str] = field(default_factory=list[str])
 
     async def open(self) -> "Booth":
-        donor, host = Donor(RUN, self.store, self.upload), peer_identity(0).peer_id
+        donor, host = StateServer(RUN, self.store, self.upload), peer_identity(0).peer_id
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         transport = AuditedTransport(self.network.transport(host), Ledger(None, lambda: 0.0), gate.protocol_permit)
 
@@ -259,7 +259,9 @@ def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
 
 def test_a_state_is_hashed_chunk_by_chunk_with_turns_for_others_between() -> None:
     async def main() -> tuple[int, bytes]:
-        hashing = Donor(RUN, MemoryStore(), free_upload())._read(1, replace(HEADS[1], leaves=()), HEADS[1].state_digest)
+        hashing = StateServer(RUN, MemoryStore(), unlimited_upload())._read(
+            1, replace(HEADS[1], leaves=()), HEADS[1].state_digest
+        )
         turns = 0
         with pytest.raises(StopIteration) as ended:
             while True:

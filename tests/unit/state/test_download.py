@@ -18,8 +18,8 @@ from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 from swarm.sync.donor import MAX_NEWCOMERS
 from swarm.sync.download import Download
-from swarm.sync.partial import Partials, Target
-from swarm.sync.upload import BUSY, SHARE, TELL_EVERY_S, Upload
+from swarm.sync.partial import DownloadStore, Target
+from swarm.sync.upload import BUSY, KEEP_ALIVE_EVERY_S, SHARE, Upload
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.long import long_after
 from tests.simulation import make_charter, peer_identity
@@ -65,10 +65,12 @@ def piece(index: int) -> bytes:
 class Asker:
     """Downloads from donors, and measures the time."""
 
-    def __init__(self, crowd: Crowd, partials: Partials | None = None) -> None:
+    def __init__(self, crowd: Crowd, partials: DownloadStore | None = None) -> None:
         self.crowd = crowd
-        self.liars: set[PeerId] = set()
-        self.download = Download(RUN, crowd.caller(), partials or crowd.partials, TARGET, self.liars, crowd.seen.append)
+        self.bad_sources: set[PeerId] = set()
+        self.download = Download(
+            RUN, crowd.caller(), partials or crowd.partials, TARGET, self.bad_sources, crowd.seen.append
+        )
         self.seconds = 0.0
 
     async def run(self, donors: Sequence[PeerId]) -> bool:
@@ -203,19 +205,19 @@ def test_work_goes_from_the_slow_to_the_fast() -> None:
     run_virtual(main())
 
 
-@pytest.mark.parametrize("liars", [1, 2])
-def test_a_donor_that_corrupts_every_piece_costs_one_piece_and_never_a_wrong_byte(liars: int) -> None:
+@pytest.mark.parametrize("bad_sources", [1, 2])
+def test_a_donor_that_corrupts_every_piece_costs_one_piece_and_never_a_wrong_byte(bad_sources: int) -> None:
     async def main() -> None:
         crowd = PacedCrowd()
-        bad = [await crowd.add(50 + number, bending()) for number in range(liars)]
+        bad = [await crowd.add(50 + number, bending()) for number in range(bad_sources)]
         good = [await crowd.add_paced(60 + number) for number in range(2)]
         asker = Asker(crowd)
         assert await asker.run([*bad, *good])
-        assert asker.liars == set(bad)
-        assert asker.received <= PIECES + liars + 4
+        assert asker.bad_sources == set(bad)
+        assert asker.received <= PIECES + bad_sources + 4
         assert asker.seconds < 1.15 * PIECES / 20
         assert all("not what its digest says" in crowd.lost()[peer] for peer in bad)
-        assert [crowd.asked.count(peer) for peer in bad] == [1] * liars  # never asked again
+        assert [crowd.asked.count(peer) for peer in bad] == [1] * bad_sources  # never asked again
 
     run_virtual(main())
 
@@ -226,7 +228,7 @@ def test_a_donor_that_lies_now_and_then_is_found_out_and_its_good_pieces_count()
         bad, good = await crowd.add(50, bending(every=40)), await crowd.add_paced(51)
         asker = Asker(crowd)
         assert await asker.run([bad, good])
-        assert asker.liars <= {bad}
+        assert asker.bad_sources <= {bad}
 
     run_virtual(main())
 
@@ -238,7 +240,7 @@ def test_a_silent_donor_does_not_hold_up_the_others() -> None:
         asker = Asker(crowd)
         assert await asker.run([silent, good])
         assert asker.seconds < 1.1 * PIECES / 10
-        assert asker.liars == set()
+        assert asker.bad_sources == set()
 
     run_virtual(main())
 
@@ -264,9 +266,9 @@ def test_what_a_donor_may_not_send_drops_it_and_the_state_comes_from_others(name
         bad, good = await crowd.add(50, answer), await crowd.add_paced(51)
         asker = Asker(crowd)
         assert await asker.run([bad, good])
-        assert asker.liars == {bad} and reason in crowd.lost()[bad]
+        assert asker.bad_sources == {bad} and reason in crowd.lost()[bad]
         assert asker.received < PIECES + 110
-        lonely = Asker(crowd, Partials(RUN, None, crowd.said.append))
+        lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
         assert not await lonely.run([bad])
 
     run_virtual(main())
@@ -312,7 +314,7 @@ def test_an_interrupted_download_goes_on_where_it_was(tmp_path: Path) -> None:
     async def first() -> int:
         crowd = Crowd(RUN, CHAIN)
         count, donor = Count(crowd), await crowd.add(50)
-        partials = Partials(RUN, tmp_path, print)
+        partials = DownloadStore(RUN, tmp_path, print)
         running = asyncio.create_task(Asker(crowd, partials).run([donor]))
         await count.reaches(donor, 70)
         running.cancel()
@@ -322,7 +324,7 @@ def test_an_interrupted_download_goes_on_where_it_was(tmp_path: Path) -> None:
     async def second() -> tuple[int, int]:
         crowd = Crowd(RUN, CHAIN)
         liar, donor = await crowd.add(51, bending()), await crowd.add(50)
-        partials = Partials(RUN, tmp_path, print)
+        partials = DownloadStore(RUN, tmp_path, print)
         assert partials.target() == TARGET
         asker = Asker(crowd, partials)
         assert await asker.run([liar, donor])
@@ -375,8 +377,8 @@ def test_a_donor_that_is_only_capped_is_not_taken_for_one_that_stalls() -> None:
         crowd = Crowd(FEW, FEW_CHAIN)
         began_s = monotonic_s()
         head = FEW_CHAIN[0].after
-        target, liars = Target(1, head.state_digest), set[PeerId]()
-        download = Download(FEW, crowd.caller(), crowd.partials, target, liars, crowd.seen.append)
+        target, bad_sources = Target(1, head.state_digest), set[PeerId]()
+        download = Download(FEW, crowd.caller(), crowd.partials, target, bad_sources, crowd.seen.append)
         vectors = await download.run([await crowd.add(50, upload=capped(1 / 40))])
         assert vectors is not None and vectors[0][:].tobytes() == head.base_N[:].tobytes()
         assert monotonic_s() - began_s == pytest.approx(2 * FEW.grid.chunks * 40, rel=0.05)
@@ -394,7 +396,7 @@ def test_four_newcomers_of_slow_donors_all_come_to_their_state() -> None:
         target, done = Target(1, FEW_CHAIN[0].after.state_digest), list[bool]()
 
         async def come(number: int) -> None:
-            caller, partials = crowd.caller(peer_identity(number)), Partials(FEW, None, crowd.said.append)
+            caller, partials = crowd.caller(peer_identity(number)), DownloadStore(FEW, None, crowd.said.append)
             download = Download(FEW, caller, partials, target, set(), crowd.seen.append)
             done.append(await download.run([donor]) is not None)
 
@@ -411,7 +413,7 @@ async def wait_for_ever(stream: AuditedStream, request: wire.Request) -> bool:
     await stream.send(wire.StateIs(LEAVES))
     while True:
         await stream.send(wire.Waiting(0, 0))
-        await asyncio.sleep(TELL_EVERY_S)
+        await asyncio.sleep(KEEP_ALIVE_EVERY_S)
 
 
 async def wait_without_a_pause(stream: AuditedStream, request: wire.Request) -> bool:
@@ -430,7 +432,7 @@ def test_who_only_ever_says_that_it_waits_is_left_and_holds_up_nobody(answer: An
         asker = Asker(crowd)
         assert await asker.run([bad, good])
         assert asker.seconds < 1.1 * PIECES / 10
-        lonely = Asker(crowd, Partials(RUN, None, crowd.said.append))
+        lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
         assert not await lonely.run([bad])
         assert lonely.seconds < 700 and "gave no piece" in crowd.lost()[bad]
 

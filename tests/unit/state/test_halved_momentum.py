@@ -23,7 +23,7 @@ from swarm.storage.head import has_checksums
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.resume import read_state_zero, resume
 from swarm.storage.store import DiskStore
-from swarm.sync.partial import Partials, Target
+from swarm.sync.partial import DownloadStore, Target
 from swarm.vector.digest import chunk_bytes, state_digest
 from swarm.vector.halved import widened
 from tests.simulated.chaos import checks
@@ -86,7 +86,7 @@ def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapsho
     async def main() -> None:
         store, target = DiskStore(tmp_path), Target(1, FIRST.after.state_digest)
         for index in (4, 0, 5, 2, 3, 1):
-            partials = Partials(RUN, tmp_path / "download", pytest.fail)
+            partials = DownloadStore(RUN, tmp_path / "download", pytest.fail)
             piece_n = FIRST.after.vectors[index // 3].chunk(index % 3)
             await partials.keep(await partials.open(target), index, chunk_bytes(piece_n))
         decided = FIRST.after.mark.verify(RUN, SECOND.record)

@@ -14,7 +14,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.store import DiskStore
-from swarm.sync.partial import MAX_LIARS, Partial, Partials, Target
+from swarm.sync.partial import MAX_LIARS, DownloadStore, PartialState, Target
 from swarm.vector.digest import chunk_bytes, state_digest
 from swarm.vector.grid import Readable
 from swarm.vector.stored import release_all
@@ -34,14 +34,14 @@ def piece(index: int) -> bytes:
     return bytes(chunk_bytes(VECTORS[vector][RUN.grid.bounds(chunk)]))
 
 
-async def keep(partials: Partials, *indices: int) -> Partial:
+async def keep(partials: DownloadStore, *indices: int) -> PartialState:
     partial = await partials.open(TARGET)
     for index in indices:
         await partials.keep(partial, index, piece(index))
     return partial
 
 
-def same(partial: Partial, index: int) -> bool:
+def same(partial: PartialState, index: int) -> bool:
     vector, chunk = divmod(index, RUN.grid.chunks)
     return chunk_bytes(partial.vectors[vector][RUN.grid.bounds(chunk)]) == piece(index)
 
@@ -54,7 +54,7 @@ def is_the_state(vectors: Sequence[Readable] | None) -> bool:
 def test_a_download_becomes_head_and_snapshot_without_a_copy(tmp_path: Path, placement: Placement) -> None:
     async def main() -> None:
         store = DiskStore(tmp_path, chunks=ChunkStores(placement, tmp_path))
-        partials = Partials(RUN, tmp_path / "download", pytest.fail, store.chunks)
+        partials = DownloadStore(RUN, tmp_path / "download", pytest.fail, store.chunks)
         tables = [vector_N.version.table for vector_N in (await keep(partials, *range(PIECES))).vectors]
         (inode,) = (path.stat().st_ino for path in (tmp_path / "download").iterdir())
         vectors = await partials.finish(store)
@@ -70,7 +70,7 @@ def test_a_download_becomes_head_and_snapshot_without_a_copy(tmp_path: Path, pla
 
 def test_a_file_that_lacks_a_piece_does_not_become_the_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
-        partials, store = Partials(RUN, tmp_path / "download", pytest.fail), DiskStore(tmp_path)
+        partials, store = DownloadStore(RUN, tmp_path / "download", pytest.fail), DiskStore(tmp_path)
         await keep(partials, *range(PIECES))
         (path,) = (tmp_path / "download").iterdir()
         path.write_bytes(path.read_bytes()[:-8] + bytes(8))
@@ -86,8 +86,8 @@ def test_a_download_that_a_release_has_begun_goes_on(tmp_path: Path) -> None:
     async def main() -> None:
         (folder := tmp_path / "download").mkdir()
         (folder / f"000000001-{TARGET.state_digest.hex()}").write_bytes(bytes(len(piece(0))) + piece(1))
-        await keep(Partials(RUN, folder, pytest.fail), 2)
-        partials, store = Partials(RUN, folder, pytest.fail), DiskStore(tmp_path)
+        await keep(DownloadStore(RUN, folder, pytest.fail), 2)
+        partials, store = DownloadStore(RUN, folder, pytest.fail), DiskStore(tmp_path)
         partial = await partials.open(TARGET)
         assert same(partial, 1) and same(partial, 2) and partial.unchecked >= {1, 2}
         await keep(partials, 0, *range(3, PIECES))
@@ -98,7 +98,7 @@ def test_a_download_that_a_release_has_begun_goes_on(tmp_path: Path) -> None:
 
 def test_the_same_download_goes_on_in_memory_and_another_begins_anew() -> None:
     async def main() -> None:
-        partials = Partials(RUN, None, print)
+        partials = DownloadStore(RUN, None, print)
         assert partials.target() is None
         partial = await keep(partials, 0, 4)
         assert partials.target() == TARGET
@@ -112,8 +112,8 @@ def test_the_same_download_goes_on_in_memory_and_another_begins_anew() -> None:
 
 def test_pieces_are_there_after_the_process_and_gone_when_it_is_done(tmp_path: Path) -> None:
     async def main() -> None:
-        await keep(Partials(RUN, tmp_path / "download", print), 1, 5)
-        later = Partials(RUN, tmp_path / "download", print)
+        await keep(DownloadStore(RUN, tmp_path / "download", print), 1, 5)
+        later = DownloadStore(RUN, tmp_path / "download", print)
         assert later.target() == TARGET
         partial = await later.open(TARGET)
         assert partial.unchecked >= {1, 5} and partial.held == set()  # the caller compares them with their leaves
@@ -128,10 +128,10 @@ _WRITER = """
 import asyncio, os, signal, sys
 from pathlib import Path
 from tests.unit.state.test_partial import RUN, keep
-from swarm.sync.partial import Partials
+from swarm.sync.partial import DownloadStore
 
 async def main():
-    await keep(Partials(RUN, Path(sys.argv[1]), print), 0, 3)
+    await keep(DownloadStore(RUN, Path(sys.argv[1]), print), 0, 3)
     os.kill(os.getpid(), signal.SIGKILL)
 
 asyncio.run(main())
@@ -141,19 +141,19 @@ asyncio.run(main())
 def test_sigkill_loses_nothing_that_was_kept(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", _WRITER, str(tmp_path)], check=False, cwd=Path.cwd())
     assert done.returncode == -9
-    partial = asyncio.run(Partials(RUN, tmp_path, print).open(TARGET))
+    partial = asyncio.run(DownloadStore(RUN, tmp_path, print).open(TARGET))
     assert same(partial, 0) and same(partial, 3)
 
 
 @pytest.mark.parametrize("size", [0, 7, 1001, 10**5])
 def test_a_torn_or_overlong_file_is_read_as_far_as_it_goes(tmp_path: Path, size: int) -> None:
     async def main() -> None:
-        await keep(Partials(RUN, tmp_path, print), 0)
+        await keep(DownloadStore(RUN, tmp_path, print), 0)
         (name,) = os.listdir(tmp_path)
         os.truncate(tmp_path / name, size)
-        partial = await Partials(RUN, tmp_path, print).open(TARGET)
+        partial = await DownloadStore(RUN, tmp_path, print).open(TARGET)
         assert [vector_N[:].shape for vector_N in partial.vectors] == [(RUN.grid.elements,)] * len(VECTORS)
-        await keep(later := Partials(RUN, tmp_path, print), *range(PIECES))
+        await keep(later := DownloadStore(RUN, tmp_path, print), *range(PIECES))
         await later.finish(store := DiskStore(tmp_path / "state"))
         assert is_the_state(store.load_snapshot(1))
 
@@ -162,10 +162,10 @@ def test_a_torn_or_overlong_file_is_read_as_far_as_it_goes(tmp_path: Path, size:
 
 def test_another_download_makes_way_and_foreign_files_stay(tmp_path: Path) -> None:
     async def main() -> None:
-        await keep(Partials(RUN, tmp_path, print), 0)
+        await keep(DownloadStore(RUN, tmp_path, print), 0)
         for name in ("notes.txt", "7-zz", "7"):
             (tmp_path / name).write_text("mine")
-        later = Partials(RUN, tmp_path, print)
+        later = DownloadStore(RUN, tmp_path, print)
         assert (await later.open(OTHER)).held == set()
         assert sorted(os.listdir(tmp_path)) == [f"000000002-{bytes(32).hex()}", "7", "7-zz", "notes.txt"]
 
@@ -176,7 +176,7 @@ def test_a_disk_that_cannot_be_used_costs_the_resuming_only(tmp_path: Path) -> N
     async def main() -> None:
         said: list[str] = []
         (tmp_path / "download").write_text("a file where a folder should be")
-        partials = Partials(RUN, tmp_path / "download", said.append)
+        partials = DownloadStore(RUN, tmp_path / "download", said.append)
         partial = await keep(partials, 0, 1)
         assert partial.held == {0, 1} and same(partial, 0)
         assert len(said) == 1 and "a restart begins it anew" in said[0]
@@ -187,7 +187,7 @@ def test_a_disk_that_cannot_be_used_costs_the_resuming_only(tmp_path: Path) -> N
 def test_a_disk_that_fills_up_in_the_middle_is_said_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         said: list[str] = []
-        partials = Partials(RUN, tmp_path, said.append)
+        partials = DownloadStore(RUN, tmp_path, said.append)
         await keep(partials, 0)
 
         def full(*_: object) -> int:
@@ -202,11 +202,15 @@ def test_a_disk_that_fills_up_in_the_middle_is_said_once(tmp_path: Path, monkeyp
 
 
 def test_only_so_many_liars_are_remembered_and_the_newest_stay() -> None:
-    partials = Partials(RUN, None, print)
+    partials = DownloadStore(RUN, None, print)
     peers = [peer_identity(number).peer_id for number in range(2)]
     partials.distrust(peers[0])
     for number in range(MAX_LIARS - 1):
         partials.distrust(PeerId(f"peer {number}"))
-    assert peers[0] in partials.liars and len(partials.liars) == MAX_LIARS
+    assert peers[0] in partials.bad_sources and len(partials.bad_sources) == MAX_LIARS
     partials.distrust(peers[1])
-    assert peers[1] in partials.liars and peers[0] not in partials.liars and len(partials.liars) == MAX_LIARS
+    assert (
+        peers[1] in partials.bad_sources
+        and peers[0] not in partials.bad_sources
+        and len(partials.bad_sources) == MAX_LIARS
+    )

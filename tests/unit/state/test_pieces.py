@@ -7,12 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
-from swarm.sync.sources import MAX_WINDOW, MIN_WINDOW, Pieces
+from swarm.sync.sources import MAX_WINDOW, MIN_WINDOW, PieceScheduler
 
 FAST, SLOW, SILENT = PeerId("fast"), PeerId("slow"), PeerId("silent")
 
 
-def fetch(pieces: Pieces, piece_s: dict[PeerId, float], *, until_s: float = 10_000.0) -> tuple[float, Counter[PeerId]]:
+def fetch(
+    pieces: PieceScheduler, piece_s: dict[PeerId, float], *, until_s: float = 10_000.0
+) -> tuple[float, Counter[PeerId]]:
     """Simulates donors that give one piece after the other, each in its own time.
 
     Returns the end time, and the pieces by donor.
@@ -36,19 +38,19 @@ def fetch(pieces: Pieces, piece_s: dict[PeerId, float], *, until_s: float = 10_0
 
 
 def test_donors_give_in_proportion_to_their_rates() -> None:
-    took_s, given_by = fetch(Pieces(range(400)), {FAST: 0.1, SLOW: 0.3})
+    took_s, given_by = fetch(PieceScheduler(range(400)), {FAST: 0.1, SLOW: 0.3})
     assert took_s == pytest.approx(400 / (1 / 0.1 + 1 / 0.3), rel=0.03)
     assert given_by[FAST] == pytest.approx(300, rel=0.05)
 
 
 def test_a_silent_donor_costs_the_pieces_it_holds_once_more_and_no_time() -> None:
-    took_s, given_by = fetch(Pieces(range(100)), {SILENT: 5000.0, FAST: 0.1})
+    took_s, given_by = fetch(PieceScheduler(range(100)), {SILENT: 5000.0, FAST: 0.1})
     assert given_by == {FAST: 100}
     assert took_s == pytest.approx(100 * 0.1, rel=0.05)
 
 
 def test_a_donor_that_falls_silent_after_a_good_start_is_not_waited_for() -> None:
-    pieces = Pieces(range(6))
+    pieces = PieceScheduler(range(6))
     assert pieces.ask(SILENT, 0.0) == (0, 1)
     assert pieces.arrived(SILENT, 0, 0.01)
     assert pieces.arrived(SILENT, 1, 0.02)
@@ -58,7 +60,7 @@ def test_a_donor_that_falls_silent_after_a_good_start_is_not_waited_for() -> Non
 
 
 def test_the_first_copy_counts_and_nobody_is_asked_for_a_piece_twice() -> None:
-    pieces = Pieces([7])
+    pieces = PieceScheduler([7])
     assert pieces.ask(SLOW, 0.0) == (7,)
     assert pieces.ask(FAST, 0.0) == (7,)
     assert pieces.ask(SILENT, 0.0) == ()  # two are enough
@@ -68,7 +70,7 @@ def test_the_first_copy_counts_and_nobody_is_asked_for_a_piece_twice() -> None:
 
 
 def test_what_a_donor_leaves_is_asked_of_others_first() -> None:
-    pieces = Pieces(range(100))
+    pieces = PieceScheduler(range(100))
     owed = pieces.ask(SLOW, 0.0)
     pieces.leave(SLOW)
     assert pieces.ask(FAST, 0.0) == owed
@@ -76,7 +78,7 @@ def test_what_a_donor_leaves_is_asked_of_others_first() -> None:
 
 
 def test_windows_hold_about_a_second() -> None:
-    pieces = Pieces(range(1000))
+    pieces = PieceScheduler(range(1000))
     assert len(pieces.ask(FAST, 0.0)) == MIN_WINDOW
     now_s = 0.0
     for _ in range(100):
@@ -96,7 +98,7 @@ def test_windows_hold_about_a_second() -> None:
     steps=st.lists(st.tuples(st.sampled_from([FAST, SLOW, SILENT]), st.sampled_from("agl")), max_size=200),
 )
 def test_whatever_donors_do_no_piece_is_lost_or_counted_twice(count: int, steps: list[tuple[PeerId, str]]) -> None:
-    pieces, here, now_s = Pieces(range(count)), Counter[int](), 0.0
+    pieces, here, now_s = PieceScheduler(range(count)), Counter[int](), 0.0
     for donor, step in steps:
         now_s += 0.5
         owed = pieces.asked_of(donor)

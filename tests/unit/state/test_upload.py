@@ -10,7 +10,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES
 from swarm.clock import monotonic_s
-from swarm.sync.upload import SHARE, Upload, free_upload
+from swarm.sync.upload import SHARE, Upload, unlimited_upload
 from tests.simulation import make_charter
 
 MB = 1_000_000
@@ -35,7 +35,7 @@ def test_between_data_phases_nothing_waits() -> None:
         assert await seconds_for(upload, 100) == 0
         upload.see(events.AttemptStarted(round=3, attempt=1, leader="a"))
         assert await seconds_for(upload, 100) == 0
-        assert await seconds_for(free_upload(), 100) == 0
+        assert await seconds_for(unlimited_upload(), 100) == 0
 
     run_virtual(main())
 

@@ -10,7 +10,7 @@ import pytest
 from peers.data.shards.mixture import Mixture
 from swarm.charter.manifest import Corpus, Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Offered
+from swarm.corpora.mailbox import ShardOffer
 from swarm.errors import DataError
 from swarm.node.training.link import TrainerEnd
 from tests.unit.peers.data.test_shards_provided import turn
@@ -22,11 +22,13 @@ TRAINING = Training(batch_size=4, sequence_length=16)
 def scratch(tmp_path: Path) -> Path:
     """With a small corpus of ones and a share of 75 %, and a large one of twos."""
     shares = {"1": 0.75, "2": 0.25}
-    mailbox.mix(
+    mailbox.write_mixture(
         tmp_path, [Corpus(name=n, digest=n, bytes=1, tokens=1, licences=(), share=s) for n, s in shares.items()]
     )
     for number, tokens in ((1, 10_000), (2, 50_000)):
-        mailbox.offer(mailbox.folder_of(tmp_path, str(number)), Offered(turns=(turn(tmp_path, number, tokens=tokens),)))
+        mailbox.write_offer(
+            mailbox.folder_of(tmp_path, str(number)), ShardOffer(turns=(turn(tmp_path, number, tokens=tokens),))
+        )
     return tmp_path
 
 
@@ -37,29 +39,29 @@ def test_every_batch_and_the_held_out_text_have_the_shares(scratch: Path) -> Non
 
 
 def test_a_withdrawn_corpus_leaves_its_share_to_the_others(scratch: Path) -> None:
-    mailbox.offer(mailbox.folder_of(scratch, "1"), Offered())
+    mailbox.write_offer(mailbox.folder_of(scratch, "1"), ShardOffer())
     assert np.all(next(Mixture(scratch, TRAINING, seed=1).batches()) == 2)
-    mailbox.offer(mailbox.folder_of(scratch, "2"), Offered())
+    mailbox.write_offer(mailbox.folder_of(scratch, "2"), ShardOffer())
     with pytest.raises(DataError, match="no text any more"):
         next(Mixture(scratch, TRAINING, seed=1).batches())
 
 
 def test_a_charter_without_shares_keeps_its_one_place_in_the_text(tmp_path: Path) -> None:
-    mailbox.mix(tmp_path, [Corpus(name=name, digest=name, bytes=1, tokens=1, licences=()) for name in "ab"])
-    assert mailbox.mixture(tmp_path) == {tmp_path: 1.0}
+    mailbox.write_mixture(tmp_path, [Corpus(name=name, digest=name, bytes=1, tokens=1, licences=()) for name in "ab"])
+    assert mailbox.read_mixture(tmp_path) == {tmp_path: 1.0}
 
 
 def test_a_corpus_whose_shard_comes_late_gets_its_share_back(scratch: Path) -> None:
     folder = mailbox.folder_of(scratch, "2")
-    late, batches = mailbox.offered(folder), Mixture(scratch, TRAINING, seed=1).batches()
-    mailbox.offer(folder, Offered())
+    late, batches = mailbox.read_offer(folder), Mixture(scratch, TRAINING, seed=1).batches()
+    mailbox.write_offer(folder, ShardOffer())
     assert np.all(next(batches) == 1)
-    mailbox.offer(folder, late)
+    mailbox.write_offer(folder, late)
     assert sorted(next(batches)[:, 0]) == [1, 1, 1, 2]
 
 
 def test_nobody_waits_for_a_withdrawn_corpus(scratch: Path) -> None:
-    mailbox.offer(mailbox.folder_of(scratch, "1"), Offered(is_withdrawn=True))
+    mailbox.write_offer(mailbox.folder_of(scratch, "1"), ShardOffer(is_withdrawn=True))
     with socket.socket() as unused:
         assert Mixture(scratch, TRAINING, seed=1).await_first(TrainerEnd(unused)) == scratch
 
@@ -68,7 +70,9 @@ def test_a_corpus_that_an_amendment_adds_gets_its_share_while_the_trainer_runs(s
     batches = Mixture(scratch, TRAINING, seed=1).batches()
     next(batches)
     shares = {"1": 0.25, "2": 0.25, "3": 0.5}
-    mailbox.mix(scratch, [Corpus(name=n, digest=n, bytes=1, tokens=1, licences=(), share=s) for n, s in shares.items()])
+    mailbox.write_mixture(
+        scratch, [Corpus(name=n, digest=n, bytes=1, tokens=1, licences=(), share=s) for n, s in shares.items()]
+    )
     assert not any(3 in batch_BL for batch_BL in islice(batches, 20)), "the others fill its place until a shard comes"
-    mailbox.offer(mailbox.folder_of(scratch, "3"), Offered(turns=(turn(scratch, 3, tokens=10_000),)))
+    mailbox.write_offer(mailbox.folder_of(scratch, "3"), ShardOffer(turns=(turn(scratch, 3, tokens=10_000),)))
     assert np.mean([batch_BL[:, 0] == 3 for batch_BL in islice(batches, 50)]) == pytest.approx(0.5, abs=0.02)

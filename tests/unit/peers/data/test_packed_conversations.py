@@ -154,8 +154,9 @@ def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None
 
 def test_a_run_provides_conversations_with_shared_held_out_ones(corpus: Path, tmp_path: Path) -> None:
     path = str(corpus / "shard-0-000001.tokens.bin")
-    mailbox.offer(
-        tmp_path, mailbox.Offered(turns=(mailbox.Turn(epoch=0, shard=("c", 1), path=path),), at_once=1, held_out=path)
+    mailbox.write_offer(
+        tmp_path,
+        mailbox.ShardOffer(turns=(mailbox.Turn(epoch=0, shard=("c", 1), path=path),), at_once=1, held_out=path),
     )
     text = ProvidedText(tmp_path, Training(batch_size=4, sequence_length=44), seed=1)
     held = answers(text.shared_held_out(), corpus)

@@ -12,7 +12,7 @@ from peers.data.shards.layout import ShardWriter
 from peers.data.shards.provided import ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Offered, Portion, Turn
+from swarm.corpora.mailbox import Portion, ShardOffer, Turn
 from swarm.errors import DataError, NetworkError
 from swarm.node.training.link import TrainerEnd
 
@@ -37,30 +37,30 @@ def drawn(batches: Iterator[np.ndarray], count: int) -> list[int]:
 
 def test_shards_come_one_after_another_and_the_last_again(tmp_path: Path) -> None:
     one, two, three = (turn(tmp_path, number) for number in (1, 2, 3))
-    mailbox.offer(tmp_path, Offered(turns=(one,)))
+    mailbox.write_offer(tmp_path, ShardOffer(turns=(one,)))
     batches = ProvidedText(tmp_path, TRAINING, seed=5).batches()
     first = drawn(batches, 5)
-    assert set(first) == {1} and mailbox.trained(tmp_path).now == (("c", 1),)
-    mailbox.offer(tmp_path, Offered(turns=(one, two, three), at_once=2))
+    assert set(first) == {1} and mailbox.read_progress(tmp_path).now == (("c", 1),)
+    mailbox.write_offer(tmp_path, ShardOffer(turns=(one, two, three), at_once=2))
     rest = drawn(batches, 400)
     assert {2, 3} <= set(rest) and rest[-1] in (2, 3)  # nothing else came
     assert rest.count(1) < 8
-    told = mailbox.trained(tmp_path)
+    told = mailbox.read_progress(tmp_path)
     assert (told.epoch, set(told.done)) == (0, {("c", 1), ("c", 2), ("c", 3)})
-    mailbox.offer(tmp_path, Offered(turns=(turn(tmp_path, 1, epoch=1),)))
+    mailbox.write_offer(tmp_path, ShardOffer(turns=(turn(tmp_path, 1, epoch=1),)))
     assert drawn(batches, 100)[-1] == 1
 
 
 def test_a_restart_goes_on_in_the_same_shard(tmp_path: Path) -> None:
     shard = turn(tmp_path, 1, tokens=1000)
-    mailbox.offer(tmp_path, Offered(turns=(shard,)))
+    mailbox.write_offer(tmp_path, ShardOffer(turns=(shard,)))
     text = ProvidedText(tmp_path, TRAINING, seed=5)
     batches = text.batches()
     drawn(batches, 50)
     text.keep(50)
     again = ProvidedText(tmp_path, TRAINING, seed=5).batches()
     drawn(again, 20)
-    assert mailbox.trained(tmp_path).done == (("c", 1),)  # some 60 sequences are in it
+    assert mailbox.read_progress(tmp_path).done == (("c", 1),)  # some 60 sequences are in it
 
 
 def test_shards_shorter_than_a_sequence_are_passed_over_or_named(
@@ -68,21 +68,21 @@ def test_shards_shorter_than_a_sequence_are_passed_over_or_named(
 ) -> None:
     monkeypatch.setattr("peers.data.shards.provided._POLL_INTERVAL_S", 0.0)
     short = turn(tmp_path, 1, tokens=5)
-    mailbox.offer(tmp_path, Offered(turns=(short, turn(tmp_path, 2))))
+    mailbox.write_offer(tmp_path, ShardOffer(turns=(short, turn(tmp_path, 2))))
     assert drawn(ProvidedText(tmp_path, TRAINING, seed=5).batches(), 1) == [2]
-    mailbox.offer(tmp_path, Offered(turns=(turn(tmp_path, 1, epoch=1),)))
+    mailbox.write_offer(tmp_path, ShardOffer(turns=(turn(tmp_path, 1, epoch=1),)))
     with pytest.raises(DataError, match="too short for sequences of 16"):
         drawn(ProvidedText(tmp_path, TRAINING, seed=5).batches(), 1)
 
 
 def test_text_that_the_run_withdraws_ends_nothing_while_there_is_other_text(tmp_path: Path) -> None:
     gone = turn(tmp_path, 1)
-    mailbox.offer(tmp_path, Offered(turns=(gone,)))
+    mailbox.write_offer(tmp_path, ShardOffer(turns=(gone,)))
     text = ProvidedText(tmp_path, TRAINING, seed=5)
     Path(gone.path).unlink()
     with pytest.raises(DataError, match="cannot be read"):
         drawn(text.batches(), 1)  # it is offered, and torn
-    mailbox.offer(tmp_path, Offered())
+    mailbox.write_offer(tmp_path, ShardOffer())
     with pytest.raises(DataError, match="provides no text any more"):
         drawn(text.batches(), 1)
 
@@ -94,7 +94,7 @@ def test_a_trainer_that_waits_for_the_first_shard_ends_with_its_node(tmp_path: P
         node.close()
         with pytest.raises(NetworkError):
             text.await_first(TrainerEnd(end))
-        mailbox.offer(tmp_path, Offered(turns=(turn(tmp_path, 1),)))
+        mailbox.write_offer(tmp_path, ShardOffer(turns=(turn(tmp_path, 1),)))
         assert text.await_first(TrainerEnd(end)) == tmp_path
 
 
@@ -102,10 +102,10 @@ def test_a_portion_interrupts_a_spare_shard_and_ends_at_its_place_after_a_restar
     portion = Portion(epoch=0, shards=(("c", 2),), tokens=100, start=25, stop=75)
     spare, dealt = turn(tmp_path, 1, tokens=1000), replace(turn(tmp_path, 2, tokens=41 * 16), portion=portion)
     for wanted in ([2] * 12, [2] * 8 + [1] * 4):  # half of its 40 sequences
-        mailbox.offer(tmp_path, Offered(turns=(spare,)))
+        mailbox.write_offer(tmp_path, ShardOffer(turns=(spare,)))
         text = ProvidedText(tmp_path, TRAINING, seed=5)
         batches = text.batches()
         assert drawn(batches, 2) == [1, 1]
-        mailbox.offer(tmp_path, Offered(turns=(dealt, spare)))
+        mailbox.write_offer(tmp_path, ShardOffer(turns=(dealt, spare)))
         assert drawn(batches, 12) == wanted
         text.keep(0)

@@ -6,7 +6,7 @@ from pathlib import Path
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.base import verify_base
 from peers.tools.lineage.history import spans_of
-from swarm.sync.folder import walk
+from swarm.sync.folder import verify_folder
 from tests.simulated.home import counted, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
 from tests.unit.peers.leaving.test_bundle import MADE_AT, check, tapestry
@@ -30,7 +30,7 @@ def test_only_trainers_are_credited_and_everything_verifies(tmp_path: Path) -> N
     state = tmp_path / "state"
     make_state(state, charter=clocked(make_charter(1, elements=600), 20.0), play=play)
     base = verify_base(state, None)  # where a build begins
-    steps = list(walk(base.run, state, base.mark.round))
+    steps = list(verify_folder(base.run, state, base.mark.round))
     assert any(step.decided.value.is_empty for step in steps)
     assert any(participant.is_auxiliary for participant in steps[-1].decided.roster.participants)
     (span,) = spans_of(base.run, steps)

@@ -137,7 +137,7 @@ def test_with_others_sockets_in_sight_only_the_cpus_ranks_meet(tmp_path: Path, h
 
 @pytest.mark.parametrize("text", ["system call filter", "System-Call-Filter", " SYSTEM_CALL_FILTER"])
 def test_a_levels_name_is_forgiving(text: str) -> None:
-    assert levels.named(text) == FILTERED and levels.named(text[:-1]) is None
+    assert levels.parse_level(text) == FILTERED and levels.parse_level(text[:-1]) is None
 
 
 def test_a_sandbox_in_which_nothing_starts_is_named_with_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -241,7 +241,7 @@ def test_a_bootstrap_node_takes_the_typed_folder_in_place_of_an_earlier_one(
     def start(adopted: Path | None) -> bool:
         return point_to_frozen(tmp_path / "charter.toml", machine.model, adopted, machine.state, id)
 
-    monkeypatch.setattr(model_files, "verified", lambda *_: True)
+    monkeypatch.setattr(model_files, "open_verified", lambda *_: True)
     earlier = shutil.copytree(machine.weights, tmp_path / "earlier")
     assert start(earlier)
     flip(earlier / FIRST)

@@ -48,7 +48,9 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )
     step, files = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode)), AuditFiles(tmp_path)
-    mailbox.offer(tmp_path, mailbox.Offered(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),)))
+    mailbox.write_offer(
+        tmp_path, mailbox.ShardOffer(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),))
+    )
     text, weights_RN = Mixture(tmp_path, TRAINING, 0), np.zeros((41, run.grid.elements), np.float32)
     auditing, tokens_T = Auditing(run, step, files, text.starts), np.fromfile(shard, np.uint16)
     with Feed(text.batches(), step.device) as feed:
