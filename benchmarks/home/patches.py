@@ -23,7 +23,7 @@ from swarm.node.discovery import announcements
 from swarm.node.spot_checks import examiner
 from swarm.reduce import cohorts
 from swarm.reduce.pacing import SilenceDetector
-from swarm.round import spreading
+from swarm.round import broadcast
 from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor
 from swarm.sync import catchup, download, upload
@@ -49,7 +49,7 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
             await ask(silence, peer)
 
     def is_really_long(frame: bytes) -> bool:
-        return scale.of_frame(kind_of(frame), len(frame))[0] > spreading.SHORT_BYTES
+        return scale.of_frame(kind_of(frame), len(frame))[0] > broadcast.SHORT_BYTES
 
     def record_turn(donor: StateServer, size_bytes: int) -> Awaitable[None]:
         """Records keep their real size. Counted as they are, they would make a donor's uplink seem endless."""
@@ -59,7 +59,7 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     with (
         patch.object(examiner, "audit_bytes", return_value=audit_bytes),
         patch.object(StateServer, "_record_turn", record_turn),
-        patch.object(spreading, "is_long", is_really_long),
+        patch.object(broadcast, "is_long", is_really_long),
         patch.object(SilenceDetector, "_probe", ask_if_still),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),

@@ -41,9 +41,9 @@ from swarm.node.spot_checks.trainer_side import AuditedTrainer, serve_audit
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
 from swarm.round.acceptor import Acceptor
-from swarm.round.asking import keep_polling
 from swarm.round.context import Context
 from swarm.round.local_peer import LocalPeer, OwnPassport
+from swarm.round.polling import keep_polling
 from swarm.round.replica import Replica
 from swarm.round.service import serve_round
 from swarm.sovereignty.gate import Gate

@@ -15,8 +15,8 @@ from swarm.clock import WallClock, monotonic_s
 from swarm.errors import CharterError, PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.announcements import rest_s
-from swarm.round.asking import ask_documents
 from swarm.round.context import Context
+from swarm.round.polling import ask_documents
 from swarm.storage.documents import Rulebook
 
 _LOOK_EVERY_S = 1.0

@@ -23,9 +23,9 @@ from swarm.node.training.round_length import is_round_over
 from swarm.node.training.update_states import SPENT, TOO_OLD
 from swarm.node.training.updates import UpdateTracker, max_missed_rounds
 from swarm.round import handover
-from swarm.round.asking import read_documents, watch_leader
 from swarm.round.context import Context
 from swarm.round.outcome import HeldOutScore, NoTrainer, Offer, TrainerLink
+from swarm.round.polling import read_documents, watch_leader
 from swarm.round.round import Behind, run_round
 from swarm.round.scorer import Scorer
 from swarm.sovereignty.ledger import Ledger

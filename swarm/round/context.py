@@ -21,6 +21,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import Aggregator
+from swarm.round.broadcast import Broadcast
 from swarm.round.checks import HardwareCheck, MeanChecks
 from swarm.round.deadlines import AdaptiveDeadlines, Phase, scaled_deadlines
 from swarm.round.due import Attendance, due_rule
@@ -28,7 +29,6 @@ from swarm.round.followers import Followers
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.quality import QualityFloor
 from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_STEP, Inbox, Replica
-from swarm.round.spreading import Broadcast
 from swarm.storage.head import Head
 
 

@@ -17,7 +17,6 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
 from swarm.reduce.reduction import Reduction
-from swarm.round.asking import ask_documents, receive_documents
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import grace_s
@@ -26,6 +25,7 @@ from swarm.round.handover import NOT_NEEDED, postpone_record
 from swarm.round.joining import make_signed_join
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError, Committed, Offer, TrainerLink
+from swarm.round.polling import ask_documents, receive_documents
 from swarm.round.shared_steps import Candidate, EarlyStep, begin_reduction, commit, reduce, verify_candidate, vote
 from swarm.sovereignty.permit import Permit
 

@@ -24,7 +24,7 @@ from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
 from swarm.round.replica import AWAITING_STEPS, FORMING
-from swarm.round.witnesses import ask_promise
+from swarm.round.witness_client import ask_promise
 
 _PROBE_EVERY_S = 1.0
 _PROBES_MISSED = 2

@@ -26,13 +26,13 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import first_of
-from swarm.round.asking import ask_status, pause_s
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import TRAINING_PHASES, grace_s, poll_s, return_s
 from swarm.round.followers import FollowerConnection
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import TrainerLink
+from swarm.round.polling import ask_status, pause_s
 
 NOT_NEEDED = "not_needed"
 """Code of a leader's refusal: the roster has no update, and would change nothing else."""

@@ -17,13 +17,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.acceptor import highest, may_be_decided
+from swarm.round.broadcast import are_many
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.handover import is_scoring
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import HeldOutScore, Offer
 from swarm.round.replica import Replica
-from swarm.round.spreading import are_many
 
 _TRIED_ATTEMPTS = 3
 

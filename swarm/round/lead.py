@@ -22,7 +22,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.reduce.pacing import SilenceDetector
-from swarm.round import spreading
+from swarm.round import broadcast
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.followers import PAUSE_PER_FOLLOWER_S, FollowerConnection, group_by_address
@@ -31,7 +31,7 @@ from swarm.round.handover import NOT_NEEDED, is_record_needed, postpone_record
 from swarm.round.joining import make_signed_join, vote_to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
 from swarm.round.shared_steps import Candidate, begin_reduction, commit, reduce, save_results, verify_candidate, vote
-from swarm.round.witnesses import ask_vote
+from swarm.round.witness_client import ask_vote
 from swarm.storage.head import unchanged
 
 _NO_UPDATE = "nobody gave an update"
@@ -297,8 +297,8 @@ class Leader:
         ctx, guests = self._ctx, self._forming.guests
         seated = [guest for guest in guests if guest in self._told]
         late = [guest for guest in guests if guest not in self._told]
-        if seated and spreading.are_many(len(late)):
-            late = sorted(late, key=lambda guest: guest.peer not in ctx.voter_set.voters)[: spreading.FEW]
+        if seated and broadcast.are_many(len(late)):
+            late = sorted(late, key=lambda guest: guest.peer not in ctx.voter_set.voters)[: broadcast.FEW]
         ctx.broadcast.send_to_all(seated, wire.Propose(proposal, records.without_roster(held.encoded)))
         ctx.broadcast.send_to_all(late, wire.Propose(proposal, held.encoded))
         return sorted((*seated, *late), key=lambda guest: guest.peer)

@@ -3,7 +3,7 @@
     leader      tells its guests which state the results lead to, scores it itself, and collects their votes until all
                 have answered or the deadline is over; the votes go into the value (swarm.chain.quality counts them)
     follower    computes the candidate from the results it holds, has its trainer score it, and sends its vote to the
-                leader and every elector (swarm.round.told_votes)
+                leader and every elector (swarm.round.direct_votes)
     elector     votes for no value whose outcome would be the other one with the votes that members told it
 
 A member without held-out data, or with other results than the leader's, answers that it gives no vote.
@@ -29,14 +29,14 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import Signal
+from swarm.round.broadcast import Broadcast
 from swarm.round.deadlines import AdaptiveDeadlines, Phase
+from swarm.round.direct_votes import DirectVotes, objection_applies
 from swarm.round.followers import FollowerConnection
 from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import ComputedState
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
-from swarm.round.spreading import Broadcast
-from swarm.round.told_votes import DirectVotes, objection_applies
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.storage.head import Successor, unchanged
 

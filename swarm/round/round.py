@@ -29,12 +29,12 @@ from swarm.net import wire
 from swarm.net.tasks import cancel_all, first_of, run_uninterrupted, wait_until_done
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import describe_crossing
-from swarm.round.asking import poll_voters
 from swarm.round.context import Context
 from swarm.round.follow import Follower
 from swarm.round.handover import takes_updates, until_due
 from swarm.round.lead import Leader
 from swarm.round.outcome import Aborted, AttemptError, Committed, InDoubt, Offer, Outcome, TrainerLink
+from swarm.round.polling import poll_voters
 from swarm.round.shared_steps import commit
 from swarm.storage.stored_chain import encode_restarts
 

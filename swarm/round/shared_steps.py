@@ -21,11 +21,11 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
+from swarm.round.broadcast import are_many
 from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, ComputedState, Offer
 from swarm.round.replica import Replica
-from swarm.round.spreading import are_many
 from swarm.storage.head import Successor, unchanged
 from swarm.storage.stored_chain import Archive, keep
 from swarm.sync.results import fetch_results

@@ -20,7 +20,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
-from swarm.round.told_votes import DirectVotes, objection_applies
+from swarm.round.direct_votes import DirectVotes, objection_applies
 from swarm.storage.stored_chain import StoredChain
 
 Elsewhere = wire.NeedRecords | wire.RecordIs | wire.Refusal

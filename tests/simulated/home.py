@@ -29,9 +29,9 @@ async def home_run(
 def narrow_tree(fan_out: int, few: int = 1) -> Generator[None]:
     """Makes leaders of more than `few` guests pass all their frames along a tree."""
     with (
-        patch("swarm.round.spreading.FEW", few),
-        patch("swarm.round.spreading.SHORT_BYTES", 0),
-        patch("swarm.round.spreading.FAN_OUT", fan_out),
+        patch("swarm.round.broadcast.FEW", few),
+        patch("swarm.round.broadcast.SHORT_BYTES", 0),
+        patch("swarm.round.broadcast.FAN_OUT", fan_out),
     ):
         yield
 

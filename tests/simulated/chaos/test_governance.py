@@ -11,7 +11,7 @@ from swarm.chain.position import last_position
 from swarm.charter.epochs import Rules
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
-from swarm.round.asking import receive_documents
+from swarm.round.polling import receive_documents
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 

@@ -8,8 +8,8 @@ from swarm.charter import passport as passports
 from swarm.charter.passport import RUN_END
 from swarm.errors import CharterError, PassportError
 from swarm.node.membership import OVERTIME_S
-from swarm.round.asking import receive_documents
 from swarm.round.local_peer import VOLUNTEER_S
+from swarm.round.polling import receive_documents
 from tests.governing import amendment, changed, revocation
 from tests.simulated.home import ROUND_S, context, counted, end, more_rounds, until
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter

@@ -19,7 +19,7 @@ from swarm.node.training.update_states import TAKEN_BACK
 from swarm.observer.rollback import GoneError
 from swarm.observer.visit import ModelDownload
 from swarm.round.acceptor import Acceptor
-from swarm.round.asking import receive_documents
+from swarm.round.polling import receive_documents
 from swarm.storage.history import History, room_for_rounds
 from swarm.storage.resume import Restorer
 from swarm.sync.partial import Target

@@ -21,7 +21,7 @@ from swarm.charter.manifest import Founders
 from swarm.errors import CharterError, PassportError, StateError, UsageError
 from swarm.observer.steering import ConflictError
 from swarm.round import handover
-from swarm.round.asking import receive_documents
+from swarm.round.polling import receive_documents
 from tests.governing import amendment, changed
 from tests.long import LAB, LONG
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from swarm.identity.peer_id import PeerId
-from swarm.round.spreading import FAN_OUT, MAX_HOLDERS, holders_for
+from swarm.round.broadcast import FAN_OUT, MAX_HOLDERS, holders_for
 
 LEADER = PeerId("leader")
 
