@@ -138,6 +138,8 @@ MOVED = {
 }
 """Maps the name of a module in an earlier release to its name today."""
 MOVED_TYPES = {
+    "peers.build.record.BuildRecord": "peers.tools.build.manifest.BuildManifest",
+    "peers.tools.build.record.BuildRecord": "peers.tools.build.manifest.BuildManifest",
     "swarm.charter.manifest.Adapter": "swarm.charter.model.Adapter",
     "swarm.charter.manifest.Model": "swarm.charter.model.Model",
 }

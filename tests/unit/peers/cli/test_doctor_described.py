@@ -16,7 +16,13 @@ PC = ("--gpu-gb", "12", "--memory-gb", "32")
 
 @pytest.fixture(autouse=True)
 def no_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("needs.planned_here", "machine.all_findings", "sandbox.trainer", "machine.ports", "network.run"):
+    for name in (
+        "needs.plan_here",
+        "machine.all_findings",
+        "sandbox.check_trainer",
+        "machine.check_ports",
+        "network.check_network",
+    ):
         monkeypatch.setattr(f"peers.tools.doctor.{name}", lambda *_: pytest.fail("this machine was probed"))
 
 
