@@ -100,7 +100,7 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
                 note(unread_remarks({key: each for key, each in row.items() if key not in _CHOICE}))
                 if any(is_null(row[key]) or row[key] == "" for key in _CHOICE):
                     skipped += 1
-                    remarks.skipped(file.name, skipped)
+                    remarks.note_skipped(file.name, skipped)
                 elif key := next(
                     (key for key, text in example.items() if not isinstance(text, str) or are_turns(text, where)), ""
                 ):
