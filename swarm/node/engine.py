@@ -221,7 +221,7 @@ class Engine:
 
     async def come_up(self) -> None:
         """Follows rounds committed since `start`: trainers import for seconds, and steps on an old base are wasted."""
-        await self._following.follow_charter(self._context, self._chains)
+        await self._following.follow(self._context, self._chains)
 
     async def run(self, trainer: Trainer | None, max_rounds: int | None) -> None:
         """Takes part in rounds until the head has reached `max_rounds` or the run's last round, or for ever.

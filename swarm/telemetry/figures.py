@@ -1,7 +1,7 @@
 """Computes the only figures that a metrics service outside the run gets of a committed round.
 
 The figures come from the peer's own events. They do not say what the data is, where files lie, or which other peers
-take part. The gate decides whether they hold the loss (`Gate.may_tell_loss_outside`). This file sends nothing.
+take part. The gate decides whether they hold the loss (`Gate.may_export_loss`). This file sends nothing.
 """
 
 from dataclasses import dataclass
