@@ -17,7 +17,7 @@ import torch
 import triton
 from torch._dynamo.device_interface import CudaInterface
 from torch._inductor import async_compile, config, output_code
-from torch._inductor.runtime import triton_heuristics
+from torch._inductor.runtime import triton_helpers, triton_heuristics
 from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 
@@ -86,6 +86,7 @@ def _replace_driver() -> None:
     _answer(torch.cuda.amp.common, amp_definitely_not_available=False)
     _answer(torch.accelerator, synchronize=None)
     _answer(torch._C, _cuda_getCurrentRawStream=0)
+    _answer(triton_helpers, set_driver_to_gpu=None)  # generated modules call it when they are loaded
     _answer(attention, has_varlen=True)  # its trial needs values
     torch.cuda.Stream = Mock
     torch.Tensor.pin_memory = lambda self: self
@@ -135,10 +136,7 @@ def build(folder: Path) -> dict[str, int]:
     for number, (source, name) in enumerate(SOURCES.items()):
         (path := folder / f"kernel{number}.py").write_text(source)
         decorators = dict.fromkeys(("pointwise", "reduction", "persistent_reduction"), undecorated)
-        with (
-            patch.multiple(triton_heuristics, **decorators),
-            patch.object(triton_heuristics.triton_helpers, "set_driver_to_gpu"),
-        ):
+        with patch.multiple(triton_heuristics, **decorators):
             kernel, meta = runpy.run_path(str(path))[name]
         blocks = {each: {"XBLOCK": 2, "NUM_STAGES": 1}.get(each, 256) for each in kernel.arg_names if each.isupper()}
         for title, target in TARGETS.items():

@@ -1,12 +1,6 @@
-"""Tokens and targets agree with the installed TRL, which a peer does not need.
+"""Tokens and targets agree with those of TRL, which a peer does not need."""
 
-Peers keep the targets of TRL 1.16, so that all releases in a run train alike. Newer TRL leaves out the generation
-prompt at the beginning of an answer, and that is the only difference in targets that these tests accept.
-"""
-
-import re
-from importlib.resources import files
-from itertools import groupby
+import json
 from pathlib import Path
 from typing import Any
 
@@ -17,105 +11,75 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 from peers.data.chat import Tokens
 from swarm.errors import ModelError
 from tests.long import LONG, lab_after
-from tests.unit.peers.data.test_chat_rows import CALL, turns
 from tests.unit.peers.data.test_chat_template import MARKED, Model
+from tests.unit.peers.data.trl_targets import (
+    FOR_IMAGES,
+    ROWS,
+    TALK,
+    TARGETS_FILE,
+    TEMPLATES,
+    WITH_TOOLS,
+    rows_for,
+    summarise,
+    tokenizer_for,
+)
 from tests.unit.peers.models.chat import CHATML, chat_tokenizer
 
 pytestmark = LONG
-FOLDER = Path(str(files("trl") / "chat_templates"))
-_COMMON = ("qwen3", "qwen2_5", "llama3", "gemma3", "phi3", "gptoss", "glm4moe", "deepseekv3")
-_FOR_IMAGES = ("idefics3", "llava_next", "smolvlm")
-"""They take no content that is one text."""
-_ALL = sorted(path.stem for path in FOLDER.glob("*.jinja") if not path.stem.endswith("_training"))
-_REPLACED_NAMES = """
-cohere cohere2 deepseek_r1_distill deepseekv3 diffusion_gemma gemma gemma3 glm4moe gptoss lfm2 lfm2_v2 llama3
-muse_glimmer nemotron_3_5_lightning nemotron_3_nano nemotron_3_super nemotron_3_ultra phi3 phi3_5 qwen2_5
-qwen2_5_vl qwen3 qwen3_5_nothink qwen3_5_think qwen3_6 qwen3_8 qwen3_instruct_2507 qwen3_vl
-"""
-REPLACED = _REPLACED_NAMES.split()
-"""The templates for text that TRL 1.16 replaces by one with generation marks."""
-_TOKEN = re.compile(r"<\|\w+\|?>|<\w+\|>|<\uff5c[^\uff5c]+\uff5c>|<(?:start|end)_of_\w+>|</?(?:think|tool_\w+)>")
-_DEEPSEEK_PROMPT_AFTER_TOOLS = "<\uff5ctool\u2581outputs\u2581end\uff5c>"
-_PARAMETERS = {"type": "object", "properties": {"a": {"type": "integer", "description": "A number."}}}
-TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds.", "parameters": _PARAMETERS}}]
-_TALK = turns("QUESTION one", "\nANSWER one ", "QUESTION two\n", "ANSWER two")
-_CALLED = [_TALK[0], {"role": "assistant", "content": "", "tool_calls": [CALL]}]
-ROWS: list[dict[str, Any]] = [
-    {"messages": _TALK[:2]},
-    {"messages": _TALK},
-    {"messages": [{"role": "system", "content": "QUESTION zero"}, *_TALK]},
-    {"messages": [turn | {"reasoning_content": "hm"} if n % 2 else turn for n, turn in enumerate(_TALK)]},
-    {"messages": turns("QUESTION", "<think>\nhm\n</think>\n\nANSWER", "QUESTION", "<think>\nso\n</think>\n\nANSWER")},
-]
-WITH_TOOLS = [
-    {"messages": _CALLED, "tools": TOOLS},
-    {"messages": [*_CALLED, {"role": "tool", "name": "add", "content": "QUESTION"}, *_TALK[1:]], "tools": TOOLS},
-]
+TRL_TARGETS = json.loads(TARGETS_FILE.read_text())
+OTHER_TEMPLATES = ["llama3_1", *sorted(set(TEMPLATES) - {"llama3_1", *TRL_TARGETS})]
 
 
-def tokenizer_for(name: str, folder: Path) -> Path:
-    template = (FOLDER / f"{name}.jinja").read_text()
-    tokens = sorted(set(_TOKEN.findall(template)))
-    plain = [token for token in tokens if "think>" in token or "tool_" in token]
-    return chat_tokenizer(folder, template, [token for token in tokens if token not in plain], plain)
-
-
-@pytest.mark.parametrize("name", lab_after(len(_COMMON), dict.fromkeys([*_COMMON, *REPLACED])))
-def test_templates_that_trl_replaces(tmp_path: Path, name: str) -> None:
-    from trl.chat_template_utils import get_training_chat_template
-
+@pytest.mark.parametrize("name", TRL_TARGETS)
+def test_tokens_and_targets_are_exactly_those_of_trl_1_16(tmp_path: Path, name: str) -> None:
     model = Model(tokenizer_for(name, tmp_path))
-    tokenizer: Any = AutoTokenizer.from_pretrained(tmp_path)
-    training = get_training_chat_template(tokenizer)
-    # With R1's template TRL drops a call whose content is empty, and Tapestry keeps it.
-    has_tools = "tool_calls" in tokenizer.chat_template and name != "deepseek_r1_distill"
-    for row in ROWS + WITH_TOOLS * has_tools:
-        if name == "deepseekv3" and row is ROWS[4]:
-            continue  # Tapestry drops the reasoning, as the model's own template does, and newer TRL keeps it
-        how = {"tools": row.get("tools"), "chat_template": training, "return_assistant_tokens_mask": True}
-        try:
-            wanted = tokenizer.apply_chat_template(row["messages"], **how)
-        except TemplateError:
-            assert row is ROWS[2] and model.encode(row) is None
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path)
+    for row, expected in zip(rows_for(name), TRL_TARGETS[name], strict=True):
+        tokens = model.encode(row)
+        if tokens is None:
+            assert expected is None, row
         else:
-            assert_same_but_for_prompts(model.encode(row), wanted, tokenizer)
+            assert summarise(tokens.ids, tokens.is_target, tokenizer) == expected, row
 
 
-def assert_same_but_for_prompts(ours: Tokens, theirs: Any, tokenizer: Any) -> None:
-    """Assert equal tokens and targets, except that ours may include the generation prompt before an answer."""
-    assert ours.ids == theirs["input_ids"]
-    question = _TALK[:1]
-    asked = tokenizer.apply_chat_template(question, tokenize=False)
-    prompt = tokenizer.apply_chat_template(question, tokenize=False, add_generation_prompt=True).removeprefix(asked)
-    marked = zip(ours.ids, ours.is_target, theirs["assistant_masks"], strict=True)
-    for (is_ours, is_theirs), run in groupby(marked, key=lambda token: (token[1], bool(token[2]))):
-        text = tokenizer.decode([token[0] for token in run])
-        assert is_ours or not is_theirs, f"{text!r} is not learnt"
-        if is_ours and not is_theirs:
-            assert text in prompt or text == _DEEPSEEK_PROMPT_AFTER_TOOLS, f"{text!r} is learnt"
+def is_refused(row: dict[str, Any], tokenizer: Any) -> bool:
+    """Return whether the template raises an error on this conversation when transformers renders it."""
+    try:
+        tokenizer.apply_chat_template(row["messages"], tools=row.get("tools"), tokenize=False)
+    except TemplateError:
+        return True
+    except TypeError:
+        # This template wants a call's arguments as a JSON string, which Tapestry then gives it.
+        return False
+    return False
 
 
-@pytest.mark.parametrize("name", lab_after(1, sorted(set(_ALL) - {*REPLACED}, key=lambda name: name != "llama3_1")))
+@pytest.mark.parametrize("name", lab_after(1, OTHER_TEMPLATES))
 def test_other_known_templates_get_their_answers_and_no_question(tmp_path: Path, name: str) -> None:
     model = Model(tokenizer_for(name, tmp_path))
-    if name in _FOR_IMAGES:
+    if name in FOR_IMAGES:
         with pytest.raises(ModelError, match=r"leaves answers in plain text out|fails on a question"):
             model.encode(ROWS[0])
         return
+
+    tokenizer: Any = AutoTokenizer.from_pretrained(tmp_path)
+    assert not is_refused(ROWS[0], tokenizer)
     for row in ROWS + WITH_TOOLS:
-        if row in WITH_TOOLS and "tool_calls" not in (tmp_path / "chat_template.jinja").read_text():
-            assert model.encode(row) is None
+        drops_calls = row in WITH_TOOLS and "tool_calls" not in tokenizer.chat_template
+        if drops_calls or is_refused(row, tokenizer):
+            assert model.encode(row) is None, row
             continue
         learnt = "".join(model.targets(row))
-        assert "QUESTION" not in learnt and learnt.count("ANSWER") == str(row).count("ANSWER"), row
+        assert "QUESTION" not in learnt, row
+        assert learnt.count("ANSWER") == str(row).count("ANSWER"), row
 
 
 @pytest.mark.parametrize(
     ("template", "rows", "settings"),
     [
         (MARKED, ROWS[:3], {"assistant_only_loss": True}),
-        (CHATML, [{"prompt": _TALK[:n], "completion": _TALK[n : n + 1]} for n in (1, 3)], {}),
-        ("qwen3_6", [{"prompt": _TALK[:n], "completion": _TALK[n : n + 1]} for n in (1, 3)], {}),
+        (CHATML, [{"prompt": TALK[:n], "completion": TALK[n : n + 1]} for n in (1, 3)], {}),
+        ("qwen3_6", [{"prompt": TALK[:n], "completion": TALK[n : n + 1]} for n in (1, 3)], {}),
         ("", [{"prompt": "the ans", "completion": text} for text in ("wer is", " here", "!<|endoftext|>")], {}),
     ],
     ids=["marks", "lists", "lists that think", "texts"],
@@ -126,7 +90,9 @@ def test_the_labels_of_trls_trainer(tmp_path: Path, template: str, rows: list[An
     from trl.trainer.sft_config import SFTConfig
     from trl.trainer.sft_trainer import SFTTrainer
 
-    folder = tokenizer_for(template, tmp_path) if template in _ALL else chat_tokenizer(tmp_path, template, bos=True)
+    folder = (
+        tokenizer_for(template, tmp_path) if template in TEMPLATES else chat_tokenizer(tmp_path, template, bos=True)
+    )
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
     trainer: Any = SFTTrainer(
         model=LlamaForCausalLM(LlamaConfig(vocab_size=400, **sizes)),

@@ -1,0 +1,82 @@
+"""The charters that `tapestry found` writes, with the simulation's keys and a vector of a few chunks."""
+
+from dataclasses import replace
+
+from msgspec.structs import replace as changed
+
+from benchmarks.home.charters import TEXT
+from peers.founding import members
+from peers.founding.charter import draft_charter
+from peers.founding.options import RunOptions
+from peers.founding.presets import HOME_LINKS
+from swarm.chain.run import Run
+from swarm.charter.manifest import Charter, Data, Genesis, Member, Region
+from swarm.charter.needs import stated
+from swarm.charter.rules import check_charter
+from swarm.compat.charters import without_older_peers
+from swarm.governance.draft import people
+from swarm.vector.digest import state_digest
+from tests.simulation import CREATED_S, MEMBER_KEYS, base_zero, peer_identity
+
+CHUNK_ELEMENTS = 256
+CHUNKS = 8
+ROUND_S = 5.0
+
+
+def founded_charter(kind: str, parameters: int = 6_000_000, round_s: float | None = ROUND_S) -> Charter:
+    """Return the charter of a run without a warm-up.
+
+    The kinds are "plain" (`found --member` four times), "secure" (the same with `--secure`) and "open"
+    (`found --open --corpus`).
+    """
+    round_seconds = None if kind == "secure" else round_s
+    options = RunOptions(name=kind, config_json="{}", warmup_steps=0, round_seconds=round_seconds)
+    if kind == "open":
+        options = _with_founder_and_server(options)
+        preset = HOME_LINKS
+        data = Data(corpora=(TEXT,))
+    else:
+        options = _with_four_members(options, is_secure=kind == "secure")
+        preset = members.preset_for_members(HOME_LINKS)
+        data = Data(corpora=())
+
+    charter = draft_charter(options)
+    run = changed(charter.run, created=CREATED_S, expires=CREATED_S + 90 * 86_400)
+    model = changed(charter.model, parameters=parameters, tokenizer_digest="0" * 64)
+    charter = changed(charter, run=run, model=model, data=data)
+    return without_older_peers(preset.complete(charter, options))
+
+
+def _with_founder_and_server(options: RunOptions) -> RunOptions:
+    founder = MEMBER_KEYS[0].peer_id
+    return replace(
+        options,
+        is_open=True,
+        regions=(Region(name="world", jurisdictions=("DE",)),),
+        members=(Member(name="founder", key=founder),),
+        founders=(founder,),
+        genesis=Genesis(peers=(peer_identity(0).peer_id,), members=("founder",)),
+    )
+
+
+def _with_four_members(options: RunOptions, is_secure: bool) -> RunOptions:
+    options = replace(options, peers=4, aggregation="secure_sum" if is_secure else "mean")
+    options = members.with_members(options, dict.fromkeys("abcd", "DE"), [])
+    keys = {name: (MEMBER_KEYS[number].peer_id, peer_identity(number).peer_id) for number, name in enumerate("abcd")}
+    named_members, founders, genesis = people(keys)
+    return replace(options, members=named_members, founders=founders.keys, genesis=genesis)
+
+
+def shrink_charter(charter: Charter) -> Charter:
+    """Return the same charter for a vector with `CHUNKS` small chunks in each fragment."""
+    elements = CHUNK_ELEMENTS * CHUNKS * charter.training.fragments
+    if Run(charter).secure is not None:
+        charter = changed(charter, aggregation=changed(charter.aggregation, block_elements=CHUNK_ELEMENTS))
+    model = changed(charter.model, parameters=elements)
+    charter = changed(charter, model=model, reduce=changed(charter.reduce, chunk_elements=CHUNK_ELEMENTS))
+
+    run = Run(charter)
+    digest = state_digest(run.grid, base_zero(elements), run.rule.zero_state(elements))
+    charter = stated(changed(run.charter, model=changed(model, state_digest=digest.hex())))
+    check_charter(charter)
+    return charter
