@@ -15,7 +15,7 @@ from torch import Tensor
 from benchmarks.harness import available_memory_bytes
 from peers.machine.accelerator import Device
 from peers.machine.device import cause_of, keep_within_free, peak_bytes, wait_for
-from peers.training.copies import Copies, Upload
+from peers.training.copies import DeviceCopier, Upload
 from swarm.clock import process_s
 from swarm.vector import corrected
 
@@ -130,13 +130,13 @@ def without_copies() -> Generator[None]:
     Events around the copies would miss the time that the host spends on staging them while the device is idle.
     """
 
-    def upload(copies: Copies, sources: Sequence[Tensor]) -> Upload:
+    def upload(copies: DeviceCopier, sources: Sequence[Tensor]) -> Upload:
         # Zeros would be faster than real weights: a GPU then draws less power.
         made = (torch.empty(each.shape, dtype=each.dtype, device=copies.kind) for each in sources)
         return Upload([each.uniform_(-0.03, 0.03) for each in made])
 
-    def download(copies: Copies, source: Tensor, target: Tensor) -> None:
+    def download(copies: DeviceCopier, source: Tensor, target: Tensor) -> None:
         """Leaves the target as it is."""
 
-    with patch.object(Copies, "upload", upload), patch.object(Copies, "download", download):
+    with patch.object(DeviceCopier, "upload", upload), patch.object(DeviceCopier, "download", download):
         yield

@@ -12,7 +12,7 @@ from benchmarks.home.scale import Scale, pass_s
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import Choices, inner_state_bytes
-from peers.training.state.files import Saves
+from peers.training.state.files import SaveSchedule
 from swarm.chain.position import last_round
 from swarm.clock import monotonic_s
 from swarm.storage import write_budget
@@ -41,7 +41,7 @@ class Disk(MemoryStore):
         self._inner_bytes = inner_state_bytes(charter, PC, needs.memory_mode or "float32") * charter.model.parameters
         self._round_written_bytes = needs.round_written_bytes
         self._filed_state_bytes = (needs.placement.state == "files") * scale.real.state_bytes
-        self._inner_saves: Saves | None = None
+        self._inner_saves: SaveSchedule | None = None
         self._inner_saved_s = -math.inf
 
     async def save_acceptor(self, data: bytes) -> None:
@@ -89,7 +89,7 @@ class Disk(MemoryStore):
     def start_trainer(self) -> None:
         now_s = monotonic_s()
         pause_s = write_budget.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.times)
-        self._inner_saves = Saves(pause_s, now_s, now_s - self._inner_saved_s)
+        self._inner_saves = SaveSchedule(pause_s, now_s, now_s - self._inner_saved_s)
 
     def keep_inner_state(self, *, is_last: bool = False) -> None:
         """Counts the inner optimizer's state if it is due."""

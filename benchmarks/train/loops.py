@@ -21,7 +21,7 @@ from peers.machine.device import DTYPES, wait_for
 from peers.models.loss import Loss, plain_loss
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
-from peers.training.inner_loop import train_plainly
+from peers.training.inner_loop import run_inner_loop
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
@@ -115,7 +115,7 @@ def take_turns(
             feed.take = watched.part("tokens", feed.take)
             watched.part("held-out loss", score)()
 
-        train_plainly(optimizer, step, turns, link, kept, at_base)
+        run_inner_loop(optimizer, step, turns, link, kept, at_base)
         return compiling, pairs, watched.shares()
 
 

@@ -52,7 +52,7 @@ _SHORTEST_BYTES = 2
 _TOKEN = np.dtype(np.uint32)
 
 
-class Records(Protocol):
+class Examples(Protocol):
     def __len__(self) -> int: ...
 
     def tokens(self, number: int, random: int) -> Tokens:
@@ -119,8 +119,8 @@ def find_records(
 class Both:
     """Two kinds of records as one."""
 
-    first: Records
-    second: Records
+    first: Examples
+    second: Examples
 
     def __len__(self) -> int:
         return len(self.first) + len(self.second)
@@ -145,7 +145,7 @@ def rounded_down(count: int) -> int:
 class PoissonSampler:
     """Draws batches from records."""
 
-    def __init__(self, records: Records, rate: float, stream: Keystream) -> None:
+    def __init__(self, records: Examples, rate: float, stream: Keystream) -> None:
         assert 0 < rate <= 1, rate
         self._records = records
         self._rate = rate
@@ -189,7 +189,7 @@ class _Conversations:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RecordReader:
+class ExampleReader:
     """Makes records in one run's tokens."""
 
     sequence_length: int
@@ -203,7 +203,7 @@ class RecordReader:
     remarks: Remarks = field(default_factory=Remarks)
     """Both count private records: they are for the owner's screen alone."""
 
-    def read(self, files: Sequence[DataFile], unit: Unit, held_out: Sequence[DataFile] = ()) -> Records:
+    def read(self, files: Sequence[DataFile], unit: Unit, held_out: Sequence[DataFile] = ()) -> Examples:
         """
         Raises:
             PolicyError: the unit does not fit the data.
@@ -226,7 +226,7 @@ class RecordReader:
         of_text = find_records(text, unit, self.sequence_length, self.words)
         return Both(of_text, self._conversations(chats, duplicates)) if chats else of_text
 
-    def _conversations(self, files: Sequence[DataFile], duplicates: Duplicates) -> Records:
+    def _conversations(self, files: Sequence[DataFile], duplicates: Duplicates) -> Examples:
         template, bounds = ChatTemplate(self.tokenizer), array("q", [0])
         with copy_errors(self.scratch), tempfile.TemporaryFile(dir=self.scratch) as copy:
             rows = ((file, row) for file in files for row in duplicates.rows(file, rows_of(file, remarks=self.remarks)))

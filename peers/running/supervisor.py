@@ -25,8 +25,8 @@ from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.stall_watch import StallWatch
 from peers.terminal.figures import in_bytes
 from peers.training.config import TrainerConfig
-from peers.training.launcher import NODE_GONE, LastWords, Launch, Movement, kill_sandboxed
-from peers.training.state.files import forget
+from peers.training.launcher import NODE_GONE, Launch, ProgressMonitor, StderrTail, kill_sandboxed
+from peers.training.state.files import remove_saved_state
 from swarm import events
 from swarm.charter import files
 from swarm.charter.model import Model
@@ -140,8 +140,8 @@ class Peer:
         self._is_trainer_killed = False
         self._scratch: Scratch | None = None
         self._output_fd: int | None = None
-        self._words: LastWords | None = None
-        self._movement: Movement | None = None
+        self._words: StderrTail | None = None
+        self._movement: ProgressMonitor | None = None
         self._search: FrozenSearch | None = None
         self.is_machine_free = False
         """Whether this peer runs on without a trainer."""
@@ -241,7 +241,9 @@ class Peer:
                 if isinstance(stamped.event, events.CharterReady):
                     self._take_adopted(files.read(Path(stamped.event.path)).charter.model)
                 if isinstance(stamped.event, events.ChainSwitched) and stamped.event.rounds_lost and self._scratch:
-                    forget(self._scratch.path)  # a restart must not bring back the optimizer's state of lost rounds
+                    remove_saved_state(
+                        self._scratch.path
+                    )  # a restart must not bring back the optimizer's state of lost rounds
                 stalls.see(stamped.event)
                 self._on_event(stamped)
             if self._training.is_built_in_on_gpu and (warning := stalls.check(process_s())) is not None:
@@ -350,8 +352,8 @@ class Peer:
             )
             self._output_fd = os.dup(output.fileno())
         assert trainer.stderr is not None
-        self._words = LastWords(trainer.stderr)
-        self._movement = Movement(trainer.pid, scratch.path, OUTPUT)
+        self._words = StderrTail(trainer.stderr)
+        self._movement = ProgressMonitor(trainer.pid, scratch.path, OUTPUT)
         self._scratch = scratch
         self._is_trainer_killed = False
         return trainer

@@ -88,7 +88,7 @@ class Accumulator:
     def setting(self, setting: Setting) -> None:
         self.micro_batch, computes_twice = setting
         if computes_twice and not self._computes_twice:
-            self._computes_twice = computes_activations_twice(self._model)
+            self._computes_twice = enable_activation_checkpointing(self._model)
         elif self._computes_twice and not computes_twice:
             self._model.activation_checkpointing_disable()
             self._computes_twice = False
@@ -130,7 +130,7 @@ class Accumulator:
             self._untold = f"steps are not compiled from now on ({failed.cause})"
         self._fitted = self.setting
         if self._untold:
-            self.tell(self._untold)
+            self.report(self._untold)
             self._untold = ""
         return self._total
 
@@ -148,11 +148,11 @@ class Accumulator:
             self._total /= self.ranks.count
         return failed
 
-    def search_anew(self, reason: str) -> None:
+    def restart_search(self, reason: str) -> None:
         """Begins again from the largest micro-batch, since there is more memory. The next batch reports the reason."""
         self.setting, self._untold = self._largest, reason
 
-    def tell(self, reason: str) -> None:
+    def report(self, reason: str) -> None:
         """Reports the micro-batch, with a reason."""
         self._on_change(self.micro_batch, reason)
 
@@ -184,7 +184,7 @@ class Accumulator:
         tried = min(self.micro_batch, rows)
         if tried > 1:
             self.micro_batch = (tried + 1) // 2
-        elif not self._computes_twice and computes_activations_twice(self._model):
+        elif not self._computes_twice and enable_activation_checkpointing(self._model):
             self.micro_batch, self._computes_twice = self._largest[0], True
         else:
             return False
@@ -201,11 +201,11 @@ class Accumulator:
             return
         if self.ranks.any(is_so=process_s() - self._grown_s > GROWS_EVERY_S and self._shortage.has_eased()):
             self._grown_s = process_s()
-            self.search_anew("other programs have given memory back")
+            self.restart_search("other programs have given memory back")
             keep_within_free(self._device)
 
 
-def computes_activations_twice(model: Any) -> bool:
+def enable_activation_checkpointing(model: Any) -> bool:
     """Makes a model of `transformers` keep only the inputs of its layers; False if it cannot."""
     if not getattr(model, "supports_gradient_checkpointing", False):
         return False

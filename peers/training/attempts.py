@@ -3,7 +3,7 @@
 Every attempt ends with one vote. Under FSDP each collective begins with such a vote too (`stop_if_another_failed`). So
 a rank that fails in the middle of a layer meets the others at their next collective, and none waits for ever.
 
-If other programs hold the device's memory, `Waiting` waits for it instead of ending the peer.
+If other programs hold the device's memory, `MemoryWaiter` waits for it instead of ending the peer.
 """
 
 from collections.abc import Callable
@@ -18,10 +18,10 @@ from peers.terminal.figures import in_bytes
 from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
 
-LOOK_EVERY_S = 1.0
+POLL_INTERVAL_S = 1.0
 _TRY_EVERY_S = 60.0
 """Also without a sign of more memory, since not every driver tells. Each try takes memory from the other program."""
-OF_DRIVER_AND_DESKTOP = 1 / 8
+DRIVER_AND_DESKTOP_SHARE = 1 / 8
 """A share of a card that is not expected to come back."""
 T = TypeVar("T")
 Idle = Callable[[float], bool]
@@ -74,7 +74,7 @@ def require(what: str, work: Callable[[], object], device: Device, ranks: Ranks)
         raise NoMemoryError(what, device, failed.cause)
 
 
-def require_room(what: str, size_bytes: int, device: Device, ranks: Ranks) -> None:
+def reserve_memory(what: str, size_bytes: int, device: Device, ranks: Ranks) -> None:
     """Makes sure of memory for work that cannot fail cleanly. Torch's allocator keeps it. Raises NoMemoryError."""
     require(what, lambda: torch.empty(size_bytes, dtype=torch.uint8, device=device.kind), device, ranks)
 
@@ -88,7 +88,7 @@ def clean_up(model: Any) -> None:
     release_memory()
 
 
-class Waiting:
+class MemoryWaiter:
     """All ranks make the same calls."""
 
     def __init__(self, device: Device, ranks: Ranks, warn: Callable[[str], None]) -> None:
@@ -96,11 +96,11 @@ class Waiting:
         self._ranks = ranks
         self._warn = warn
         self._shortage = Shortage(device)
-        self._limited_s = -LOOK_EVERY_S
+        self._limited_s = -POLL_INTERVAL_S
         self.has_stepped = False
         """Whether a step has fitted before: then it will fit again."""
 
-    def until_it_fits(self, work: Callable[[], T], idle: Idle) -> T | None:
+    def retry_until_fits(self, work: Callable[[], T], idle: Idle) -> T | None:
         """Repeats work that raises NoMemoryError. Returns None if `idle` ends the wait.
 
         Raises:
@@ -108,7 +108,7 @@ class Waiting:
         """
         is_waiting, tries_left = False, 1  # one more, since another program may have ended just after the failure
         while True:
-            if process_s() - self._limited_s >= LOOK_EVERY_S:
+            if process_s() - self._limited_s >= POLL_INTERVAL_S:
                 self._limit()
             try:
                 result = work()
@@ -120,7 +120,7 @@ class Waiting:
                 return result
             release_memory()
             held_bytes = max(map(int, self._ranks.gather(str(self._shortage.note()).encode())))
-            if self.has_stepped or held_bytes > OF_DRIVER_AND_DESKTOP * self._device.memory_bytes:
+            if self.has_stepped or held_bytes > DRIVER_AND_DESKTOP_SHARE * self._device.memory_bytes:
                 if not is_waiting:
                     held = f", since other programs hold {in_bytes(held_bytes)}" if held_bytes else " at present"
                     self._warn(f"the trainer waits: {what} does not fit into the memory of {self._device.name}{held}")
@@ -133,7 +133,7 @@ class Waiting:
 
     def _await_change(self, idle: Idle) -> bool:
         until_s = process_s() + _TRY_EVERY_S
-        while idle(LOOK_EVERY_S):
+        while idle(POLL_INTERVAL_S):
             if self._ranks.any(is_so=self._shortage.has_eased() or process_s() > until_s):
                 return True
         return False

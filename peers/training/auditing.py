@@ -36,7 +36,7 @@ _COVARIANCE_PASSES = 16
 """So many of an audit's sequences are passed twice, since keeping their gradients would take 270 MB."""
 
 
-class Auditing:
+class SpotChecker:
     """Of the first rank."""
 
     def __init__(self, run: Run, step: InnerStep, files: AuditFiles, starts: deque[SequenceStart | None]) -> None:

@@ -37,7 +37,7 @@ TINY_PARAMETERS = 2_000_000
 _REMEDY = "; for faster steps, install g++ and Python's headers (python3-dev)"
 
 
-class Compiling:
+class StepCompiler:
     """Attempts to compile one loss. All ranks make the same calls, and come to the same outcome."""
 
     def __init__(
@@ -127,7 +127,7 @@ class Compiling:
         return now_s() - began_s
 
 
-def as_one_graph(loss: Loss) -> Loss:
+def compile_as_one_graph(loss: Loss) -> Loss:
     """For a tiny model on a CPU, whose pass would take 6 % longer with a call for each layer."""
     compiler: Any = cache(partial(torch.compile, dynamic=False))
 
@@ -137,7 +137,7 @@ def as_one_graph(loss: Loss) -> Loss:
     return compiled
 
 
-def by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
+def compile_by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
     """The loss with compiled layers, final norm and work on logits. Outside of its calls the model stays plain."""
     options: Any = {"joint_custom_post_pass": _SaveResidual()} if summing else None
     compiler = cache(partial(torch.compile, dynamic=False, options=options))

@@ -11,7 +11,7 @@ from peers.machine.accelerator import Device
 from peers.machine.trainer_memory import Choices
 from peers.models.packing import PackedText
 from peers.models.reading import Reading
-from peers.training.attempts import Waiting
+from peers.training.attempts import MemoryWaiter
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.memory_modes import MemoryModeSelector
 from swarm import events
@@ -31,7 +31,7 @@ T = TypeVar("T")
 class TrainerContext:
     charter: Charter
     options: Choices
-    given: TrainerData
+    data: TrainerData
     packed: PackedText | None
     """The peer's text, if it is already packed with the run's tokenizer."""
     provided: Mixture | None
@@ -58,7 +58,7 @@ class TrainerContext:
     def warn_of_wait(self, text: str) -> None:
         self.end.send(Warned(text, holds_up=True))
 
-    def tell_set_up(self, precision: str, micro_batch: int, reason: str) -> None:
+    def report_set_up(self, precision: str, micro_batch: int, reason: str) -> None:
         """Reports how the trainer trains."""
         weights = self.frozen or self.mode_selector
         event = events.TrainerSetUp(
@@ -68,16 +68,16 @@ class TrainerContext:
             precision=precision,
             micro_batch=micro_batch,
             batch=self.charter.training.batch_size,
-            reason=reason if weights is None else f"{weights.in_words}; {reason}",
+            reason=reason if weights is None else f"{weights.description}; {reason}",
             memory_mode="float32" if self.mode_selector is None else self.mode_selector.memory_mode,
         )
         self.end.send(SetUp(event))
 
-    def when_it_fits(self, work: Callable[[], T]) -> T:
+    def run_when_memory_allows(self, work: Callable[[], T]) -> T:
         """Does work of the set-up, and waits if other programs hold the memory. Raises NoMemoryError, NetworkError."""
         done: list[T] = []
-        waiting = Waiting(self.device, self.ranks, self.warn_of_wait)
-        waiting.until_it_fits(lambda: done.append(work()), lambda seconds: idle_in_set_up(self.end, seconds))
+        waiting = MemoryWaiter(self.device, self.ranks, self.warn_of_wait)
+        waiting.retry_until_fits(lambda: done.append(work()), lambda seconds: idle_in_set_up(self.end, seconds))
         return done[0]
 
     def join(self, inner: Any, training: Training) -> SwarmOptimizer:

@@ -38,7 +38,7 @@ class Upload:
         return self._tensors
 
 
-class Ahead:
+class Prefetcher:
     """Keeps one upload ahead of those that are in use."""
 
     def __init__(self, uploads: Iterator[Upload]) -> None:
@@ -53,7 +53,7 @@ class Ahead:
         return tensors
 
 
-class Copies:
+class DeviceCopier:
     """One device's copies."""
 
     def __init__(self, kind: str, usual_bytes: int) -> None:

@@ -37,7 +37,7 @@ class FrozenWeights:
         self._is_placed = False
 
     @property
-    def in_words(self) -> str:
+    def description(self) -> str:
         """For the screen."""
         own = "fp16" if self._model.get_input_embeddings().weight.dtype == torch.float16 else "bf16"
         if self.form == "bf16":

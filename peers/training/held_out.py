@@ -80,7 +80,7 @@ class HeldOutText:
         return total / (count_targets(self._tokens_HL) / step.training.sequence_length)
 
 
-def for_votes(
+def make_vote_scorer(
     reading: Reading, text: bytes, window: int, ranks: Ranks, warn: Warn, answers: Sequence[Answers] = ()
 ) -> Callable[[Any], Sequence[float]]:
     """A scorer for quality votes: bits per byte of each piece of a text and of answers; none if memory is too short."""

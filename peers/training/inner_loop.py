@@ -24,14 +24,14 @@ from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import NoMemoryError
 from peers.machine.trainer_memory import inner_state_bytes
 from peers.models.packing import PackedText
-from peers.training.attempts import Waiting
-from peers.training.auditing import Auditing
+from peers.training.attempts import MemoryWaiter
+from peers.training.auditing import SpotChecker
 from peers.training.context import TrainerContext
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
 from peers.training.learning_rate import set_rate
-from peers.training.parallel import RankedFeed, offered
-from peers.training.state.inner_state import InnerState, made_with
+from peers.training.parallel import RankedFeed, rank_and_world_size
+from peers.training.state.inner_state import InnerState, setup_digest
 from peers.training.state.whole import StateKeeper
 from peers.training.step import InnerStep, StepOptions
 from swarm.chain.run import Run
@@ -60,7 +60,7 @@ class SkippedSteps:
         self._total = 0
         self._in_a_row = 0
 
-    def see(self, *, was_made: bool) -> None:
+    def observe(self, *, was_made: bool) -> None:
         """Call it after each inner step."""
         if was_made:
             self._in_a_row = 0
@@ -79,7 +79,7 @@ class Tokens(Protocol):
         ...
 
 
-def train_plainly(
+def run_inner_loop(
     optimizer: SwarmOptimizer,
     step: InnerStep,
     feed: Tokens,
@@ -98,7 +98,7 @@ def train_plainly(
 
     def look() -> None:
         for was_made in step.updater.were_made():
-            skipped.see(was_made=was_made)
+            skipped.observe(was_made=was_made)
 
     def keep() -> None:
         look()
@@ -111,9 +111,9 @@ def train_plainly(
 
     hooks = _report_gradients(step, end)
     skipped = SkippedSteps(lambda steps, in_a_row: end.send(Skipped(optimizer.round, steps, in_a_row)))
-    waiting = Waiting(step.device, step.options.ranks, lambda text: end.send(Warned(text, holds_up=True)))
+    waiting = MemoryWaiter(step.device, step.options.ranks, lambda text: end.send(Warned(text, holds_up=True)))
     optimizer.handed_over = keep
-    tell("; ".join(filter(None, ("as this machine was found", kept.begins))))
+    tell("; ".join(filter(None, ("as this machine was found", kept.start_message))))
     round_number, looked_s = 0, process_s()
     while not optimizer.is_finished:
         if optimizer.round != round_number:
@@ -121,7 +121,7 @@ def train_plainly(
             at_base()
         between_steps()
         tokens_BL = feed.take(_sequences_left(optimizer.tokens_left, training))
-        if (nats := waiting.until_it_fits(partial(make_step, tokens_BL), optimizer.idle)) is None:
+        if (nats := waiting.retry_until_fits(partial(make_step, tokens_BL), optimizer.idle)) is None:
             return
         waiting.has_stepped = True
         while hooks:
@@ -174,7 +174,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
     scored = np.frombuffer(shared or ranks.broadcast_bytes(lambda: sampler.held_out().tobytes()), np.int64).copy()
     held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), step, run.warn)
     if device.kind != "cpu" and step.may_compile:
-        step.report(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
+        step.report(run.run_when_memory_allows(lambda: _compile(run, step)))  # while the node fetches the state
     optimizer = run.join(step.inner, training)
     with ExitStack() as stack:
         feed, auditing, source = None, None, "the disk" if run.provided is None else "other peers"
@@ -182,7 +182,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
             starved = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
             feed = own = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
             if run.provided is not None and run.charter.admits_volunteers:  # an amendment may bring audits
-                auditing = Auditing(Run(run.charter), step, AuditFiles(run.scratch), run.provided.starts)
+                auditing = SpotChecker(Run(run.charter), step, AuditFiles(run.scratch), run.provided.starts)
 
             def before_update() -> None:
                 save_position(place.keep, own.taken, run.charter)
@@ -213,7 +213,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
                 score()
 
         drawn = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
-        train_plainly(optimizer, step, drawn, run.end, kept, at_base, auditing.advance if auditing else lambda: None)
+        run_inner_loop(optimizer, step, drawn, run.end, kept, at_base, auditing.advance if auditing else lambda: None)
         if feed is not None:
             with suppress(StateError):  # no update has left with the steps since the last save
                 place.keep(feed.taken)
@@ -252,7 +252,7 @@ def _pack(run: TrainerContext, folder: Path) -> PackedText:
 
     def pack() -> Path:
         reading, to_owner = run.reading, partial(leave_remarks, run.scratch)
-        return packed_text(run.given, folder, reading.encoding, tokenizer, tell, run.warn, reading.folder, to_owner)
+        return packed_text(run.data, folder, reading.encoding, tokenizer, tell, run.warn, reading.folder, to_owner)
 
     return PackedText(broadcast_path(run.ranks, pack))
 
@@ -260,7 +260,7 @@ def _pack(run: TrainerContext, folder: Path) -> PackedText:
 def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
     training, count = run.charter.training, run.ranks.count
     shares = "" if count == 1 else f", each of {count} ranks with {'a part' if run.is_sharded else 'all'} of the model"
-    if resting := offered()[1] - count:
+    if resting := rank_and_world_size()[1] - count:
         uneven = f"a batch of {training.batch_size} cannot be shared evenly with them"
         why = "mode `gradient` uses one" if training.mode == "gradient" else uneven
         shares += f"; {resting} more devices rest: {why}"
@@ -276,23 +276,25 @@ def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
     )
 
     def on_change(micro_batch: int, reason: str) -> None:
-        run.tell_set_up((run.frozen or run.device).precision, micro_batch, reason + shares)
+        run.report_set_up((run.frozen or run.device).precision, micro_batch, reason + shares)
 
     if run.frozen is not None and run.frozen.form == "nf4":
         run.end.send(Busy("the trainer quantises the frozen weights, which takes a CPU minutes"))
-    return run.when_it_fits(lambda: InnerStep(run.model, training, run.device, options, on_change))
+    return run.run_when_memory_allows(lambda: InnerStep(run.model, training, run.device, options, on_change))
 
 
 def _kept(run: TrainerContext, step: InnerStep) -> StateKeeper:
     """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
-    run.when_it_fits(step.make_states)
-    files, states = [file.path for file in run.given.trained], run.options.inner_state
-    mark = made_with(run.charter, files, states)
-    alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
+    run.run_when_memory_allows(step.make_states)
+    files, states = [file.path for file in run.data.trained], run.options.inner_state
+    mark = setup_digest(run.charter, files, states)
+    alike = [setup_digest(run.charter, files, "8bit" if states == "full" else "full")]
     size_bytes = inner_state_bytes(run.charter, run.options, step.memory_mode)
     pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
     if not run.is_sharded:
         return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
-    from peers.training.state.sharded import InnerParts  # torch's distributed checkpoints take a second to import
+    from peers.training.state.sharded import (
+        ShardedInnerState,  # torch's distributed checkpoints take a second to import
+    )
 
-    return InnerParts(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
+    return ShardedInnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)

@@ -23,14 +23,14 @@ from torch import Tensor, nn
 from peers.machine.accelerator import PREFERRED, Device, States
 from peers.machine.device import DTYPES, NoMemoryError, probe
 from peers.models.lora.nf4 import import_bitsandbytes
-from peers.training.attempts import attempt, clean_up, require_room
+from peers.training.attempts import attempt, clean_up, reserve_memory
 from peers.training.lean.muon import LeanMuon
 from peers.training.lean.optimizer import LeanAdamW, LeanOptimizer
-from peers.training.lean.stepping import Stepping
+from peers.training.lean.stepping import PieceStepper
 from peers.training.lean.weights import is_corrected, is_lean
 from peers.training.muon import Muon, scratch_bytes
 from peers.training.sharding import is_sharded, local, whole
-from peers.training.side_by_side import SideBySide
+from peers.training.side_by_side import CombinedOptimizer
 from swarm.charter.manifest import Recipe, Training
 from swarm.compat.charters import expert_dimensions
 from swarm.diloco.ranks import ALONE, Ranks
@@ -58,14 +58,14 @@ def inner_optimizer(
     """
     recipe, lr = training.recipe, training.inner_lr
     if is_lean(model):
-        return _lean(model, training, device or probe(trained(model)[0].device.type), ranks)
+        return _lean(model, training, device or probe(trained_parameters(model)[0].device.type), ranks)
     if recipe == Recipe() and states == "full":
-        return torch.optim.AdamW(trained(model), lr=lr, weight_decay=training.inner_weight_decay)
+        return torch.optim.AdamW(trained_parameters(model), lr=lr, weight_decay=training.inner_weight_decay)
     matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []
     tables = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
-    embeddings = [each for each in trained(model) if id(each) in tables] if states == "8bit" else []
+    embeddings = [each for each in trained_parameters(model) if id(each) in tables] if states == "8bit" else []
     apart = set(map(id, matrices + embeddings))
-    groups = _groups((each for each in trained(model) if id(each) not in apart), training)
+    groups = _groups((each for each in trained_parameters(model) if id(each) not in apart), training)
     betas = (recipe.beta1, recipe.beta2)
     parts: list[torch.optim.Optimizer] = []
     if matrices:
@@ -78,10 +78,10 @@ def inner_optimizer(
     if embeddings:
         # The same optimizer, so that it also goes on with the 8-bit states that a release stored for them.
         parts.append(_adamw_of_8_bits(_groups(embeddings, training), lr=lr, betas=betas, least=sys.maxsize))
-    return parts[0] if len(parts) == 1 else SideBySide(parts)
+    return parts[0] if len(parts) == 1 else CombinedOptimizer(parts)
 
 
-def trained(model: nn.Module) -> list[Tensor]:
+def trained_parameters(model: nn.Module) -> list[Tensor]:
     """The optimizer's parameters, in the model's order: the adapter's if the model has one, and else all."""
     is_adapted = hasattr(model, "peft_config")
     return [each for each in model.parameters() if each.requires_grad or not is_adapted]
@@ -110,10 +110,14 @@ def make_states(inner: torch.optim.Optimizer) -> None:
 
 
 def _lean(model: nn.Module, training: Training, device: Device, ranks: Ranks) -> LeanOptimizer:
-    recipe, lr, stepping = training.recipe, training.inner_lr, Stepping(device, trained(model)[0].device.type)
+    recipe, lr, stepping = (
+        training.recipe,
+        training.inner_lr,
+        PieceStepper(device, trained_parameters(model)[0].device.type),
+    )
     matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []
     apart, betas = set(map(id, matrices)), (recipe.beta1, recipe.beta2)
-    others = [each for each in trained(model) if id(each) not in apart]
+    others = [each for each in trained_parameters(model) if id(each) not in apart]
     parts: list[torch.optim.Optimizer] = []
     if matrices:
         settings = {"lr": lr, "weight_decay": training.inner_weight_decay, "momentum": recipe.muon_momentum}
@@ -180,7 +184,7 @@ def _hidden_matrices(model: nn.Module, training: Training) -> list[Tensor]:
         words = {table.num_embeddings for table in outside}
         heads = [each for each in model.modules() if isinstance(each, nn.Linear) and each.out_features in words][-1:]
     apart = {id(parameter) for module in (*outside, *heads) if module is not None for parameter in module.parameters()}
-    apart |= set(map(id, model.parameters())) - set(map(id, trained(model)))
+    apart |= set(map(id, model.parameters())) - set(map(id, trained_parameters(model)))
     inside = {name: each for name, each in model.named_parameters() if id(each) not in apart and each.numel()}
     # Experts' matrices and biases are stacked, so they have one dimension more. Convolutions have three, too.
     stacked = expert_dimensions(training)
@@ -227,7 +231,7 @@ class Updater:
         if self._inner.state or not self._moves_weights:
             return
         what = "the optimizer's state"
-        self._require_room_for_muon(what, 2 * sum(local(each).nbytes for each in trained(self._model)))
+        self._require_room_for_muon(what, 2 * sum(local(each).nbytes for each in trained_parameters(self._model)))
         if (failed := attempt(lambda: make_states(self._inner), self._ranks)) is not None:
             self._inner.state.clear()
             clean_up(self._model)
@@ -300,12 +304,12 @@ class Updater:
     def _require_room_for_muon(self, what: str, besides_bytes: int) -> None:
         """Among ranks Muon has collectives, in which the others would wait for one that has failed."""
         if self._ranks.count > 1 and (size_bytes := scratch_bytes(self._inner)):
-            require_room(what, besides_bytes + size_bytes, self._device, self._ranks)
+            reserve_memory(what, besides_bytes + size_bytes, self._device, self._ranks)
 
     def _make_replicas_equal(self) -> None:
         if is_sharded(self._model):
             return
-        for parameter in trained(self._model):
+        for parameter in trained_parameters(self._model):
             state = self._inner.state.get(parameter, {})
             held = (parameter.detach(), correction_of(parameter), *state.values())
             self._ranks.copy([each for each in held if isinstance(each, Tensor)])

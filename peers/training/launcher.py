@@ -34,7 +34,7 @@ from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 _DYING_LIMIT_S, _DYING_LOOK_S = 10.0, 0.02
 _READ_BYTES = 65_536
 _LISTS_CHILDREN = os.access("/proc/thread-self/children", os.R_OK)
-MAX_WORDS_BYTES = 65_536
+MAX_STDERR_BYTES = 65_536
 NODE_GONE = 3
 """Exit code of a trainer whose node process ended first. The node reports the cause; the trainer has nothing to add."""
 HANGS_AFTER_S = 120.0
@@ -47,7 +47,7 @@ _SETTLE_S = 1.0
 """Time in which other ranks may end because of the first one. They may even be seen first."""
 
 
-class LastWords:
+class StderrTail:
     """Keeps the end of a process's standard error. It reads all the time, since a full pipe would stop the process."""
 
     def __init__(self, pipe: IO[bytes]) -> None:
@@ -64,10 +64,10 @@ class LastWords:
     def _read(self) -> None:
         with self._pipe:
             while data := os.read(self._pipe.fileno(), _READ_BYTES):
-                self._kept = (self._kept + data)[-MAX_WORDS_BYTES:]
+                self._kept = (self._kept + data)[-MAX_STDERR_BYTES:]
 
 
-class Movement:
+class ProgressMonitor:
     """Notes when a trainer last made progress: it used a processor, or wrote into its scratch folder."""
 
     def __init__(self, pid: int, scratch: Path, ignored: str) -> None:
@@ -169,7 +169,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 class _Rank:
     number: int
     process: subprocess.Popen[bytes]
-    words: LastWords
+    words: StderrTail
     worked: float = 0.0
     """The last value of `cpu_s`."""
     worked_s: float = field(default_factory=process_s)
@@ -186,14 +186,14 @@ def main() -> None:
     ignore_stop_signals()
     launch = msgspec.json.decode(sys.argv[1], type=Launch)
     try:
-        code = lead(launch, sys.argv[2:])
+        code = run_ranks(launch, sys.argv[2:])
     except DeviceError as error:
         write_cause(error)
         code = 1
     sys.exit(code)
 
 
-def lead(launch: Launch, command: Sequence[str]) -> int:
+def run_ranks(launch: Launch, command: Sequence[str]) -> int:
     """Runs the ranks to their end, and returns the trainer's exit code.
 
     Raises:
@@ -269,7 +269,7 @@ def _start(launch: Launch, number: int, command: Sequence[str], port: int, board
         pass_fds=[each for each in inherited if each >= 0],
     )
     assert process.stderr is not None
-    return _Rank(number, process, LastWords(process.stderr))
+    return _Rank(number, process, StderrTail(process.stderr))
 
 
 def _has_shared_memory() -> bool:

@@ -9,7 +9,7 @@ from peers.machine import needs
 from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import Shortage, memory_info, release_memory
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
-from peers.training.attempts import OF_DRIVER_AND_DESKTOP
+from peers.training.attempts import DRIVER_AND_DESKTOP_SHARE
 from swarm.charter.manifest import Charter
 from swarm.diloco.ranks import ALONE, Ranks
 
@@ -36,7 +36,7 @@ class MemoryModeSelector:
             self._why = "the fastest that fits"
 
     @property
-    def in_words(self) -> str:
+    def description(self) -> str:
         """For the screen."""
         return f"on the {self.memory_mode} rung, {self._why}"
 
@@ -46,7 +46,7 @@ class MemoryModeSelector:
             return None
         release_memory()
         held_bytes = max(map(int, self._ranks.gather(str(Shortage(self._device).note()).encode())))
-        if held_bytes <= OF_DRIVER_AND_DESKTOP * self._device.memory_bytes:
+        if held_bytes <= DRIVER_AND_DESKTOP_SHARE * self._device.memory_bytes:
             return self._below[0]  # waiting would bring nothing
         if self._ranks.any(is_so=memory_info(self._device.kind)[0] == 0):
             return None  # another program has taken what the trainer freed, and would take more

@@ -33,7 +33,7 @@ _RMS = 0.2
 _foreach: Any = torch
 
 
-def normalised(x_SRC: Tensor, dtype: torch.dtype) -> Tensor:
+def normalise(x_SRC: Tensor, dtype: torch.dtype) -> Tensor:
     """Matrices with singular values of at most 1. May overwrite its argument.
 
     The type changes last, since small gradients would vanish in fp16. From here on no value can overflow it.
@@ -42,7 +42,7 @@ def normalised(x_SRC: Tensor, dtype: torch.dtype) -> Tensor:
     return torch.div(x_SRC, norms_S11, out=x_SRC if x_SRC.dtype == dtype else torch.empty_like(x_SRC, dtype=dtype))
 
 
-def orthogonalised(x_SRC: Tensor) -> Tensor:
+def orthogonalise(x_SRC: Tensor) -> Tensor:
     """Normalised matrices with the same singular vectors, and singular values near 1.
 
     One Newton-Schulz iteration is X <- Z X, where Z = a + b G + c G^2 and G = X X^T is the Gram matrix. The next Gram
@@ -124,10 +124,10 @@ class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
         own_SRC: Tensor | None = None
         for number, stack in enumerate(stacks):
             if (ahead_SRC := self._nesterov(stack, group["momentum"], is_own=number == ranks.number)) is not None:
-                own_SRC = normalised(ahead_SRC, self._dtype)
+                own_SRC = normalise(ahead_SRC, self._dtype)
             del ahead_SRC
         if own_SRC is not None:
-            own_SRC = orthogonalised(own_SRC)
+            own_SRC = orthogonalise(own_SRC)
         for number, stack in enumerate(stacks):
             rows, columns = sorted(stack[0].weights.shape)
             if own_SRC is not None and number == ranks.number:
@@ -194,12 +194,12 @@ class Muon(MuonSteps[_Matrix]):
         if not is_own and not is_shard(stack[0].weights):  # the rank whose turn it is needs this one's shards
             return None
         ahead = _foreach._foreach_lerp([each.gradient for each in stack], [each.momentum for each in stack], momentum)
-        gathered = [widthwise(each, each) for each in map(whole, ahead)]
+        gathered = [transpose_if_tall(each, each) for each in map(whole, ahead)]
         return torch.stack(gathered) if is_own else None
 
     def _subtract(self, stack: Sequence[_Matrix], steps_SRC: Tensor, rate: float, group: dict[str, Any]) -> None:
         weights = [each.weights for each in stack]
-        steps = [own_part(widthwise(step, of), of) for step, of in zip(steps_SRC, weights, strict=True)]
+        steps = [own_part(transpose_if_tall(step, of), of) for step, of in zip(steps_SRC, weights, strict=True)]
         _foreach._foreach_add_([local(each) for each in weights], steps, alpha=-rate)
 
 
@@ -223,6 +223,6 @@ def _stacks(matrices: Sequence[M]) -> list[list[M]]:
     return stacks
 
 
-def widthwise(matrix: Tensor, weights: Tensor) -> Tensor:
+def transpose_if_tall(matrix: Tensor, weights: Tensor) -> Tensor:
     """The matrix, transposed if the weights have more rows than columns."""
     return matrix.mT if weights.shape[0] > weights.shape[1] else matrix

@@ -30,40 +30,42 @@ _STUCK = timedelta(minutes=30)
 """For a collective on accelerators, which all ranks reach at about the same time."""
 
 
-class Begun(msgspec.Struct, frozen=True, kw_only=True):
+class StartupData(msgspec.Struct, frozen=True, kw_only=True):
     """The charter and the data that all ranks begin with."""
 
     charter: str
     given: TrainerData
 
 
-def offered() -> tuple[int, int]:
+def rank_and_world_size() -> tuple[int, int]:
     """This process's rank, and the number of ranks."""
     return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 
-def meet(kind: str, hear: Callable[[], Begun], batch_size: Callable[[Begun], int]) -> tuple[Begun, Ranks]:
+def meet(
+    kind: str, hear: Callable[[], StartupData], batch_size: Callable[[StartupData], int]
+) -> tuple[StartupData, Ranks]:
     """Connects this rank with the others. A rank without work in a batch ends here.
 
     Args:
         kind: of device.
         hear: called by the first rank, for the data that all ranks need.
     """
-    number, started = offered()
+    number, started = rank_and_world_size()
     if started == 1:
         return hear(), ALONE
     with shown_waiting(number):
         store = _store(number)
         if number == 0:
             store.set("begun", msgspec.json.encode(hear()).decode())
-        begun = msgspec.json.decode(store.get("begun"), type=Begun)
+        begun = msgspec.json.decode(store.get("begun"), type=StartupData)
     count = devices_for(batch_size(begun), started)
     if number >= count:
         sys.exit(0)
     return begun, _connect(kind, number, count, store)
 
 
-def come_together(kind: str, number: int, count: int) -> Ranks:
+def connect_ranks(kind: str, number: int, count: int) -> Ranks:
     """Gives this rank its device, and connects it with the other ranks."""
     if count > 1 and kind != "cpu":
         torch.accelerator.set_device_index(number)

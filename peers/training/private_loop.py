@@ -30,13 +30,13 @@ from peers.models.loss import loss_of_one
 from peers.privacy.account import ACCOUNT, Account, Charge, accountant_name, epsilon_of, require_opacus
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import PoissonSampler, RecordReader, Records, sample_rate
-from peers.training.accumulation import computes_activations_twice, return_freed_between_layers
-from peers.training.attempts import Waiting, attempt, clean_up, require
+from peers.privacy.records import ExampleReader, Examples, PoissonSampler, sample_rate
+from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
+from peers.training.attempts import MemoryWaiter, attempt, clean_up, require
 from peers.training.context import TrainerContext
 from peers.training.inner_optimizer import Updater, inner_optimizer
 from peers.training.learning_rate import set_rate
-from peers.training.state.files import forget
+from peers.training.state.files import remove_saved_state
 from swarm.charter.manifest import Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
@@ -47,7 +47,7 @@ from swarm.sovereignty.privacy import MAX_STEPS, Budget, Receipt, Spent, budget_
 from swarm.vector.grid import Readable
 
 
-def private_recipe(training: Training, batch_size: int = 0) -> tuple[Training, str]:
+def private_hyperparameters(training: Training, batch_size: int = 0) -> tuple[Training, str]:
     """The charter's inner steps as far as they work on private gradients, and the missing parts in words.
 
     Args:
@@ -71,7 +71,7 @@ class PrivateSteps:
     def __init__(
         self,
         model: Any,
-        records: Records,
+        records: Examples,
         training: Training,
         budget: Budget,
         account: Account,
@@ -176,7 +176,7 @@ class PrivateSteps:
         while attempt(work, ALONE):
             clean_up(self._model)
             self._shortage.note()
-            if self.computes_twice or not computes_activations_twice(self._model):
+            if self.computes_twice or not enable_activation_checkpointing(self._model):
                 # without torch's words, whose sizes tell of the drawn records
                 raise NoMemoryError("a private step", self._device, "even with one record at a time")
         self._fits = True
@@ -197,7 +197,7 @@ class PrivateSteps:
 
 
 def train_privately(
-    optimizer: SwarmOptimizer, steps: PrivateSteps, updater: Updater, waiting: Waiting, training: Training
+    optimizer: SwarmOptimizer, steps: PrivateSteps, updater: Updater, waiting: MemoryWaiter, training: Training
 ) -> None:
     """Trains until the node stops. Once the budget is spent, the peer only follows the rounds.
 
@@ -220,7 +220,7 @@ def train_privately(
 
     optimizer.receipt = steps.receipt
     while not optimizer.is_finished:
-        if waiting.until_it_fits(make_step, optimizer.idle):
+        if waiting.retry_until_fits(make_step, optimizer.idle):
             waiting.has_stepped = True
             optimizer.report(tokens=training.batch_size * training.sequence_length, loss=float("nan"))
             optimizer.count_step()
@@ -228,20 +228,20 @@ def train_privately(
             optimizer.sit_out()
 
 
-def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
+def train_on_examples(run: TrainerContext, rules: DpRules) -> Readable:
     """Trains until the node stops, and returns the Shared Base. Raises PolicyError if the unit does not fit."""
     model, frozen, device, ranks = run.model, run.frozen, run.device, run.ranks
     run.end.send(Busy("the trainer reads your records"))
-    reader = RecordReader(
+    reader = ExampleReader(
         sequence_length=run.charter.training.sequence_length,
         tokenizer=run.reading.folder,
         words=encoding if isinstance(encoding := run.reading.encoding, TokenizerEncoding) else None,
         scratch=run.scratch,
         progress=ReadProgress(run.scratch).report,
     )
-    records = reader.read(run.given.trained, rules.unit, run.given.held_out)
-    forget(run.scratch)  # states of plain training may hold records that are private now
-    training, told = private_recipe(run.charter.training, rules.batch_size)
+    records = reader.read(run.data.trained, rules.unit, run.data.held_out)
+    remove_saved_state(run.scratch)  # states of plain training may hold records that are private now
+    training, told = private_hyperparameters(run.charter.training, rules.batch_size)
     precision = "fp32" if frozen is None else frozen.precision
 
     def place() -> None:
@@ -260,9 +260,9 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
         rehearse()
 
     keep_within_free(device)
-    run.when_it_fits(place)
+    run.run_when_memory_allows(place)
     if frozen is not None and frozen.computes_twice:
-        computes_activations_twice(model)
+        enable_activation_checkpointing(model)
         if device.kind == "cpu":
             return_freed_between_layers(model)
     inner = inner_optimizer(model.train(), training, run.options.inner_state)
@@ -274,8 +274,8 @@ def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
         f"{rules.unit}s, and epsilon {rules.epsilon:g} allows {steps.steps_left:,} more steps"
     )
     leave_remarks(run.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
-    run.when_it_fits(rehearse)
-    run.tell_set_up(precision, 1, told + (", and activations are computed twice" if steps.computes_twice else ""))
+    run.run_when_memory_allows(rehearse)
+    run.report_set_up(precision, 1, told + (", and activations are computed twice" if steps.computes_twice else ""))
     optimizer = run.join(inner, run.charter.training)
-    train_privately(optimizer, steps, updater, Waiting(device, ranks, run.warn_of_wait), run.charter.training)
+    train_privately(optimizer, steps, updater, MemoryWaiter(device, ranks, run.warn_of_wait), run.charter.training)
     return optimizer.stored_base_N

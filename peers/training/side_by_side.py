@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 
-class SideBySide(torch.optim.Optimizer):
+class CombinedOptimizer(torch.optim.Optimizer):
     """Several optimizers as one, each with its own parameters. They share their groups and states with this one."""
 
     def __init__(self, parts: Sequence[torch.optim.Optimizer]) -> None:

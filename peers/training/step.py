@@ -34,20 +34,20 @@ from peers.models.weights import weightless
 from peers.training.accumulation import (
     MAX_TOKENS,
     Accumulator,
-    computes_activations_twice,
+    enable_activation_checkpointing,
     return_freed_between_layers,
 )
-from peers.training.attempts import attempt, clean_up, require, require_room
-from peers.training.compiling import TINY_PARAMETERS, Compiling, as_one_graph, by_layer
+from peers.training.attempts import attempt, clean_up, require, reserve_memory
+from peers.training.compiling import TINY_PARAMETERS, StepCompiler, compile_as_one_graph, compile_by_layer
 from peers.training.frozen_weights import FrozenWeights
-from peers.training.inner_optimizer import Updater, inner_optimizer, trained
+from peers.training.inner_optimizer import Updater, inner_optimizer, trained_parameters
 from peers.training.lean.optimizer import step_down
 from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
-from peers.training.streamed.parts import NotStreamableError, parts_of, try_chain
+from peers.training.streamed.parts import NotStreamableError, check_chain, split_model
 from peers.training.streamed.passage import make_gradients
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks
@@ -160,14 +160,14 @@ class InnerStep:
         """Allocates the optimizer's states if it has none. Raises NoMemoryError."""
         self._or_in_less(self._make_states)
 
-    def tell(self, reason: str) -> None:
+    def report(self, reason: str) -> None:
         """Reports the micro-batch, with a reason."""
-        self.accumulator.tell(reason)
+        self.accumulator.report(reason)
 
     def _make_states(self) -> None:
         self.updater.make_states()
         if self.memory_mode == "streamed":
-            make_gradients(trained(self.model))
+            make_gradients(trained_parameters(self.model))
 
     # --- smaller forms of the weights ---------------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class InnerStep:
         frozen, mode_selector = self.options.frozen, self.options.mode_selector
         if frozen is not None and self._set_up_for is not None and frozen.step_down():
             self.accumulator.compiled = None
-            self.accumulator.search_anew("memory ran out with the smallest step")
+            self.accumulator.restart_search("memory ran out with the smallest step")
             return True
         if mode_selector is None or (lower := mode_selector.lower()) is None:
             return False
@@ -198,7 +198,7 @@ class InnerStep:
                     return False
             except NotStreamableError as refusal:
                 mode_selector.rule_out(lower, refusal.why)
-                self.tell("memory has run out")
+                self.report("memory has run out")
                 return False
         mode_selector.step_down(lower, what)
         return True
@@ -209,7 +209,7 @@ class InnerStep:
                 return loss(self.model, tokens_BL)
 
         loss = self._loss(router=self.training.router_loss)
-        try_chain(parts_of(self.model), loss_of, self.device.kind, self.training.sequence_length)
+        check_chain(split_model(self.model), loss_of, self.device.kind, self.training.sequence_length)
 
     def _place(self) -> None:
         """Puts the weights into their present form, unless they have it. Raises NoMemoryError; it may be repeated."""
@@ -227,7 +227,7 @@ class InnerStep:
             except NoMemoryError:
                 self._closed = self.model.register_forward_pre_hook(_refuse, prepend=True)
                 raise
-            self.accumulator.search_anew("weights and optimizer state are kept")
+            self.accumulator.restart_search("weights and optimizer state are kept")
 
     @property
     def _home(self) -> str:
@@ -247,7 +247,7 @@ class InnerStep:
 
         if options.frozen is None:
             require("the model", move, self.device, options.ranks)
-        require_room("the model", _PROBES_BYTES, self.device, options.ranks)
+        reserve_memory("the model", _PROBES_BYTES, self.device, options.ranks)
         self.inner = self._optimizer()
 
     def _move_model_and_states(self) -> None:
@@ -276,7 +276,7 @@ class InnerStep:
         self.accumulator = self._streamed(loss) if self.memory_mode == "streamed" else self._resident(loss)
         self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, self.options.ranks)
         shape = self.rows, training.sequence_length + 1
-        self.compiling = Compiling(self.accumulator, self._compiled_loss, model, device, shape)
+        self.compiling = StepCompiler(self.accumulator, self._compiled_loss, model, device, shape)
         self._set_up_for = self.memory_mode
 
     def _resident(self, loss: Loss) -> Accumulator:
@@ -285,7 +285,7 @@ class InnerStep:
         is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
         # Under FSDP each micro-batch gathers the model, so few large ones are faster.
         if options.is_sharded or is_short or is_widened:
-            computes_activations_twice(self.model)
+            enable_activation_checkpointing(self.model)
         if is_on_cpu and (is_short or is_widened):
             return_freed_between_layers(self.model)
         on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
@@ -306,13 +306,13 @@ class InnerStep:
         loss = self._loss(router=self.training.router_loss, rows=micro_batch / 3 if is_roomy and micro_batch > 1 else 0)
         is_plain = self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
         if is_plain and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
-            return as_one_graph(loss)
+            return compile_as_one_graph(loss)
         has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
         adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
         modules = *self.model.get_decoder().modules(), self.model.get_output_embeddings()
         linear = [each for each in modules if type(each) in (torch.nn.Linear, Bf16Head)]
         linear = [each for each in linear if each.weight not in self.compiling.unused]
-        return by_layer(loss, self.model, linear if is_roomy and has_cublas and adds_plainly else ())
+        return compile_by_layer(loss, self.model, linear if is_roomy and has_cublas and adds_plainly else ())
 
     def _loss(self, *, router: bool, rows: float = 0) -> Loss:
         options, tokens = self.options, round((rows or self.rows) * self.training.sequence_length)

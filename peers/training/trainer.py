@@ -31,7 +31,7 @@ from swarm.node.lifecycle.spawn import write_cause
 
 if TYPE_CHECKING:
     from peers.machine.accelerator import Device
-    from peers.training.parallel import Begun
+    from peers.training.parallel import StartupData
     from swarm.diloco.ranks import Ranks
     from swarm.node.training.link import TrainerEnd
 
@@ -76,7 +76,7 @@ def train(config: TrainerConfig) -> None:
     from peers.models.weights import adopted_buffers, save_model
     from peers.training.context import TrainerContext
     from peers.training.frozen_weights import FrozenWeights
-    from peers.training.held_out import for_votes
+    from peers.training.held_out import make_vote_scorer
     from peers.training.inner_loop import broadcast_path, train_on_tokens
     from peers.training.memory_modes import MemoryModeSelector
     from peers.training.step import model_for
@@ -162,7 +162,7 @@ def train(config: TrainerConfig) -> None:
         leave_remarks(scratch, remarks.lines)
     if held_chats and not answers:
         end.send(Warned(f"no held-out conversation counts in quality votes: none has an answer in {length:,} tokens"))
-    score = for_votes(reading, held_out, length, ranks, lambda text: end.send(Warned(text)), answers)
+    score = make_vote_scorer(reading, held_out, length, ranks, lambda text: end.send(Warned(text)), answers)
     shared = SharedVectors(config.shared_fd, config.file_fd)
     run = TrainerContext(
         charter=charter,
@@ -185,9 +185,9 @@ def train(config: TrainerConfig) -> None:
     if options.dp is None:
         base_N = train_on_tokens(run, Path(config.packed))
     else:
-        from peers.training.private_loop import train_on_records
+        from peers.training.private_loop import train_on_examples
 
-        base_N = train_on_records(run, options.dp)
+        base_N = train_on_examples(run, options.dp)
     if ranks.is_first:
         del model, weights, run  # the export needs their memory
         gc.unfreeze()
@@ -197,26 +197,26 @@ def train(config: TrainerConfig) -> None:
             save(charter.model, base_N, model_files, Path(config.export))
 
 
-def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
+def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, StartupData, Ranks]":
     """The first rank's link to the node, the data that all ranks begin with, and this rank's place."""
 
     from peers.data.handover import take_over
-    from peers.training.parallel import Begun, meet, offered
+    from peers.training.parallel import StartupData, meet, rank_and_world_size
     from swarm.charter import files
     from swarm.node.training.link import TrainerEnd
     from swarm.node.training.messages import Imported
 
-    if offered()[0] != 0:
+    if rank_and_world_size()[0] != 0:
         node = None
     else:
         node = TrainerEnd(socket.socket(fileno=config.control_fd))
         node.send(Imported(process_s() - process_began_s()))
 
-    def hear() -> Begun:
+    def hear() -> StartupData:
         assert node is not None, "only rank 0 has a link to the node"
-        return Begun(given=take_over(Path(config.data)), charter=node.await_charter())
+        return StartupData(given=take_over(Path(config.data)), charter=node.await_charter())
 
-    def batch_size(begun: Begun) -> int:
+    def batch_size(begun: StartupData) -> int:
         return shared_sequences(files.decode_toml(begun.charter).charter.training)
 
     begun, ranks = meet(config.options.found_kind, hear, batch_size)
@@ -225,7 +225,7 @@ def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
 
 def _start(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
     """Starts each rank's device. Waits while one is so full that its driver cannot start."""
-    from peers.training.attempts import LOOK_EVERY_S
+    from peers.training.attempts import POLL_INTERVAL_S
     from peers.training.context import idle_in_set_up
     from peers.training.parallel import start_devices
     from swarm.node.training.messages import Warned
@@ -233,7 +233,7 @@ def _start(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
     if (device := start_devices(choice, ranks)) is None:
         end.send(Warned("the trainer waits: other programs hold all of the accelerator's memory", holds_up=True))
     while device is None:
-        idle_in_set_up(end, LOOK_EVERY_S)
+        idle_in_set_up(end, POLL_INTERVAL_S)
         device = start_devices(choice, ranks)
     return device
 

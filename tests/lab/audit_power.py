@@ -24,7 +24,7 @@ from benchmarks.harness import commit, fingerprint
 from benchmarks.home.charters import draft
 from peers.machine.device import probe
 from peers.models.model import load_vector
-from peers.training.auditing import Auditing
+from peers.training.auditing import SpotChecker
 from peers.training.step import InnerStep, model_for
 from swarm.chain.run import Run
 from swarm.charter.manifest import Recipe, Reduce, Training
@@ -67,7 +67,7 @@ def measure(
     rows = [row for text, own in peers for row in (*drawn(text, SEQUENCES), *random.permutation(own)[:SEQUENCES])]
     parts = [tuple(bytes(run.codec.encode(each[at])) for at in places_of(run, 1, chunks)) for each in updates]
     with tempfile.TemporaryDirectory() as folder:
-        auditing = Auditing(run, step, files := AuditFiles(Path(folder)), deque())
+        auditing = SpotChecker(run, step, files := AuditFiles(Path(folder)), deque())
         order = random.permutation(len(rows))
         sequences = [rows[row].astype("<u2").tobytes() for row in order]
         files.give(Audit(wire.OpenAudit(1, 1, tuple(chunks), 4, len(rows)), [*parts, parts[0]], sequences))

@@ -4,7 +4,7 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
-from peers.training.state.files import NAME
+from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.identity.key import Identity
 from tests.processes.processes import digests_of, done, in_process
@@ -30,7 +30,7 @@ def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None
         exported = done("export", server.state, "--round", PAST, "--out", tmp_path / "old")
         assert {exported["state_digest"]} == digests_of(server)[PAST]
 
-        optimizer_state = ada.state / "trainer" / NAME
+        optimizer_state = ada.state / "trainer" / STATE_FILE
         optimizer_state.touch()
         said = done(*rollback, key, "--before", PAST + 1)
         assert (said["round"], said["voters"]) == (PAST, [server.id])

@@ -223,9 +223,9 @@ def _fit(
 ) -> "tuple[Trained, Any]":
     """One rank's part of a stage. Returns its outcome and the tokenizer."""
     from peers.tools.build.training import train
-    from peers.training.parallel import come_together, offered
+    from peers.training.parallel import connect_ranks, rank_and_world_size
 
-    ranks = come_together(job.device, *offered())
+    ranks = connect_ranks(job.device, *rank_and_world_size())
     tokenizer, model = _tokenizer(job.parent), load(job.parent, job.device)
     reading = reading_of(Path(job.parent), model.config)
     return train(job, model, tokenizer, reading, tell, is_asked_to_stop, ranks), tokenizer

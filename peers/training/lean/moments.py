@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from peers.training.lean.rounding import to_whole
+from peers.training.lean.rounding import round_to_integers
 
 _LONGEST_BLOCK, _SHORTEST_BLOCK = 256, 32
 _MIN_SCALE = 1e-36
@@ -25,7 +25,7 @@ _UNDER_RATIO = 1e-8
 _TYPES = {"ratio": torch.int8, "root": torch.uint8, "momentum": torch.int8}
 
 
-def block_of(parameter: Tensor) -> int:
+def block_size(parameter: Tensor) -> int:
     """The values of a block: a divisor of the row's length, or the whole row if it has no good one."""
     row = parameter.shape[-1]
     return next((size for size in range(_LONGEST_BLOCK, _SHORTEST_BLOCK - 1, -1) if row % size == 0), row)
@@ -56,7 +56,7 @@ class Moment(NamedTuple):
         most, is_signed = torch.iinfo(self.codes_BK.dtype).max, self.codes_BK.is_signed()
         sizes_BK = values_BK.abs()
         scales_B1 = sizes_BK.amax(1, keepdim=True).div_(most**2)
-        codes_BK = to_whole(sizes_BK.div_(scales_B1.clamp(min=_MIN_SCALE)).sqrt_(), noise_BK)
+        codes_BK = round_to_integers(sizes_BK.div_(scales_B1.clamp(min=_MIN_SCALE)).sqrt_(), noise_BK)
         # A root of zero would make the next step as large as a first one.
         codes_BK.clamp_(0 if is_signed else 1, most)
         self.codes_BK.copy_(codes_BK.copysign_(values_BK) if is_signed else codes_BK)
@@ -65,7 +65,7 @@ class Moment(NamedTuple):
 
 def new_state(parameter: Tensor, names: tuple[str, ...], device: torch.device) -> dict[str, Any]:
     """A parameter's state before its first step, with the moments of these names."""
-    size = block_of(parameter)
+    size = block_size(parameter)
     blocks = parameter.numel() // size
     state: dict[str, Any] = {"step": 0}
     for name in names:

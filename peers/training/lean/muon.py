@@ -14,8 +14,8 @@ from torch import Tensor
 
 from peers.training.lean.moments import Moment
 from peers.training.lean.rounding import Seed
-from peers.training.lean.stepping import Stepping, TensorWork, in_blocks, state_of, work_through
-from peers.training.muon import MuonSteps, widthwise
+from peers.training.lean.stepping import PieceStepper, TensorWork, block_views, process_pieces, state_of
+from peers.training.muon import MuonSteps, transpose_if_tall
 from swarm.diloco.ranks import Ranks
 
 
@@ -33,7 +33,7 @@ class LeanMuon(MuonSteps[_Matrix]):
 
     MOMENTS = ("momentum",)
 
-    def __init__(self, group: dict[str, Any], stepping: Stepping, dtype: torch.dtype, ranks: Ranks) -> None:
+    def __init__(self, group: dict[str, Any], stepping: PieceStepper, dtype: torch.dtype, ranks: Ranks) -> None:
         """The group names its `lr`, `weight_decay` and `momentum`."""
         super().__init__(group, dtype, ranks)
         self._stepping = stepping
@@ -49,7 +49,7 @@ class LeanMuon(MuonSteps[_Matrix]):
             state = state_of(self, parameter, self.MOMENTS)
             state["step"] += 1
             matrices = parameter.detach().view(-1, *parameter.shape[-2:]).unbind()  # several for experts
-            columns = (each.chunk(len(matrices)) for each in (*in_blocks(parameter), *Moment.of(state, "momentum")))
+            columns = (each.chunk(len(matrices)) for each in (*block_views(parameter), *Moment.of(state, "momentum")))
             for place, (matrix, gradient, rounded, correction, *moment) in enumerate(
                 zip(matrices, *columns, strict=True)
             ):
@@ -68,8 +68,8 @@ class LeanMuon(MuonSteps[_Matrix]):
                     work = partial(self._follow, momentum, ahead_BK, (*matrix.seed, part.start, 1))
                     yield TensorWork(work, [matrix.gradient_BK[part]], matrix.momentum.part(part))
 
-        work_through(pieces(), self._stepping.copies)
-        return torch.stack([widthwise(each, each) for each in ahead if each is not None]) if is_own else None
+        process_pieces(pieces(), self._stepping.copies)
+        return torch.stack([transpose_if_tall(each, each) for each in ahead if each is not None]) if is_own else None
 
     def _follow(self, kept: float, ahead_BK: Tensor | None, seed: Seed, stored_BK: Tensor, *moment: Tensor) -> None:
         gradient_BK, stored = self._stepping.gradient(stored_BK), Moment(*moment)
@@ -86,9 +86,9 @@ class LeanMuon(MuonSteps[_Matrix]):
 
         def pieces() -> Iterator[TensorWork]:
             for matrix, step_RC in zip(stack, steps_SRC, strict=True):
-                step_BK = widthwise(step_RC, matrix.weights).reshape(matrix.rounded_BK.shape)
+                step_BK = transpose_if_tall(step_RC, matrix.weights).reshape(matrix.rounded_BK.shape)
                 for part in self._stepping.parts(step_BK):
                     work = partial(change, step_BK[part], (*matrix.seed, part.start))
                     yield TensorWork(work, [], [matrix.rounded_BK[part], matrix.correction_BK[part]])
 
-        work_through(pieces(), self._stepping.copies)
+        process_pieces(pieces(), self._stepping.copies)

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from peers.training.lean.moments import Moment, new_state, read_adamw, write_adamw
 from peers.training.lean.muon import LeanMuon
 from peers.training.lean.rounding import Noise, Seed
-from peers.training.lean.stepping import Stepping, TensorWork, in_blocks, piece_elements, state_of, work_through
+from peers.training.lean.stepping import PieceStepper, TensorWork, block_views, piece_elements, process_pieces, state_of
 from peers.training.lean.weights import is_corrected, is_matrix, make_lean
-from peers.training.side_by_side import SideBySide
+from peers.training.side_by_side import CombinedOptimizer
 from peers.training.state.forms import fill, is_lean_state, moments_of, sources_of
 
 _EPSILON = 1e-8
@@ -30,7 +30,7 @@ class LeanAdamW(torch.optim.Optimizer):
 
     MOMENTS = ("ratio", "root")
 
-    def __init__(self, groups: list[dict[str, Any]], stepping: Stepping, *, lr: float, betas: tuple[float, float]):
+    def __init__(self, groups: list[dict[str, Any]], stepping: PieceStepper, *, lr: float, betas: tuple[float, float]):
         """Each group names its `weight_decay`."""
         super().__init__(groups, {"lr": lr, "betas": betas})
         self._stepping = stepping
@@ -39,7 +39,7 @@ class LeanAdamW(torch.optim.Optimizer):
         with torch.enable_grad():
             loss = None if closure is None else closure()
         with torch.no_grad():
-            work_through(self._pieces(), self._stepping.copies)
+            process_pieces(self._pieces(), self._stepping.copies)
         return loss
 
     def _pieces(self) -> Iterator[TensorWork]:
@@ -49,7 +49,7 @@ class LeanAdamW(torch.optim.Optimizer):
                 continue
             state = state_of(self, parameter, self.MOMENTS)
             state["step"] += 1
-            gradient_BK, *weights = in_blocks(parameter)
+            gradient_BK, *weights = block_views(parameter)
             changed = (*weights, *Moment.of(state, "ratio"), *Moment.of(state, "root"))
             for part in self._stepping.parts(gradient_BK):
                 work = partial(self._step_piece, group, state["step"], (state["step"], number, part.start))
@@ -69,10 +69,10 @@ class LeanAdamW(torch.optim.Optimizer):
         write_adamw(ratio, root, mean_BK, root_BK, noises)
 
 
-class LeanOptimizer(SideBySide):
+class LeanOptimizer(CombinedOptimizer):
     """Matrices are stepped on one device, wherever they lie. Vectors are stepped where they lie."""
 
-    def __init__(self, parts: Sequence[torch.optim.Optimizer], stepping: Stepping) -> None:
+    def __init__(self, parts: Sequence[torch.optim.Optimizer], stepping: PieceStepper) -> None:
         super().__init__(parts)
         self._stepping = stepping
 
@@ -108,7 +108,7 @@ class LeanOptimizer(SideBySide):
 
         whole = (gradient.reshape(-1) for gradient, _ in self._gradients())
         pieces = (TensorWork(add, [part]) for each in whole for part in each.split(piece_elements(device)))
-        work_through(pieces, self._stepping.copies)
+        process_pieces(pieces, self._stepping.copies)
         return torch.linalg.vector_norm(torch.stack(norms))
 
     def step_with(self, factor: Tensor) -> None:

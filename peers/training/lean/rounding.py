@@ -38,7 +38,7 @@ class Noise:
         return self._table[first : first + count].view(tensor.shape)
 
 
-def to_whole(values: Tensor, noise: Tensor) -> Tensor:
+def round_to_integers(values: Tensor, noise: Tensor) -> Tensor:
     """Rounds float32 values below 256 in place. The noise is too coarse to be rounded up to 1 in their sum."""
     return values.add_(noise, alpha=2.0**-16).floor_()
 

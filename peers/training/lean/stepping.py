@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from peers.machine.accelerator import Device
-from peers.training.copies import Copies
-from peers.training.lean.moments import block_of, new_state
+from peers.training.copies import DeviceCopier
+from peers.training.lean.moments import block_size, new_state
 from peers.training.lean.rounding import Noise, Seed, write_bfloat16, write_corrected
 from swarm.vector import corrected
 
@@ -27,7 +27,7 @@ SCRATCH_BYTES = 48
 """For each element of a piece: its float32 copies, the noise, and the pieces on their way."""
 _SHARE_OF_MEMORY = 1 / 16
 _STAGED_BYTES = 4
-"""For each element of a piece, at least. `Copies` rounds that up to 8 for the largest piece, which has 7."""
+"""For each element of a piece, at least. `DeviceCopier` rounds that up to 8 for the largest piece, which has 7."""
 PLAIN_TERMS = 64
 
 
@@ -46,7 +46,7 @@ class TensorWork(NamedTuple):
     changed: Sequence[Tensor] = ()
 
 
-def work_through(pieces: Iterable[TensorWork], copies: Copies | None) -> None:
+def process_pieces(pieces: Iterable[TensorWork], copies: DeviceCopier | None) -> None:
     """Does the work of all pieces in turn. If one fails, those before it are done. No tensor may be in two pieces.
 
     Args:
@@ -69,13 +69,13 @@ def work_through(pieces: Iterable[TensorWork], copies: Copies | None) -> None:
         copies.finish()
 
 
-class Stepping:
+class PieceStepper:
     """One for all parts of an optimizer."""
 
     def __init__(self, device: Device, home: str) -> None:
         """`home` is the kind of device that holds the weights."""
         self.device = device
-        self.copies = None if home == device.kind else Copies(device.kind, _STAGED_BYTES * piece_elements(device))
+        self.copies = None if home == device.kind else DeviceCopier(device.kind, _STAGED_BYTES * piece_elements(device))
         """It stages one piece each way, so it keeps little of the device's memory in use."""
         self.noise = Noise(device.kind)
         self.factor: Tensor | None = None
@@ -97,9 +97,9 @@ class Stepping:
         write_corrected(*weights, values_BK, self.noise.like(values_BK, seed))
 
 
-def in_blocks(parameter: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def block_views(parameter: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """A corrected parameter's gradient, values and correction, each as a view [B, K]."""
-    correction, size = corrected.correction_of(parameter), block_of(parameter)
+    correction, size = corrected.correction_of(parameter), block_size(parameter)
     assert correction is not None
     assert parameter.grad is not None
     return parameter.grad.reshape(-1, size), parameter.detach().view(-1, size), correction.view(-1, size)

@@ -10,10 +10,10 @@ import msgspec
 from swarm.clock import unix_s
 from swarm.storage.disk import disk_errors
 
-NAME = "inner-optimizer.safetensors"
-PARTS = "inner-optimizer"
+STATE_FILE = "inner-optimizer.safetensors"
+SHARDS_FOLDER = "inner-optimizer"
 """The folder with the states of ranks that each had a part of the model."""
-LEAN_MARK = "+lean"
+LEAN_SUFFIX = "+lean"
 """Ends the digest of a lean state, so that a release without that form begins anew instead of failing on it."""
 _SHARE_OF_TIME = 0.02
 _AGAIN_AFTER_S = 600.0
@@ -24,7 +24,7 @@ MIN_FREE = 2.0
 """The disk must have room for so many times the state's size: votes and results come first."""
 
 
-class About(msgspec.Struct, frozen=True, kw_only=True):
+class StateMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Metadata beside the tensors."""
 
     made_with: str
@@ -36,7 +36,7 @@ class About(msgspec.Struct, frozen=True, kw_only=True):
     """States that are no tensors."""
 
 
-class Saves:
+class SaveSchedule:
     """Says when the state is saved: in at most a fiftieth of the time. With a pause, it is also saved at the end."""
 
     def __init__(self, pause_s: float, now_s: float, age_s: float = math.inf) -> None:
@@ -48,16 +48,16 @@ class Saves:
     def is_due(self, now_s: float, *, is_last: bool = False) -> bool:
         return self._pause_s > 0 if is_last else now_s >= self._next_s
 
-    def made(self, began_s: float, now_s: float) -> None:
+    def note_saved(self, began_s: float, now_s: float) -> None:
         self._next_s = now_s + max(self._pause_s, (now_s - began_s) / _SHARE_OF_TIME)
 
-    def refused(self, now_s: float) -> None:
+    def note_failed(self, now_s: float) -> None:
         self._next_s = now_s + _AGAIN_AFTER_S
 
 
 def age_s(folder: Path) -> float:
     """Seconds since the state in a scratch folder was saved; infinite if there is none."""
-    for path in (folder / NAME, folder / PARTS):
+    for path in (folder / STATE_FILE, folder / SHARDS_FOLDER):
         with suppress(OSError):
             return max(0.0, unix_s() - path.stat().st_mtime)
     return math.inf
@@ -67,9 +67,9 @@ class UnusableError(Exception):
     """The message ends a sentence that begins with the state."""
 
 
-def forget(folder: Path) -> None:
+def remove_saved_state(folder: Path) -> None:
     """Removes a state that must not or cannot be used. Raises StateError."""
-    path, parts = folder / NAME, folder / PARTS
+    path, parts = folder / STATE_FILE, folder / SHARDS_FOLDER
     with disk_errors(path):
         path.unlink(missing_ok=True)
         if parts.exists():

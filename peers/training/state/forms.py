@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from peers.training.lean.moments import Moment, block_of, read_adamw, write_adamw
+from peers.training.lean.moments import Moment, block_size, read_adamw, write_adamw
 from peers.training.lean.rounding import Noise
 from peers.training.sharding import first_element, local
 
@@ -79,7 +79,7 @@ def fill(state: dict[str, Any], sources: Sources, parameter: Tensor, noise: Nois
     if ours == theirs:
         _copy(state, sources, parameter)
     else:
-        block = block_of(parameter) if is_lean_state(state) else _BITSANDBYTES_BLOCK
+        block = block_size(parameter) if is_lean_state(state) else _BITSANDBYTES_BLOCK
         for first, stop in _ranges(local(parameter).numel(), block):
             offset = first_element(parameter)
             _write(state, first, _read(sources, offset + first, offset + stop), noise)

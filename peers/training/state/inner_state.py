@@ -1,7 +1,7 @@
 """Keeps the inner optimizer's state over restarts, in one file in the trainer's scratch folder.
 
 The trainer writes the file after it has handed an update over, or at its end, if `Saves` says so. The format is
-safetensors, so nothing in the file is ever executed. Under differential privacy no state is kept, and `forget` removes
+safetensors, so nothing in the file is ever executed. Under differential privacy no state is kept, and `remove_saved_state` removes
 an old one.
 
 A state is used only with the model, the recipe and the data files that it was made with. Otherwise a data set that was
@@ -16,9 +16,16 @@ from torch import Tensor
 
 from peers.machine.accelerator import States
 from peers.training.inner_optimizer import make_states
-from peers.training.state.files import LEAN_MARK, MIN_FREE, NAME, About, UnusableError, forget
+from peers.training.state.files import (
+    LEAN_SUFFIX,
+    MIN_FREE,
+    STATE_FILE,
+    StateMetadata,
+    UnusableError,
+    remove_saved_state,
+)
 from peers.training.state.forms import is_lean_state
-from peers.training.state.whole import StateKeeper, encoded, load_whole
+from peers.training.state.whole import StateKeeper, encode_state, load_whole
 from swarm import growing
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
@@ -51,7 +58,7 @@ class InnerState(StateKeeper):
                 round_number = load_from_parts(self._parts, self._named, self._inner, self._marks)
         except UnusableError as cause:
             self._inner.state.clear()
-            forget(self._folder)
+            remove_saved_state(self._folder)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
 
@@ -65,23 +72,23 @@ class InnerState(StateKeeper):
         if not tensors:
             return ""  # in mode `gradient` the inner optimizer never steps
         size_bytes = sum(tensor.nbytes for tensor in tensors.values())
-        mark = self._made_with + LEAN_MARK * is_lean_state(tensors)
-        about = About(made_with=mark, round=round_number, steps=steps, numbers=numbers)
+        mark = self._made_with + LEAN_SUFFIX * is_lean_state(tensors)
+        about = StateMetadata(made_with=mark, round=round_number, steps=steps, numbers=numbers)
         try:
-            for half_written in self._folder.glob(f"{NAME}.*.new"):
+            for half_written in self._folder.glob(f"{STATE_FILE}.*.new"):
                 half_written.unlink()
             if shutil.disk_usage(self._folder).free < MIN_FREE * size_bytes:
                 raise StateError(f"the disk has no room for {MIN_FREE:g} times {size_bytes:,} bytes")
-            replace_file(self._whole, encoded(tensors, about), mode=0o600)
+            replace_file(self._whole, encode_state(tensors, about), mode=0o600)
             shutil.rmtree(self._parts, ignore_errors=True)
         except (StateError, OSError) as error:
-            self._saves.refused(process_s())
+            self._saves.note_failed(process_s())
             return f"the inner optimizer's state was not kept for a restart: {error}"
-        self._saves.made(began_s, process_s())
+        self._saves.note_saved(began_s, process_s())
         return ""
 
 
-def made_with(charter: Charter, files: Sequence[bytes], states: States) -> str:
+def setup_digest(charter: Charter, files: Sequence[bytes], states: States) -> str:
     """A digest of the model, the recipe, the data files and the kind of states that the float32 rung has."""
     recipe = growing.to_canonical(charter.training.recipe)
     parts = (charter.model.schema_digest.encode(), charter.model.state_digest.encode(), recipe, states.encode())

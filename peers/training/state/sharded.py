@@ -24,7 +24,7 @@ from peers.machine.device import cause_of
 from peers.training.inner_optimizer import make_states
 from peers.training.lean.rounding import Noise
 from peers.training.sharding import local
-from peers.training.state.files import MIN_FREE, PARTS, About, UnusableError, forget
+from peers.training.state.files import MIN_FREE, SHARDS_FOLDER, StateMetadata, UnusableError, remove_saved_state
 from peers.training.state.forms import fill, sources_of
 from peers.training.state.whole import StateKeeper, load_whole
 from swarm.clock import process_s
@@ -37,7 +37,7 @@ _FILE_BYTES = 2**30
 _DAMAGE = (OSError, msgspec.DecodeError, KeyError, ValueError, RuntimeError, SafetensorError, CheckpointException)
 
 
-class InnerParts(StateKeeper):
+class ShardedInnerState(StateKeeper):
     """For ranks that each have a part of the model."""
 
     def _take_up(self) -> str:
@@ -50,7 +50,7 @@ class InnerParts(StateKeeper):
             self._inner.state.clear()
             self._ranks.wait()
             if self._ranks.is_first:
-                forget(self._folder)
+                remove_saved_state(self._folder)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
 
@@ -100,8 +100,8 @@ class InnerParts(StateKeeper):
         held = self._held()
         tensors = {key: value for key, value in held.items() if isinstance(value, Tensor) and value.ndim}
         numbers = {key: float(value) for key, value in held.items() if key not in tensors}
-        new = self._parts.with_name(f"{PARTS}.new")
-        about = About(made_with=self._made_with, round=round_number, steps=steps, numbers=numbers)
+        new = self._parts.with_name(f"{SHARDS_FOLDER}.new")
+        about = StateMetadata(made_with=self._made_with, round=round_number, steps=steps, numbers=numbers)
         cause = ""
         if self._ranks.is_first:
             shutil.rmtree(new, ignore_errors=True)
@@ -115,15 +115,15 @@ class InnerParts(StateKeeper):
             save_checkpoint(tensors, storage_writer=writer)
             if self._ranks.is_first:
                 replace_file(new / _ABOUT, [msgspec.json.encode(about)], mode=0o600)
-                forget(self._folder)
+                remove_saved_state(self._folder)
                 new.rename(self._parts)
         except (StateError, OSError, CheckpointException) as error:
-            self._saves.refused(process_s())
+            self._saves.note_failed(process_s())
             words = cause_of(
                 next(iter(error.failures.values()))[0] if isinstance(error, CheckpointException) else error
             )
             return f"the inner optimizer's state was not kept for a restart: {words}"
-        self._saves.made(began_s, process_s())
+        self._saves.note_saved(began_s, process_s())
         return ""
 
 
@@ -151,8 +151,8 @@ def load_from_parts(
     return about.round
 
 
-def _about(path: Path, marks: Collection[str]) -> About:
-    about = msgspec.json.decode((path / _ABOUT).read_bytes(), type=About)
+def _about(path: Path, marks: Collection[str]) -> StateMetadata:
+    about = msgspec.json.decode((path / _ABOUT).read_bytes(), type=StateMetadata)
     if about.made_with not in marks:
         raise UnusableError("was made with another model, recipe or data")
     return about

@@ -19,7 +19,15 @@ from torch import Tensor, nn
 
 from peers.models.mapped import DTYPE_NAMES, header_of
 from peers.training.lean.rounding import Noise
-from peers.training.state.files import LEAN_MARK, NAME, PARTS, About, Saves, UnusableError, age_s
+from peers.training.state.files import (
+    LEAN_SUFFIX,
+    SHARDS_FOLDER,
+    STATE_FILE,
+    SaveSchedule,
+    StateMetadata,
+    UnusableError,
+    age_s,
+)
 from peers.training.state.forms import Source, fill
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
@@ -28,7 +36,7 @@ _LENGTH = struct.Struct("<Q")
 _ELEMENTS_AT_ONCE = 2**22
 
 
-def encoded(tensors: dict[str, Tensor], about: About) -> Iterator[memoryview]:
+def encode_state(tensors: dict[str, Tensor], about: StateMetadata) -> Iterator[memoryview]:
     """The file in pieces, so that no second copy of the state is made."""
     header, starts = header_of(tensors, {"about": msgspec.json.encode(about).decode()})
     yield memoryview(header)
@@ -50,8 +58,8 @@ def load_whole(
     """
     try:
         with safe_open(path, "pt", backend="pread") as checked, path.open("rb") as file:
-            about = msgspec.json.decode(checked.metadata()["about"], type=About)
-            if about.made_with.removesuffix(LEAN_MARK) not in marks:
+            about = msgspec.json.decode(checked.metadata()["about"], type=StateMetadata)
+            if about.made_with.removesuffix(LEAN_SUFFIX) not in marks:
                 raise UnusableError("was made with another model, recipe or data")
             states: dict[str, dict[str, Any]] = {}
             for key, value in (_sources(file.fileno()) | about.numbers).items():
@@ -112,15 +120,15 @@ class StateKeeper(ABC):
         Raises:
             StateError: the disk refuses.
         """
-        self._folder, self._whole, self._parts = folder, folder / NAME, folder / PARTS
+        self._folder, self._whole, self._parts = folder, folder / STATE_FILE, folder / SHARDS_FOLDER
         self._named = dict(model.named_parameters())
         self._inner = inner
         self._made_with = made_with
         self._marks = (made_with, *alike)
         self._ranks = ranks
-        self.begins = self._take_up()
+        self.start_message = self._take_up()
         """The optimizer's first state, in words; empty if new."""
-        self._saves = Saves(pause_s, process_s(), age_s(folder))
+        self._saves = SaveSchedule(pause_s, process_s(), age_s(folder))
 
     def _held(self) -> dict[str, Any]:
         """All states by "parameter/state"."""

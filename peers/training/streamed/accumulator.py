@@ -19,8 +19,8 @@ from peers.machine.accelerator import Device, Precision
 from peers.machine.device import set_compute_device
 from peers.training.accumulation import MAX_TOKENS, Accumulator, Loss
 from peers.training.attempts import require
-from peers.training.copies import Copies, Upload
-from peers.training.streamed.parts import Parts, parts_of, try_chain
+from peers.training.copies import DeviceCopier, Upload
+from peers.training.streamed.parts import Parts, check_chain, split_model
 from peers.training.streamed.passage import Gradients, MicroBatch, Passage
 from swarm.diloco.ranks import ALONE
 
@@ -30,10 +30,10 @@ _FOR_INPUTS = 2 / 3
 """A share of the device's memory beside weights and gradients. The rest is for one micro-batch's activations."""
 
 
-class Fetching:
+class FetchHooks:
     """The hooks of one model. They stay on it."""
 
-    def __init__(self, parts: Parts, copies: Copies) -> None:
+    def __init__(self, parts: Parts, copies: DeviceCopier) -> None:
         model = parts.model
         self._copies = copies
         self._rest = parts.rest
@@ -144,9 +144,9 @@ class StreamedAccumulator(Accumulator):
         self._computes_twice = True
         self._largest = self.setting
         self._host_bytes = host_bytes
-        self._parts = parts = parts_of(model)
-        self.copies = Copies(device.kind, parts.layer_bytes)
-        self._fetching = Fetching(parts, self.copies)
+        self._parts = parts = split_model(model)
+        self.copies = DeviceCopier(device.kind, parts.layer_bytes)
+        self._fetching = FetchHooks(parts, self.copies)
         try:
             require("one layer", self._try, device, ALONE)
         except BaseException:
@@ -158,7 +158,7 @@ class StreamedAccumulator(Accumulator):
         spare_bytes = (device.free_bytes or device.memory_bytes) - held_bytes - 4 * parts.rest.size_bytes
         self._room_bytes = self._most_room_bytes = max(0, int(_FOR_INPUTS * spare_bytes))
 
-    def tell(self, reason: str) -> None:
+    def report(self, reason: str) -> None:
         planned, refusal = self._plan(self._rows), self.copies.refusal
         sequences = min(self._rows, planned.at_once * self.micro_batch)
         words = f"each layer takes {sequences} of {self._rows} sequences in one passage"
@@ -166,10 +166,10 @@ class StreamedAccumulator(Accumulator):
             words += f", and the inputs of {planned.on_host} layers wait in the machine's memory"
         if refusal:
             words += f"; copies are slower, since pinned memory was refused ({refusal})"
-        super().tell(f"{words}; {reason}")
+        super().report(f"{words}; {reason}")
 
-    def search_anew(self, reason: str) -> None:
-        super().search_anew(reason)
+    def restart_search(self, reason: str) -> None:
+        super().restart_search(reason)
         self._room_bytes = self._most_room_bytes
 
     @property
@@ -180,7 +180,7 @@ class StreamedAccumulator(Accumulator):
         for module in self._model.modules():
             for name, buffer in list(module.named_buffers(recurse=False)):
                 setattr(module, name, buffer.to(self._device.kind))
-        self._chain = try_chain(self._parts, self._loss_of, self._device.kind, self._length)
+        self._chain = check_chain(self._parts, self._loss_of, self._device.kind, self._length)
 
     def _loss_of(self, tokens_bL: Tensor) -> Tensor:
         with self.autocast():

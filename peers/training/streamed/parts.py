@@ -81,7 +81,7 @@ class Parts:
         return max(each.size_bytes for each in self.layers)
 
 
-def parts_of(model: Any) -> Parts:
+def split_model(model: Any) -> Parts:
     """Takes the decoder's largest list of modules for its layers. Raises NotStreamableError if it has none."""
     lists = [each for each in model.get_decoder().modules() if isinstance(each, nn.ModuleList) and len(each)]
     if not lists:
@@ -101,12 +101,12 @@ def parts_of(model: Any) -> Parts:
     )
 
 
-class EnoughError(Exception):
+class StopForwardError(Exception):
     """A stand-in ends the model's `forward` with it."""
 
 
 @dataclass(frozen=True)
-class Call:
+class LayerCall:
     """A layer's arguments besides the hidden states."""
 
     arguments: tuple[Any, ...]
@@ -114,10 +114,10 @@ class Call:
     is_hidden_named: bool
 
     @staticmethod
-    def of(arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, "Call"]:
+    def of(arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, "LayerCall"]:
         """The hidden states [b, L, D] among a layer's arguments, and all others."""
         others = {name: each for name, each in named.items() if name != _HIDDEN}
-        return arguments[0] if arguments else named.get(_HIDDEN), Call(arguments[1:], others, not arguments)
+        return arguments[0] if arguments else named.get(_HIDDEN), LayerCall(arguments[1:], others, not arguments)
 
     def to(self, forward: Callable[..., Any], hidden_BLD: Tensor) -> Any:
         """Calls a layer. It cannot change its input, or leave anything for a later layer in a dictionary."""
@@ -131,7 +131,7 @@ def _own(value: Any) -> Any:
     return copy(value) if isinstance(value, MutableMapping) else value
 
 
-def hidden_in(output: Any) -> Tensor:
+def hidden_states_of(output: Any) -> Tensor:
     """The hidden states in a layer's output."""
     return output if isinstance(output, Tensor) else output[0]
 
@@ -142,7 +142,7 @@ def as_output(hidden_BLD: Tensor, others: int | None) -> Any:
 
 
 @contextmanager
-def router_logits() -> Generator[list[Tensor]]:
+def collect_router_logits() -> Generator[list[Tensor]]:
     """Collects the logits of the routers that run, if the model's loss needs them. `transformers` has no public way."""
     found: list[Tensor] = []
     token = _active_collector.set({_ROUTED: found})
@@ -152,7 +152,7 @@ def router_logits() -> Generator[list[Tensor]]:
         _active_collector.reset(token)
 
 
-def hand_in(logits: Sequence[Tensor]) -> None:
+def supply_router_logits(logits: Sequence[Tensor]) -> None:
     """Gives a layer's router logits to the `forward` that is running, as the routers' hooks would."""
     collected: dict[str, list[Tensor]] = _active_collector.get() or {}
     collected.get(_ROUTED, []).extend(logits)
@@ -168,7 +168,7 @@ class Chain:
     """The hidden states of one token between two layers."""
 
 
-def try_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, sequence_length: int) -> Chain:
+def check_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, sequence_length: int) -> Chain:
     """Checks, on a few tokens, that a model's layers can run one after the other. No weight's value matters.
 
     That needs a chain: each layer takes the hidden states of the one before, and the loss takes those of the last.
@@ -189,8 +189,8 @@ def try_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, sequ
         return embedded[-1].clone()
 
     def layer(place: int, forward: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        hidden_1LD, call = Call.of(arguments, named)
-        is_next = place == len(outputs) and (not outputs or hidden_1LD is hidden_in(outputs[-1]))
+        hidden_1LD, call = LayerCall.of(arguments, named)
+        is_next = place == len(outputs) and (not outputs or hidden_1LD is hidden_states_of(outputs[-1]))
         if not (is_next and isinstance(hidden_1LD, Tensor)):
             raise NotStreamableError(model, "a layer does not simply take the output of the one before it")
         if any(each.requires_grad for each in _tensors((call.arguments, call.named))):
@@ -215,14 +215,14 @@ def try_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, sequ
         ) from None
     if len(outputs) != len(parts.layers) or len(embedded) != 1:
         raise NotStreamableError(model, "it does not call its embedding and each of its layers once")
-    last_1LD = hidden_in(outputs[-1])
+    last_1LD = hidden_states_of(outputs[-1])
     aside = [each for each in _tensors((embedded, outputs)) if each is not last_1LD]
     reached: Any = torch.autograd.grad(loss, [each for each in aside if each.requires_grad], allow_unused=True)
     if any(each is not None for each in reached):
         raise NotStreamableError(model, "its loss takes more than the output of the last layer")
     return Chain(
         others=[None if isinstance(each, Tensor) else len(each) - 1 for each in outputs],
-        token_bytes=-(-max(hidden_in(each).nbytes for each in outputs) // length),
+        token_bytes=-(-max(hidden_states_of(each).nbytes for each in outputs) // length),
     )
 
 

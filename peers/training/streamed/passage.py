@@ -21,19 +21,19 @@ import torch
 from torch import Tensor
 
 from peers.models.torch_modes import standing_in
-from peers.training.copies import Ahead, Copies, Upload
+from peers.training.copies import DeviceCopier, Prefetcher, Upload
 from peers.training.lean.stepping import GradientSums
 from peers.training.streamed.parts import (
-    Call,
     Chain,
-    EnoughError,
+    LayerCall,
     NotStreamableError,
     Part,
     Parts,
+    StopForwardError,
     as_output,
-    hand_in,
-    hidden_in,
-    router_logits,
+    collect_router_logits,
+    hidden_states_of,
+    supply_router_logits,
 )
 
 
@@ -57,7 +57,7 @@ class Sums:
 class Gradients:
     """The gradients of one batch."""
 
-    def __init__(self, parameters: Sequence[Tensor], copies: Copies, rounded: GradientSums) -> None:
+    def __init__(self, parameters: Sequence[Tensor], copies: DeviceCopier, rounded: GradientSums) -> None:
         make_gradients(parameters)
         self._without = {id(each): each for each in parameters}
         self._copies = copies
@@ -103,7 +103,7 @@ class MicroBatch:
     """The hidden states on the way to the head, and their gradient on the way back."""
     embedded: Callable[[], Tensor] = field(init=False)
     """Makes zeros like the embedding's output."""
-    calls: list[Call] = field(default_factory=list[Call])
+    calls: list[LayerCall] = field(default_factory=list[LayerCall])
     inputs: list[Tensor] = field(default_factory=list[Tensor])
     routed: list[list[Tensor]] = field(default_factory=list[list[Tensor]])
     """Each layer's router logits, as leaves of the loss."""
@@ -115,7 +115,7 @@ class MicroBatch:
 class Passage:
     parts: Parts
     chain: Chain
-    copies: Copies
+    copies: DeviceCopier
     gradients: Gradients
     loss_of: Callable[[Tensor], Tensor]
     autocast: Callable[[], AbstractContextManager[object]]
@@ -131,14 +131,14 @@ class Passage:
                 with parts.embedding.using(upload(parts.embedding.parameters).wait()):
                     for batch in batches:
                         self._embed(batch)
-                weights = Ahead(upload(each.parameters) for each in (*parts.layers, parts.head))
+                weights = Prefetcher(upload(each.parameters) for each in (*parts.layers, parts.head))
                 for place in places:
                     self._forward(batches, place, weights.take())
             self.copies.finish()  # frees the inputs that have gone to the host
             self._score(batches, Sums(weights.take()), rest)
             self.copies.finish()  # frees the head's gradient
-            weights = Ahead(upload(each.parameters) for each in reversed(parts.layers))
-            inputs = Ahead(self._inputs(batches, place) for place in reversed(places))
+            weights = Prefetcher(upload(each.parameters) for each in reversed(parts.layers))
+            inputs = Prefetcher(self._inputs(batches, place) for place in reversed(places))
             for place in reversed(places):
                 self._backward(batches, place, Sums(weights.take()), inputs.take())
             self._learn_embedding(batches, rest)
@@ -155,15 +155,15 @@ class Passage:
 
         def layer(place: int, *arguments: Any, **named: Any) -> Any:
             if place == len(batch.calls):
-                batch.carried_bLD, call = Call.of(arguments, named)
+                batch.carried_bLD, call = LayerCall.of(arguments, named)
                 batch.calls.append(call)
             if place == len(modules) - 1:
-                raise EnoughError
+                raise StopForwardError
             return as_output(batch.carried_bLD, self.chain.others[place])
 
         batch.randomness.append(_randomness(self.copies.kind))
         forwards = {each: partial(layer, place) for place, each in enumerate(modules)}
-        with standing_in(forwards | {table: partial(embedding, table.forward)}), suppress(EnoughError):
+        with standing_in(forwards | {table: partial(embedding, table.forward)}), suppress(StopForwardError):
             self.loss_of(batch.tokens_bL)
         if len(batch.calls) < len(modules):
             raise NotStreamableError(model, "it leaves layers out at random")
@@ -174,8 +174,8 @@ class Passage:
             for batch in batches:
                 batch.randomness.append(_randomness(self.copies.kind))
                 batch.inputs.append(self._kept(batch.carried_bLD, place))
-                with self.autocast(), router_logits() as routed:
-                    batch.carried_bLD = hidden_in(batch.calls[place].to(module, batch.carried_bLD))
+                with self.autocast(), collect_router_logits() as routed:
+                    batch.carried_bLD = hidden_states_of(batch.calls[place].to(module, batch.carried_bLD))
                 batch.routed.append([each.detach().requires_grad_() for each in routed])
 
     def _kept(self, hidden_bLD: Tensor, place: int) -> Tensor:
@@ -201,7 +201,7 @@ class Passage:
             return batch.embedded()
 
         def layer(place: int, *_: Any, **__: Any) -> Any:
-            hand_in(batch.routed[place])
+            supply_router_logits(batch.routed[place])
             return as_output(given_bLD, self.chain.others[place])
 
         forwards = {each: partial(layer, place) for place, each in enumerate(self.parts.layer_modules)}
@@ -219,8 +219,12 @@ class Passage:
         with part.using(sums.weights):
             for batch in batches:
                 input_bLD = inputs.pop(0).detach().requires_grad_()
-                with _again(batch.randomness.pop(), self.copies.kind), self.autocast(), router_logits() as routed:
-                    outputs = [hidden_in(batch.calls.pop().to(module, input_bLD)), *routed]
+                with (
+                    _again(batch.randomness.pop(), self.copies.kind),
+                    self.autocast(),
+                    collect_router_logits() as routed,
+                ):
+                    outputs = [hidden_states_of(batch.calls.pop().to(module, input_bLD)), *routed]
                 given = [batch.carried_bLD, *(each.grad for each in batch.routed.pop())]
                 used = [output for output, each in zip(outputs, given, strict=True) if each is not None]
                 torch.autograd.backward(used, [each for each in given if each is not None])
@@ -232,13 +236,13 @@ class Passage:
         part, first = self.parts.embedding, list[Tensor]()
 
         def layer(*arguments: Any, **named: Any) -> None:
-            first.append(Call.of(arguments, named)[0])
-            raise EnoughError
+            first.append(LayerCall.of(arguments, named)[0])
+            raise StopForwardError
 
         sums = Sums(self.copies.upload(part.parameters).wait())
         with part.using(sums.weights), standing_in({self.parts.layer_modules[0]: layer}):
             for batch in batches:
-                with _again(batch.randomness.pop(), self.copies.kind), suppress(EnoughError):
+                with _again(batch.randomness.pop(), self.copies.kind), suppress(StopForwardError):
                     self.loss_of(batch.tokens_bL)
                 first.pop().backward(batch.carried_bLD)
                 del batch.carried_bLD

@@ -17,7 +17,7 @@ from tests.lab.cuda.steps import Case, Counts, count, step_of
 
 _LAYERS = 2
 """Of the shallower model."""
-_SEARCHES_COMPILED = hasattr(compiling, "by_layer")
+_SEARCHES_COMPILED = hasattr(compiling, "compile_by_layer")
 """The baseline compiles only the micro-batch that fits without compiling."""
 _count = cache(count)
 

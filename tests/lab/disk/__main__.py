@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks.harness import commit, fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from peers.machine.daily import Daily
-from peers.training.state.files import NAME
+from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.charter import files
 from swarm.storage.store import snapshot_rounds
@@ -58,7 +58,7 @@ def gather(swarm: Swarm) -> None:
     swarm.stop(OWNER)
     swarm.join(OWNER).wait_for(events.BytesOut, lambda event: event.by_kind.get("result", 0) > 0)
     swarm.await_seated()
-    wait_for("the inner optimizer's first save", (swarm.peers[OTHER].state / "trainer" / NAME).exists)
+    wait_for("the inner optimizer's first save", (swarm.peers[OTHER].state / "trainer" / STATE_FILE).exists)
     swarm.await_round(swarm.server.round + 1)
 
 

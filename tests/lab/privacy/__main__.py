@@ -25,7 +25,7 @@ from peers.founding.options import RunOptions
 from peers.founding.pacing import usual_outer
 from peers.models.lora.frozen import adapted
 from peers.models.model import vector_parameters
-from peers.privacy.records import RecordReader, Records
+from peers.privacy.records import ExampleReader, Examples
 from swarm.charter import files
 from swarm.identity.key import Identity
 from swarm.sovereignty.privacy import Spent
@@ -53,11 +53,11 @@ def founded(folder: Path, given: argparse.Namespace) -> Path:
     return model
 
 
-def records_of(model: Path, member: Member, pairs: list[Pair]) -> Records:
+def records_of(model: Path, member: Member, pairs: list[Pair]) -> Examples:
     with tempfile.TemporaryDirectory() as folder:
         write_rows(Path(folder), member, pairs)
         written = [DataFile(path=os.fsencode(path)) for path in Path(folder).iterdir()]
-        return RecordReader(sequence_length=LENGTH, tokenizer=model).read(written, "conversation")
+        return ExampleReader(sequence_length=LENGTH, tokenizer=model).read(written, "conversation")
 
 
 def checked(spent: Spent, rate: float) -> dict[str, float]:

@@ -24,10 +24,10 @@ from peers.models.model import load_vector, vector_parameters
 from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
 from peers.privacy.gradients import PerSample
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import PoissonSampler, Records, sample_rate
+from peers.privacy.records import Examples, PoissonSampler, sample_rate
 from peers.training.inner_optimizer import Updater, inner_optimizer
 from peers.training.learning_rate import share_at
-from peers.training.private_loop import PrivateSteps, private_recipe
+from peers.training.private_loop import PrivateSteps, private_hyperparameters
 from swarm.charter.manifest import Charter, Nesterov, SecureSum, Training
 from swarm.sovereignty.privacy import Budget, Spent
 from swarm.vector.flatten import gather
@@ -52,7 +52,7 @@ class Study:
     rounds: int
     model: Any
     first_N: Vector
-    members: Sequence[Records]
+    members: Sequence[Examples]
 
     @property
     def steps(self) -> int:
@@ -74,14 +74,14 @@ class Study:
     def without_privacy(self) -> Tuned:
         per_sample, training = PerSample(self.model, loss_of_one(self.model)), self.charter.training
 
-        def gradient_of(records: Records, rate: float) -> Callable[[], None]:
+        def gradient_of(records: Examples, rate: float) -> Callable[[], None]:
             draw = PoissonSampler(records, rate, Keystream()).draw
             return lambda: per_sample.set_gradient(per_sample.clipped_sum(draw(), 1e30) / training.batch_size)
 
         return Tuned(*self._rounds(training, list(map(gradient_of, self.members, self.rates))), [])
 
     def privately(self, budget: Budget) -> Tuned:
-        training, _ = private_recipe(self.charter.training)
+        training, _ = private_hyperparameters(self.charter.training)
         with tempfile.TemporaryDirectory() as folder:
             steps = [
                 PrivateSteps(self.model, records, training, budget, Account(Path(folder, f"{number}-{ACCOUNT}")))
@@ -90,7 +90,7 @@ class Study:
             outcome = self._rounds(training, [each.gradient for each in steps])
         return Tuned(*outcome, [each.receipt(training.inner_steps).spent for each in steps])
 
-    def loss(self, base_N: Vector, held_out: Sequence[Records]) -> dict[str, Any]:
+    def loss(self, base_N: Vector, held_out: Sequence[Examples]) -> dict[str, Any]:
         """Nats for each token of the answers: of all members together, and of each."""
         load_vector(self.model, base_N)
         loss, sums_P2 = loss_of_one(self.model), np.zeros((len(held_out), 2))

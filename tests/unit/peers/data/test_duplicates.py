@@ -18,7 +18,7 @@ from peers.data.shards.manifest import read_manifest, verify_corpus
 from peers.data.shards.pack import Journal
 from peers.data.shards.sampler import PackedSampler
 from peers.data.tokens import read_tokenizer
-from peers.privacy.records import RecordReader
+from peers.privacy.records import ExampleReader
 from tests.long import LONG
 from tests.unit.peers.data.made_documents import label, pdf
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, texts, write_rows
@@ -73,7 +73,7 @@ def test_nobody_trains_on_a_copy_of_evaluation_data(text: Path, tokenizer: tuple
     choice, said = select_data(text, None), list[str]()
     trained, held_out = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
     assert pack(text, tmp_path / "out", *tokenizer)["documents"] == shown(text)["total"]["documents"] == 2
-    assert len(RecordReader(sequence_length=32).read(trained, "document", held_out)) == 2
+    assert len(ExampleReader(sequence_length=32).read(trained, "document", held_out)) == 2
     given, place = (
         TrainerData(trained=trained, held_out=held_out, rules=choice.rules),
         own.create_copy_folder(tmp_path / "s", text),

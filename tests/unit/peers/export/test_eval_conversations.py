@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from peers.data.gather import DataFile
 from peers.models.chat_scoring import first_answers
 from peers.models.reading import reading_of
-from peers.training.held_out import for_votes
+from peers.training.held_out import make_vote_scorer
 from swarm.diloco.ranks import ALONE
 from tests.unit.peers.data.test_packed_conversations import turns, write
 from tests.unit.peers.export.ground import told
@@ -61,7 +61,7 @@ def test_votes_score_the_answers(model: Path, text: Path) -> None:
     reading, files = reading_of(model, loaded.config), [DataFile(path=os.fsencode(text / "a.jsonl"))]
     for length, pieces in ((60, range(2, 4)), (200, [1])):
         answers = first_answers(files, reading, length)
-        scores = for_votes(reading, b"", length, ALONE, pytest.fail, answers)(loaded)
+        scores = make_vote_scorer(reading, b"", length, ALONE, pytest.fail, answers)(loaded)
         bits = sum(score * each.size_bytes for score, each in zip(scores, answers, strict=True))
         assert len(scores) in pieces and bits * math.log(2) == pytest.approx(by_transformers(model)[0], rel=1e-5)
     assert not first_answers(files, reading, 2)

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from peers.training.compiling import by_layer
+from peers.training.compiling import compile_by_layer
 
 _PRODUCTS = ("mm", "addmm", "baddbmm", "_grouped_mm")
 
@@ -54,7 +54,7 @@ def compiled_by(backend: Any, loss: Any, model: nn.Module, summing: Sequence[nn.
     """The trainer's compiled loss, in which a graph break is an error."""
     torch.compiler.reset()
     with patch("torch.compile", partial(torch.compile, backend=backend, fullgraph=True)):
-        return by_layer(loss, model, summing)
+        return compile_by_layer(loss, model, summing)
 
 
 def worst_error(ours: dict[str, Any], wanted: dict[str, Any]) -> float:

@@ -21,7 +21,7 @@ from peers.models.lora.frozen import adapted, load_frozen, place
 from peers.models.lora.nf4 import dequantised
 from peers.models.loss import loss_for
 from peers.models.weights import load_model
-from peers.training.accumulation import computes_activations_twice
+from peers.training.accumulation import enable_activation_checkpointing
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
@@ -78,7 +78,7 @@ def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Form, 
         loss, gradients_N = gradients_of(model, memory_bytes)
         assert abs(loss - wanted_loss) < share * wanted_loss
         assert (gradients_N - wanted_N).norm() < share * wanted_N.norm()
-        assert computes_activations_twice(model)
+        assert enable_activation_checkpointing(model)
     with torch.autocast("cpu", torch.bfloat16):
         loss = loss_for(model, TOKENS_BL.numel(), 1)(model, TOKENS_BL)
     loss.backward()

@@ -18,8 +18,8 @@ from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
 from peers.privacy.records import find_records
-from peers.training.accumulation import computes_activations_twice, return_freed_between_layers
-from peers.training.private_loop import PrivateSteps, private_recipe
+from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
+from peers.training.private_loop import PrivateSteps, private_hyperparameters
 from swarm.charter.manifest import Recipe, Training
 from swarm.charter.model import Adapter
 from swarm.errors import DataError, ModelError, PolicyError
@@ -251,7 +251,7 @@ def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointin
     kept_N = per_sample.clipped_sum(batch(3), 0.01)
     assert per_sample.elements == sum(each.numel() for each in factors)
     np.testing.assert_allclose(kept_N, expected.numpy(), rtol=2e-3, atol=1e-7)
-    assert computes_activations_twice(model)
+    assert enable_activation_checkpointing(model)
     return_freed_between_layers(model)
     np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.01), kept_N)
     budget = Budget("sequence", 8.0, 1e-6, 1e-9, 0.01)
@@ -272,8 +272,8 @@ def test_a_delta_that_would_let_a_record_be_published_is_refused(tmp_path: Path,
 
 def test_what_goes_by_whole_gradients_is_off_and_named() -> None:
     recipe = Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, max_grad_norm=1.0, warmup_steps=3)
-    training, told = private_recipe(Training(recipe=recipe, router_loss=True))
+    training, told = private_hyperparameters(Training(recipe=recipe, router_loss=True))
     assert training.recipe == Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, warmup_steps=3)
     assert "clipping of whole gradients" in told and "load balancing" in told
-    assert private_recipe(TRAINING, 64)[0].batch_size == 64
-    assert private_recipe(TRAINING) == (TRAINING, "under differential privacy")
+    assert private_hyperparameters(TRAINING, 64)[0].batch_size == 64
+    assert private_hyperparameters(TRAINING) == (TRAINING, "under differential privacy")

@@ -12,7 +12,7 @@ from peers.data.handover import leave_remarks, take_remarks
 from peers.data.masks import ids_of, is_target
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.tokens import read_tokenizer
-from peers.privacy.records import BYTES_A_TOKEN, RecordReader, Records
+from peers.privacy.records import BYTES_A_TOKEN, ExampleReader, Examples
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.policy import Unit
 from tests.unit.peers.models.chat import chat_tokenizer
@@ -31,12 +31,12 @@ def rows(path: Path, written: Sequence[object]) -> DataFile:
     return DataFile(path=os.fsencode(path))
 
 
-def drawn(records: Records, random: int = 0) -> list[list[int]]:
+def drawn(records: Examples, random: int = 0) -> list[list[int]]:
     return [records.tokens(number, random).tolist() for number in range(len(records))]
 
 
-def reader_of(tokenizer: Path, bos: int | None = None) -> RecordReader:
-    return RecordReader(
+def reader_of(tokenizer: Path, bos: int | None = None) -> ExampleReader:
+    return ExampleReader(
         sequence_length=L, tokenizer=tokenizer, words=TokenizerEncoding(read_tokenizer(tokenizer), END, bos)
     )
 

@@ -14,7 +14,7 @@ from benchmarks.python_reference import reference_pages
 from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import MemoryMode
 from peers.machine.device import probe
-from peers.training.auditing import Auditing
+from peers.training.auditing import SpotChecker
 from peers.training.feed import Feed
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.chain.run import Run
@@ -52,7 +52,7 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
         tmp_path, mailbox.ShardOffer(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),))
     )
     text, weights_RN = Mixture(tmp_path, TRAINING, 0), np.zeros((41, run.grid.elements), np.float32)
-    auditing, tokens_T = Auditing(run, step, files, text.starts), np.fromfile(shard, np.uint16)
+    auditing, tokens_T = SpotChecker(run, step, files, text.starts), np.fromfile(shard, np.uint16)
     with Feed(text.batches(), step.device) as feed:
         for number, weights_N in enumerate(weights_RN):
             for batch_BL in (batches := [feed.take(size) for size in (8, 8, 8, 5)]):
@@ -84,7 +84,7 @@ def test_gradients_that_are_zero_or_have_overflowed_give_cosines_of_zero(tmp_pat
     run = Run(
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )
-    auditing = Auditing(run, InnerStep(model, TRAINING, probe()), files := AuditFiles(tmp_path), deque())
+    auditing = SpotChecker(run, InnerStep(model, TRAINING, probe()), files := AuditFiles(tmp_path), deque())
     for parameter in model.parameters():
         parameter.register_hook(lambda gradient: torch.full_like(gradient, value))
     parts = tuple(bytes(run.codec.encode(np.ones(at.stop - at.start, np.float32))) for at in places_of(run, 1, (0, 1)))

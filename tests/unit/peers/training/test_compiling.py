@@ -18,7 +18,7 @@ from peers.machine.sandboxed import run_inside
 from peers.models.loss import causal_loss, routed_loss
 from peers.models.model import build
 from peers.training.accumulation import Accumulator
-from peers.training.compiling import by_layer
+from peers.training.compiling import compile_by_layer
 from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
@@ -190,7 +190,7 @@ def test_compiled_layers_keep_the_routers_loss(monkeypatch: pytest.MonkeyPatch) 
     routed = {"num_local_experts": 4, "output_router_logits": True, "router_aux_loss_coef": 1.0}
     model = model_with(model_type="mixtral", num_hidden_layers=2, num_key_value_heads=2, **routed)
     wanted = outcome(routed_loss, model, tokens_BL := torch.randint(256, (2, 9)), torch.bfloat16)
-    torch.testing.assert_close(outcome(by_layer(routed_loss, model), model, tokens_BL, torch.bfloat16), wanted)
+    torch.testing.assert_close(outcome(compile_by_layer(routed_loss, model), model, tokens_BL, torch.bfloat16), wanted)
 
 
 @LONG
@@ -232,7 +232,7 @@ def summing_step(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Any], In
         return step
 
     monkeypatch.setattr("torch.compile", lambda function, **_: function)
-    monkeypatch.setattr("peers.training.compiling.Compiling._timed", lambda *_: None)
+    monkeypatch.setattr("peers.training.compiling.StepCompiler._timed", lambda *_: None)
     monkeypatch.setattr("peers.training.attempts.release_memory", lambda: None)
     with _scoped_library("aten", "IMPL") as library:
         library.impl("addmm.dtype_out", as_cublas, "CPU")

@@ -13,8 +13,8 @@ from peers.machine.accelerator import Device, States
 from peers.models.model import build
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.state import inner_state
-from peers.training.state.files import NAME, forget
-from peers.training.state.inner_state import InnerState, made_with
+from peers.training.state.files import STATE_FILE, remove_saved_state
+from peers.training.state.inner_state import InnerState, setup_digest
 from swarm.charter.manifest import Recipe, Training
 from swarm.errors import DeviceError, StateError
 from tests.unit.charter.samples import charter
@@ -137,7 +137,7 @@ def test_a_state_of_torchs_muon_goes_on(tmp_path: Path) -> None:
     assert not InnerState(tmp_path, old, released, "these").keep(7, 5)
     new.load_state_dict(old.state_dict())
     inner = inner_optimizer(new, MUON)
-    assert InnerState(tmp_path, new, inner, "these").begins == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer goes on from round 7"
     name = "model.layers.0.mlp.up_proj.weight"
     before = old.get_parameter(name).detach().clone()
     step(old, released, 5)
@@ -176,7 +176,7 @@ def test_a_released_state_of_8_bits_for_embeddings_goes_on(tmp_path: Path) -> No
     assert not InnerState(tmp_path, old, released, "these").keep(7, 1)
     new.load_state_dict(old.state_dict())
     inner = inner_optimizer(new, PLAIN, "8bit")
-    assert InnerState(tmp_path, new, inner, "these").begins == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer goes on from round 7"
     step(old, released, 2)
     step(new, inner, 2)
     assert all(map(torch.equal, old.parameters(), new.parameters()))
@@ -189,14 +189,14 @@ def test_a_restart_goes_on_with_the_state(training: Training, states: States, tm
     whole = llama()
     inner = inner_optimizer(whole, training, states)
     kept = InnerState(tmp_path, whole, inner, "these")
-    assert not kept.begins
+    assert not kept.start_message
     for number in range(3):
         step(whole, inner, number)
     assert not kept.keep(7, 3)
     restarted = llama()
     restarted.load_state_dict(whole.state_dict())
     again = inner_optimizer(restarted, training, states)
-    assert InnerState(tmp_path, restarted, again, "these").begins == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, restarted, again, "these").start_message == "the inner optimizer goes on from round 7"
     for number in range(3, 6):
         step(whole, inner, number)
         step(restarted, again, number)
@@ -206,7 +206,7 @@ def test_a_restart_goes_on_with_the_state(training: Training, states: States, tm
 
 def test_a_state_that_does_not_fit_is_dropped_and_said(tmp_path: Path) -> None:
     model = llama()
-    path = tmp_path / NAME
+    path = tmp_path / STATE_FILE
 
     def left() -> None:
         inner = inner_optimizer(model, ADAMW)
@@ -215,7 +215,7 @@ def test_a_state_that_does_not_fit_is_dropped_and_said(tmp_path: Path) -> None:
 
     def found(made: str = "these") -> str:
         inner = inner_optimizer(model, ADAMW)
-        begins = InnerState(tmp_path, model, inner, made).begins
+        begins = InnerState(tmp_path, model, inner, made).start_message
         assert not inner.state and not path.exists()
         return begins
 
@@ -232,15 +232,15 @@ def test_a_state_that_does_not_fit_is_dropped_and_said(tmp_path: Path) -> None:
     path.write_bytes(data)
     assert "a NaN or an infinity" in found()
     left()
-    forget(tmp_path)
+    remove_saved_state(tmp_path)
     assert not found()
 
 
 def test_a_state_belongs_to_its_model_recipe_and_data() -> None:
     run = charter()
-    known = made_with(run, [b"a", b"b"], "full")
-    assert known == made_with(run, [b"b", b"a"], "full")
-    others = {made_with(run, [b"a"], "full"), made_with(run, [b"a", b"b"], "8bit")}
+    known = setup_digest(run, [b"a", b"b"], "full")
+    assert known == setup_digest(run, [b"b", b"a"], "full")
+    others = {setup_digest(run, [b"a"], "full"), setup_digest(run, [b"a", b"b"], "8bit")}
     assert known not in others and len(others) == 2
 
 
@@ -275,7 +275,7 @@ def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
 def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now_s, path = 0.0, tmp_path / NAME
+    now_s, path = 0.0, tmp_path / STATE_FILE
     monkeypatch.setattr(inner_state, "process_s", lambda: now_s)
     monkeypatch.setattr("peers.training.state.whole.process_s", lambda: now_s)
     model = llama()

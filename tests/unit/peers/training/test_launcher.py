@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from peers.training import launcher
-from peers.training.launcher import NODE_GONE, Launch, lead
+from peers.training.launcher import NODE_GONE, Launch, run_ranks
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.spawn import make_shared_fd
@@ -20,7 +20,7 @@ def run(of_rank_1: str, of_rank_0: str = SLEEPS) -> int:
     program = f"import os, sys, signal\nif os.environ['RANK'] == '1':\n    {of_rank_1}\nelse:\n    {of_rank_0}"
     shared_fd, control_fd = make_shared_fd(), make_shared_fd()
     try:
-        return lead(
+        return run_ranks(
             Launch(ranks=2, threads=1, control_fd=control_fd, shared_fd=shared_fd), [sys.executable, "-c", program]
         )
     finally:

@@ -6,7 +6,7 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed._tools.mem_tracker import MemTracker
 
-from peers.training.muon import Muon, normalised, orthogonalised, scratch_bytes
+from peers.training.muon import Muon, normalise, orthogonalise, scratch_bytes
 from tests.unit.peers.models.operations import Operations
 
 SHAPES = [(32, 32), (32, 32), (96, 32), (32, 96), (32, 40), (4, 32)]
@@ -82,7 +82,7 @@ def test_singular_values_stay_bounded_whatever_the_spectrum(dtype: torch.dtype) 
     random = torch.Generator().manual_seed(0)
     left, right = (torch.linalg.qr(torch.randn(200, rows, 32, generator=random))[0] for rows in (32, 64))
     spectra = torch.rand(200, 1, 32, generator=random) ** (120 * torch.rand(200, 1, 1, generator=random) ** 2)
-    found = orthogonalised(normalised((left * spectra) @ right.mT, dtype))
+    found = orthogonalise(normalise((left * spectra) @ right.mT, dtype))
     assert torch.linalg.matrix_norm(found.float(), 2).max() < 1.25
 
 
@@ -91,7 +91,7 @@ def test_equal_shapes_share_their_products() -> None:
         muon = Muon(matrices([(32, 64), (64, 32)] * copies), lr=0.01, weight_decay=0.1, dtype=torch.float32)
         with Operations() as seen:
             step(muon, 0)
-        return sum("bmm" in name for name, _, _ in seen.made)
+        return sum("bmm" in name for name, _, _ in seen.note_saved)
 
     assert products(32) == products(1) == 17
 

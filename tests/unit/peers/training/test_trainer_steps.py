@@ -17,7 +17,7 @@ from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.running.messages import sentences
 from peers.training.feed import Feed
-from peers.training.inner_loop import SkippedSteps, train_plainly
+from peers.training.inner_loop import SkippedSteps, run_inner_loop
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
 from swarm import events
@@ -99,7 +99,7 @@ def trained(
             kept = InnerState(folder, model, step.inner, "these")
             optimizer = SwarmOptimizer(model, step.inner, node.trainer, node.shared, training)
             with Feed(sampler_of(shard).batches(), CPU) as feed:
-                train_plainly(optimizer, step, feed, node.trainer, kept)
+                run_inner_loop(optimizer, step, feed, node.trainer, kept)
         finally:
             node._trainer_socket.close()  # a trainer that failed is not waited for
     node.close()
@@ -190,7 +190,7 @@ def test_many_steps_in_a_row_are_said_with_what_to_do() -> None:
     said: list[events.StepsSkipped] = []
     skipped = SkippedSteps(lambda steps, row: said.append(events.StepsSkipped(round=1, steps=steps, in_a_row=row)))
     for was_made in (False, True, *[False] * 40, True, False):
-        skipped.see(was_made=was_made)
+        skipped.observe(was_made=was_made)
     assert [(event.steps, event.in_a_row) for event in said] == [(1, 1), (2, 1), (4, 3), (8, 7), (16, 15), (32, 31)]
     advised = ["--device cpu" in text for event in said for text, _ in sentences(event)]
     assert advised == [False, False, False, False, True, True]

@@ -14,7 +14,7 @@ from peers.data.handover import TrainerData
 from peers.running import supervisor
 from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, TrainerLaunch
 from peers.training import launcher
-from peers.training.launcher import MAX_WORDS_BYTES, LastWords, Movement
+from peers.training.launcher import MAX_STDERR_BYTES, ProgressMonitor, StderrTail
 from swarm import events
 from swarm.node.lifecycle.config import NodeConfig
 
@@ -29,10 +29,10 @@ def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
     talk = "import sys; sys.stderr.write('x' * 1_000_000 + '\\nno such optimizer\\n')"
     process = subprocess.Popen([sys.executable, "-c", talk], stderr=subprocess.PIPE)
     assert process.stderr is not None
-    words = LastWords(process.stderr)
+    words = StderrTail(process.stderr)
     assert process.wait(60) == 0
     said = words.after_end(60)
-    assert said.endswith(b"x\nno such optimizer\n") and len(said) == MAX_WORDS_BYTES
+    assert said.endswith(b"x\nno such optimizer\n") and len(said) == MAX_STDERR_BYTES
 
 
 def peer_in(folder: Path, *command: str) -> Peer:
@@ -85,7 +85,7 @@ def test_an_export_is_ended_when_it_does_not_get_on(
         TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, command=["script"]),
         lambda _: None,
     )
-    peer._movement = Movement(0, tmp_path, OUTPUT)
+    peer._movement = ProgressMonitor(0, tmp_path, OUTPUT)
     trainer = Exporting(clock, tmp_path / name, pieces)
     peer._await_export(cast("subprocess.Popen[bytes]", trainer))
     assert trainer.waited_s == waited_s
@@ -114,7 +114,7 @@ def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkey
     clock = Clock(monkeypatch)
     busy = subprocess.Popen(["sh", "-c", f"{sys.executable} -c 'while True: pass' & wait"])
     try:
-        movement = Movement(busy.pid, tmp_path, OUTPUT)
+        movement = ProgressMonitor(busy.pid, tmp_path, OUTPUT)
         movement.quiet_s(counts_work=True)
         seen = launcher.cpu_s(busy.pid)
         while launcher.cpu_s(busy.pid) == seen:

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from peers.machine.accelerator import cpu
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.lean import stepping
-from peers.training.lean.moments import block_of
+from peers.training.lean.moments import block_size
 from peers.training.lean.rounding import Noise, write_bfloat16
 from peers.training.lean.stepping import GradientSums
 from peers.training.lean.weights import make_lean
@@ -105,7 +105,7 @@ def test_a_weight_whose_gradient_has_ceased_comes_to_rest() -> None:
 
 @pytest.mark.parametrize(("row", "block"), [(2048, 256), (576, 192), (4, 4), (257, 257), (2 * 131, 131)])
 def test_a_block_lies_inside_one_row(row: int, block: int) -> None:
-    assert block_of(torch.empty(3, row)) == block
+    assert block_size(torch.empty(3, row)) == block
 
 
 def test_a_long_sum_of_gradients_keeps_growing() -> None:

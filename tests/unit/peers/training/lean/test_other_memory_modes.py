@@ -12,7 +12,7 @@ from peers.machine.accelerator import cpu
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.lean.optimizer import step_down
 from peers.training.state import forms
-from peers.training.state.files import NAME
+from peers.training.state.files import STATE_FILE
 from peers.training.state.inner_state import InnerState
 from tests.long import LONG
 from tests.unit.peers.training.lean.common import distance, made, step_randomly, training_with, weights_of
@@ -39,7 +39,7 @@ def test_a_restart_in_another_form_goes_on(old: str, new: str, optimizer: str, t
     for seed in range(4):
         step_randomly(*first, seed)
     assert not InnerState(tmp_path, *first, old).keep(7, 4)
-    assert InnerState(tmp_path, *second, new, alike=[old]).begins == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, *second, new, alike=[old]).start_message == "the inner optimizer goes on from round 7"
     assert distance(next_move(*second), next_move(*first)) < 0.05
 
 
@@ -52,16 +52,16 @@ def test_a_lean_restart_goes_on_with_the_same_bits(optimizer: str, tmp_path: Pat
     for group, other in zip(first[1].param_groups, second[1].param_groups, strict=True):
         group["lr"] = other["lr"]
     assert not InnerState(tmp_path, *first, "these").keep(7, 1)
-    with safe_open(tmp_path / NAME, "pt") as file:
+    with safe_open(tmp_path / STATE_FILE, "pt") as file:
         assert json.loads(file.metadata()["about"])["made_with"] != "these", "a release must not take it for its own"
-    assert "goes on" in InnerState(tmp_path, *second, "these").begins
+    assert "goes on" in InnerState(tmp_path, *second, "these").start_message
     assert torch.equal(next_move(*second), next_move(*first))
 
 
 def test_a_state_of_other_shapes_is_dropped(tmp_path: Path) -> None:
     assert not InnerState(tmp_path, *made("full", training_with("adamw")), "these").keep(1, 1)
     larger = made("lean", training_with("adamw"), intermediate_size=200)
-    assert "is damaged" in InnerState(tmp_path, *larger, "these").begins
+    assert "is damaged" in InnerState(tmp_path, *larger, "these").start_message
 
 
 @pytest.mark.parametrize(

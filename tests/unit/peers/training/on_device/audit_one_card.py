@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from benchmarks.home.charters import draft
 from peers.machine.accelerator import Device, cpu
 from peers.machine.device import probe
-from peers.training.auditing import Auditing
+from peers.training.auditing import SpotChecker
 from peers.training.step import StepOptions
 from swarm.chain.run import Run
 from swarm.net import wire
@@ -26,7 +26,7 @@ def test_an_audit_gives_the_cosines_of_the_cpu_and_is_dropped_without_memory(tmp
         (place,) = places_of(run, 1, (0,))
         part = bytes(run.codec.encode(np.random.default_rng(0).standard_normal(place.stop, np.float32)))
         files.give(Audit(wire.OpenAudit(7, 1, (0,), 1, 1), [(part,)], [bytes(TOKENS_BL[0].tolist())]))
-        auditing = Auditing(run, step, files, deque())
+        auditing = SpotChecker(run, step, files, deque())
         with failing(failing_allocation) as callers:
             auditing.advance()
             auditing.advance()

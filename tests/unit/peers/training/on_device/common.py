@@ -66,7 +66,7 @@ def adapter_step_on(device: Device, holding: Holding, ranks: Ranks = ALONE, said
     add_adapter(model, Adapter(rank=1, alpha=2, targets=("q_proj", "v_proj")))
     frozen = FrozenWeights(model, holding, device, ranks, is_auto=True)
     options = StepOptions(ranks=ranks, frozen=frozen)
-    return InnerStep(model, TRAINING, device, options, lambda _, reason: told.append(f"{frozen.in_words}; {reason}"))
+    return InnerStep(model, TRAINING, device, options, lambda _, reason: told.append(f"{frozen.description}; {reason}"))
 
 
 def flat(tensors: Any) -> torch.Tensor:

@@ -26,9 +26,9 @@ from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.records import find_records
-from peers.training.attempts import Waiting
-from peers.training.held_out import HeldOutText, for_votes
-from peers.training.inner_loop import train_plainly
+from peers.training.attempts import MemoryWaiter
+from peers.training.held_out import HeldOutText, make_vote_scorer
+from peers.training.inner_loop import run_inner_loop
 from peers.training.parallel import start_devices
 from peers.training.private_loop import PrivateSteps
 from peers.training.state.inner_state import InnerState
@@ -61,7 +61,7 @@ TEXT = bytes(range(256)) * 8
 
 @pytest.fixture(autouse=True)
 def free_card(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("peers.training.attempts.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("peers.training.attempts.POLL_INTERVAL_S", 0.01)
     gc.freeze()  # each failed attempt collects garbage
     yield
     leave(None)
@@ -95,7 +95,7 @@ def train(step: InnerStep, folder: Path, script: Callable[[FakeNode], object], s
             kept = InnerState(folder, step.model, step.inner, "")
             optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, step.training)
             optimizer.score_pieces_with = score
-            train_plainly(optimizer, step, SameTokens(), node.trainer, kept)
+            run_inner_loop(optimizer, step, SameTokens(), node.trainer, kept)
         finally:
             node._trainer_socket.close()
     node.close()
@@ -178,7 +178,9 @@ def test_what_does_not_fit_a_free_card_is_refused() -> None:
     step, said = step_on(CARD), list[str]()
     long_BL = torch.zeros(1, DRIVER.card.memory_bytes // 256, dtype=torch.int64)
     with pytest.raises(NoMemoryError, match=r"one sequence of \d+ tokens does not fit .* a larger device"):
-        Waiting(CARD, ALONE, said.append).until_it_fits(lambda: step(long_BL), lambda _: pytest.fail("it waits"))
+        MemoryWaiter(CARD, ALONE, said.append).retry_until_fits(
+            lambda: step(long_BL), lambda _: pytest.fail("it waits")
+        )
     assert not said
 
 
@@ -186,7 +188,7 @@ def test_the_set_up_waits_for_memory_too() -> None:
     said: list[str] = []
     leave(0)
     assert start_devices("sim", ALONE) is None
-    step = Waiting(CARD, ALONE, said.append).until_it_fits(lambda: step_on(CARD), lambda _: leave(None) or True)
+    step = MemoryWaiter(CARD, ALONE, said.append).retry_until_fits(lambda: step_on(CARD), lambda _: leave(None) or True)
     assert step is not None and step(TOKENS_BL).isfinite() and "the model does not fit" in said[0]
 
 
@@ -210,7 +212,7 @@ def test_a_kept_state_is_loaded_without_any_free_memory(tmp_path: Path) -> None:
     assert not InnerState(tmp_path, step.model, step.inner, "").keep(1, 1)
     again.updater.make_states()
     leave(0)
-    assert "goes on from round 1" in InnerState(tmp_path, again.model, again.inner, "").begins
+    assert "goes on from round 1" in InnerState(tmp_path, again.model, again.inner, "").start_message
     ours, right = (flat(state["exp_avg"] for state in each.inner.state.values()) for each in (again, step))
     assert torch.equal(ours, right)
 
@@ -248,7 +250,7 @@ def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None
         assert answers[2] == Scored(2, None)
         node.stop(BASE_N, 1)
 
-    train(step, tmp_path, script, for_votes(reading, TEXT, 64, ALONE, said.append))
+    train(step, tmp_path, script, make_vote_scorer(reading, TEXT, 64, ALONE, said.append))
     assert len(said) == 1 and said[0].startswith("this peer casts no quality votes while")
 
 
@@ -340,7 +342,7 @@ def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: 
         assert step.options.frozen is not None and step.options.frozen.form == "bf16"
         step.make_states()
         leave(300_000)
-    step.accumulator.tell("")
+    step.accumulator.report("")
     assert float(step(tokens_BL)) == pytest.approx(wanted, rel=1e-3)
     assert said[-1].startswith("frozen weights in NF4, since bf16 does not fit")
     assert step.updater.were_made() == [True] and len(step.inner.state) == 24

@@ -22,8 +22,8 @@ from peers.machine.device import NoMemoryError, probe
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.models.model import build
 from peers.models.reading import Reading
-from peers.training.copies import Copies
-from peers.training.held_out import HeldOutText, for_votes
+from peers.training.copies import DeviceCopier
+from peers.training.held_out import HeldOutText, make_vote_scorer
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep, StepOptions
@@ -76,13 +76,13 @@ def test_gradients_are_those_of_the_plain_pass(precision: Any, right_N: torch.Te
 
 
 def test_each_layer_is_uploaded_twice_for_all_micro_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    step, upload, uploads = step_on(CARD, STREAMED), Copies.upload, Counter[int]()
+    step, upload, uploads = step_on(CARD, STREAMED), DeviceCopier.upload, Counter[int]()
 
-    def counted(copies: Copies, sources: Sequence[torch.Tensor]) -> Any:
+    def counted(copies: DeviceCopier, sources: Sequence[torch.Tensor]) -> Any:
         uploads.update(map(id, sources))
         return upload(copies, sources)
 
-    monkeypatch.setattr(Copies, "upload", counted)
+    monkeypatch.setattr(DeviceCopier, "upload", counted)
     step.accumulator.setting = (1, True)
     gradient(step)
     assert {uploads[id(each)] for each in step.model.model.layers.parameters()} == {2}
@@ -90,7 +90,7 @@ def test_each_layer_is_uploaded_twice_for_all_micro_batches(monkeypatch: pytest.
 
 @pytest.mark.parametrize("forgotten", [(streams.Event, "synchronize"), (streams.Stream, "wait_stream"), None])
 def test_a_missing_wait_shows(forgotten: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    copies, arrived = Copies(CARD.kind, 0), torch.zeros(9)
+    copies, arrived = DeviceCopier(CARD.kind, 0), torch.zeros(9)
     if forgotten is None:
         assert copies.upload([torch.ones(9)])._tensors[0].isnan().all()
         return
@@ -105,7 +105,7 @@ def test_it_goes_on_and_says_so_if_pinned_memory_is_refused(
 ) -> None:
     monkeypatch.setattr(DRIVER, "machine", replace(DRIVER.machine, cards=[replace(DRIVER.card, pinnable_bytes=0)]))
     step = step_on(CARD, STREAMED, said=(said := []))
-    step.tell("")
+    step.report("")
     assert "copies are slower, since pinned memory was refused" in said[0]
     assert distance(gradient(step), right_N) < 0.01
 
@@ -119,7 +119,7 @@ def test_inputs_that_do_not_fit_go_to_the_host_or_to_another_passage(
     small = replace(CARD, free_bytes=151_000)
     step = step_on(small, replace(STREAMED, host_bytes=host_bytes), said=(said := []))
     step.accumulator.setting = (2, True)
-    step.tell("")
+    step.report("")
     assert words in said[0] and distance(gradient(step), right_N) < 0.01
 
 
@@ -154,7 +154,7 @@ def test_a_pass_that_fails_anywhere_is_made_again(right_N: torch.Tensor) -> None
 
 
 def test_scores_are_those_of_the_lean_rung() -> None:
-    score = for_votes(Reading(None, None, 10), bytes(range(128)), 64, ALONE, pytest.fail)
+    score = make_vote_scorer(Reading(None, None, 10), bytes(range(128)), 64, ALONE, pytest.fail)
     ours, right = (
         [float(HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model)), *score(step.model)]
         for step in (step_on(CARD, STREAMED), step_on(CARD, replace(STREAMED, memory_mode="lean")))
@@ -194,7 +194,7 @@ def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp
             for number, each in enumerate(spare_bytes):
                 squeeze(step, each)
                 step(TOKENS_BL[number : number + 1, :9])
-                used.append(mode_selector.in_words)
+                used.append(mode_selector.description)
                 optimizer.count_step()
         node.close()
         assert {int(state["step"]) for state in optimizer.state.values()} == {3}

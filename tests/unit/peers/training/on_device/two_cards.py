@@ -17,11 +17,11 @@ from peers.data.masks import NO_TARGET
 from peers.machine.accelerator import Precision, cpu
 from peers.machine.device import DTYPES, NoMemoryError
 from peers.models.reading import Reading
-from peers.training.attempts import Waiting
-from peers.training.held_out import HeldOutText, for_votes
+from peers.training.attempts import MemoryWaiter
+from peers.training.held_out import HeldOutText, make_vote_scorer
 from peers.training.muon import Muon
-from peers.training.parallel import come_together, offered, start_devices
-from peers.training.state.sharded import InnerParts
+from peers.training.parallel import connect_ranks, rank_and_world_size, start_devices
+from peers.training.state.sharded import ShardedInnerState
 from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Recipe
 from swarm.diloco.parameters import forget_gathered
@@ -39,7 +39,7 @@ from tests.unit.peers.training.on_device.common import (
     step_on,
 )
 
-RANKS = come_together("sim", *offered())
+RANKS = connect_ranks("sim", *rank_and_world_size())
 CARDS: Any = start_devices("sim", RANKS)
 OURS_BL = TOKENS_BL[RANKS.number :: 2]
 WHOLE = StepOptions(ranks=RANKS, precision="fp32")
@@ -181,7 +181,9 @@ def test_all_ranks_wait_for_one_full_card_and_grow_again() -> None:
     leave(on_second(0))
     with pytest.raises(NoMemoryError, match=r"one sequence of 64 tokens does not fit .*rank 1: sim out of memory"):
         step(OURS_BL)
-    loss = Waiting(CARDS, RANKS, said.append).until_it_fits(lambda: step(OURS_BL), lambda _: leave(None) or True)
+    loss = MemoryWaiter(CARDS, RANKS, said.append).retry_until_fits(
+        lambda: step(OURS_BL), lambda _: leave(None) or True
+    )
     assert loss is not None and loss.isfinite() and step.accumulator.micro_batch == 2
     assert "other programs hold" in said[0] and "goes on" in said[1]
 
@@ -194,7 +196,7 @@ def test_shards_are_scored_with_less_or_not_at_all() -> None:
     assert float(nats) == pytest.approx(float(HeldOutText(TOKENS_BL.numpy(), alone).loss_of(alone.model)))
     forget_gathered(step.model)
     reading, text = Reading(None, None, 0), bytes(range(128))
-    votes = for_votes(reading, text, 64, RANKS, said.append)
+    votes = make_vote_scorer(reading, text, 64, RANKS, said.append)
     with failing(on_second(50)):
         assert votes(step.model) == () and len(said) == 1
     assert votes(step.model) == pytest.approx(reading.piecewise(text, 64)(alone.model))
@@ -223,10 +225,10 @@ def test_shards_of_a_kept_state_are_loaded_without_a_second_copy(tmp_path: Path)
     folder = Path(RANKS.broadcast_bytes(lambda: bytes(tmp_path)).decode())
     step, again = step_on(CARDS, PARTS), step_on(CARDS, PARTS)
     step(OURS_BL)
-    assert not InnerParts(folder, step.model, step.inner, "", RANKS).keep(1, 1)
+    assert not ShardedInnerState(folder, step.model, step.inner, "", RANKS).keep(1, 1)
     again.updater.make_states()
     leave(1000)
-    assert "goes on from round 1" in InnerParts(folder, again.model, again.inner, "", RANKS).begins
+    assert "goes on from round 1" in ShardedInnerState(folder, again.model, again.inner, "", RANKS).start_message
     leave(None)
     ours, right = (flat(state["exp_avg"] for state in each.inner.state.values()) for each in (again, step))
     assert torch.equal(ours, right)
