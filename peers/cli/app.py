@@ -47,7 +47,7 @@ class _Root(TapestryGroup):
             add_old_spellings(command)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        groups = (f"{group + ':':18}{', '.join(commands)}" for group, commands in _GROUPS.items())
+        groups = (f"{group + ':':18}{', '.join(commands)}" for group, commands in COMMAND_GROUPS.items())
         formatter.write(_HELP.format(groups="\n".join(groups)))
 
     def invoke(self, ctx: Any) -> Any:
@@ -95,7 +95,7 @@ def _bench() -> typer.Typer:
     return stand_in
 
 
-_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
+COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
     "To try it": {"demo": demo, "doctor": doctor.doctor, "bench": _bench()},
     "For volunteers": {
         "join": _exporting(peer.join),
@@ -155,7 +155,7 @@ def options(
         raise TapestryError(clash)
 
 
-for commands in _GROUPS.values():
+for commands in COMMAND_GROUPS.values():
     for name, command in commands.items():
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)

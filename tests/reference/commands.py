@@ -5,7 +5,7 @@ from typing import Any
 import typer
 from typer.core import TyperArgument, TyperGroup
 
-from peers.cli.app import _GROUPS, app
+from peers.cli.app import COMMAND_GROUPS, app
 from peers.cli.output import FAILED, WRONG_USAGE
 from tests.reference.docstrings import prose
 from tests.reference.markdown import Blocks, bullets, escaped, fenced, grid
@@ -96,7 +96,7 @@ def page() -> Blocks:
     commands = typer.main.get_group(app).commands
     yield from ("# Commands", _INTRODUCTION)
     links = {name: f"[`{name}`](#tapestry-{name})" for name in commands}
-    yield bullets(f"{group}: {', '.join(links[name] for name in names)}" for group, names in _GROUPS.items())
+    yield bullets(f"{group}: {', '.join(links[name] for name in names)}" for group, names in COMMAND_GROUPS.items())
     yield from ("## Exit codes", _OUTPUT, grid(("Code", "Meaning"), _EXIT_CODES))
     for name in sorted(commands):
         yield from _command(f"tapestry {name}", commands[name])
