@@ -16,7 +16,7 @@ from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
 from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
-from swarm.chain.participant import SEAT_BYTES, allows_compact_entries
+from swarm.chain.participant import COMPACT_ENTRY_BYTES, allows_compact_entries
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
@@ -228,7 +228,9 @@ class PeerInRun:
             if allows_compact_entries(self._run)
             else participants
         )
-        return signed * _JOIN_BYTES + (participants - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
+        return (
+            signed * _JOIN_BYTES + (participants - signed) * COMPACT_ENTRY_BYTES + self._run.grid.chunks * _CHUNK_BYTES
+        )
 
     def _saved_bytes(self, round_s: float, memory_mode: MemoryMode) -> float:
         """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""

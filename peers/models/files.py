@@ -109,7 +109,7 @@ def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
 
 def _await(node: "TrainerEnd", are_here: Callable[[Path], bool], state: Path, what: str) -> None:
     while not are_here(state / SCRATCH_NAME):
-        if node.has_word(_LOOK_EVERY_S):
+        if node.has_message(_LOOK_EVERY_S):
             raise NetworkError(f"the node ended before {what} were here")
 
 

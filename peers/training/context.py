@@ -93,6 +93,6 @@ class TrainerContext:
 
 def idle_in_set_up(end: TrainerEnd, seconds: float) -> bool:
     """Passes some time. Raises NetworkError if the node stops: before the trainer's hello it says nothing else."""
-    if end.has_word(seconds):
+    if end.has_message(seconds):
         raise NetworkError("the node has stopped")
     return True

@@ -46,7 +46,7 @@ _SCALED_FROM = 0.3
 _MAX_STATEMENT_BYTES = 512
 _SEAT = struct.Struct("<32sBQffffdB")
 """Public key, flags, tokens, bits a second up and down, deadline, tokens a second, held-out loss and its age."""
-SEAT_BYTES = _SEAT.size
+COMPACT_ENTRY_BYTES = _SEAT.size
 _CONTRIBUTES, _DIALABLE, _AUXILIARY, _PART_TIME, _LEAVES, _HAS_HELD_OUT = (1 << bit for bit in range(6))
 _peer_of = lru_cache(2 * wire.MAX_PEERS)(peer_id_of)
 """Base58 takes longer than all the rest of a seat."""
@@ -284,8 +284,10 @@ def claims_in(data: bytes) -> dict[PeerId, int]:
 
 
 def _rows(data: bytes) -> Iterator[tuple[Any, ...]]:
-    if len(data) % SEAT_BYTES or len(data) > SEAT_BYTES * wire.MAX_PEERS:
-        raise ProtocolError(f"short seats of {len(data)} bytes: each has {SEAT_BYTES}, for {wire.MAX_PEERS} at most")
+    if len(data) % COMPACT_ENTRY_BYTES or len(data) > COMPACT_ENTRY_BYTES * wire.MAX_PEERS:
+        raise ProtocolError(
+            f"short seats of {len(data)} bytes: each has {COMPACT_ENTRY_BYTES}, for {wire.MAX_PEERS} at most"
+        )
     return _SEAT.iter_unpack(data)
 
 

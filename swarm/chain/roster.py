@@ -9,10 +9,10 @@ from statistics import median_high
 import blake3
 
 from swarm.chain.participant import (
+    COMPACT_ENTRY_BYTES,
     MAX_BPS,
     MAX_HELD_OUT,
     MAX_HELD_OUT_AGE,
-    SEAT_BYTES,
     Participant,
     Standing,
     VoteWeights,
@@ -317,7 +317,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         raise RulesApartError(
             f"a roster under {describe_rules(roster.rules)}; here it is {describe_rules(run.rules.in_force)}"
         )
-    count = len(roster.joins) + len(roster.short_seats) // SEAT_BYTES
+    count = len(roster.joins) + len(roster.short_seats) // COMPACT_ENTRY_BYTES
     if not 1 <= count <= wire.MAX_PEERS:
         raise ProtocolError(f"a roster of {count} peers")
     participants = {participant.peer: participant for participant in unpack_entries(roster.short_seats, run)}

@@ -233,7 +233,7 @@ class Run:
         return self.codec.encoded_bytes(length) if self.secure is None else WORD.itemsize * length
 
     @cached_property
-    def most_bytes(self) -> int:
+    def max_chunk_bytes(self) -> int:
         """The length of the longest chunk on its way: a part, a sum or a result."""
         return max(self.encoded_bytes(0), self.part_bytes(0), self.codec.encoded_bytes(self.grid.length(0)))
 

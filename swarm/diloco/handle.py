@@ -219,7 +219,7 @@ class Swarm:
         def wait() -> bytes:
             assert self._link is not None, "only rank 0 has a link to the node"
             while not is_here():
-                if self._link.has_word(_LOOK_EVERY_S):
+                if self._link.has_message(_LOOK_EVERY_S):
                     raise NetworkError("the node ended before the model's files were here")
             return b""
 

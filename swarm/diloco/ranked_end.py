@@ -32,8 +32,8 @@ class RankedEnd(TrainerEnd):
     def wait(self, limit_s: float | None) -> FromNode | None:
         return self._heard(lambda end: end.wait(limit_s))
 
-    def has_word(self, limit_s: float) -> bool:
-        return self._ranks.broadcast(self._end is not None and self._end.has_word(limit_s))
+    def has_message(self, limit_s: float) -> bool:
+        return self._ranks.broadcast(self._end is not None and self._end.has_message(limit_s))
 
     def _heard(self, hear: Callable[[TrainerEnd], FromNode | None]) -> FromNode | None:
         gone: NetworkError | None = None

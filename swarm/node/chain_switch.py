@@ -98,8 +98,8 @@ class ChainSwitch:
             roster = ctx.aggregator.reduction and ctx.aggregator.reduction.roster
             if roster and roster is not seen and not ctx.run.charter.training.round_seconds:
                 peers, seen = peers - roster.index.keys(), roster  # seconds ago they joined on this very head
-            if ctx.open_round.island.was_reported:  # the first that answers again says how far the swarm has got
-                peers |= ctx.voter_set.peers & ctx.open_round.island.silent
+            if ctx.open_round.partition.was_reported:  # the first that answers again says how far the swarm has got
+                peers |= ctx.voter_set.peers & ctx.open_round.partition.silent
             await asyncio.gather(
                 *map(self._compare, sample_peers(sorted(peers), _COMPARED_AT_ONCE, f"{ctx.me}/{look}"))
             )
@@ -116,7 +116,7 @@ class ChainSwitch:
         if status.term < ctx.voter_set.term and status.phase != "bootstrap":
             await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
         ctx.receive_status(peer, status)
-        if not self.may_part or ctx.news.better is not None:
+        if not self.may_part or ctx.inbox.better_chain_peer is not None:
             return
         load_record = ctx.replica.store.load_record
         if status.head <= ctx.head.round and stored_digest(load_record, status.head) == status.head_digest:
@@ -125,7 +125,7 @@ class ChainSwitch:
             return
         fork = await self._fork(peer, status.head)
         if fork is not None and fork.ours and fork.is_theirs_better:
-            ctx.news.note_better_chain(peer)
+            ctx.inbox.note_better_chain(peer)
 
     async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
@@ -140,19 +140,19 @@ class ChainSwitch:
         ctx = self.ctx
         if ctx.replica.is_restart_due:
             return await self._follow_restart(donors)
-        peer, ctx.news.better = ctx.news.better, None
+        peer, ctx.inbox.better_chain_peer = ctx.inbox.better_chain_peer, None
         return peer is not None and await self._follow_better(peer, donors)
 
     async def _follow_restart(self, donors: Sequence[PeerId]) -> bool:
         """Goes back to the record that a restart names; the next round puts the restart in force."""
         ctx = self.ctx
-        newest = read_restarts(ctx.news.restarts, ctx.run)
+        newest = read_restarts(ctx.inbox.restarts, ctx.run)
         if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
-            ctx.news.restarts = ()  # a record has brought it meanwhile
+            ctx.inbox.restarts = ()  # a record has brought it meanwhile
             return False
         if self._said != newest:
             self._said = newest
-            say_rollback(ctx.run, ctx.news.restarts, self.sink)
+            say_rollback(ctx.run, ctx.inbox.restarts, self.sink)
         mark = stored_position(ctx.run, ctx.replica.store.load_record, newest.round)
         if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
             if await self._go_towards(newest, donors):  # a donor may have the chain with that unknown record
@@ -166,7 +166,7 @@ class ChainSwitch:
             return False
         lost = ctx.head.round - mark.round
         followers = partial(donors_in_term, ctx.peer, ballot_term(ctx.run, newest), donors)
-        if not await self._switch(mark, mark.restarted(ctx.run, ctx.news.restarts), followers):
+        if not await self._switch(mark, mark.restarted(ctx.run, ctx.inbox.restarts), followers):
             text = f"nobody gives the state of round {mark.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
             await asyncio.sleep(1.0)
@@ -223,10 +223,10 @@ class ChainSwitch:
         """Asks for another try, but not without end: else one peer could pause all trainers with records alone."""
         self._failures += 1
         if self._failures < _MAX_FAILURES:
-            self.ctx.news.note_better_chain(peer)
+            self.ctx.inbox.note_better_chain(peer)
             await asyncio.sleep(COMPARE_EVERY_S)
             return
-        now_s, self._failures, self.ctx.news.better = monotonic_s(), 0, None
+        now_s, self._failures, self.ctx.inbox.better_chain_peer = monotonic_s(), 0, None
         self._ignored_until_s = {each: until_s for each, until_s in self._ignored_until_s.items() if until_s > now_s}
         self._ignored_until_s[peer] = now_s + _IGNORED_S
         self._say(f"{peer} does not give the state of its heavier chain: this peer goes on, and asks again later")

@@ -247,4 +247,4 @@ class ChainSync:
 
 
 def _must_leave_chain(ctx: Context) -> bool:
-    return ctx.replica.is_restart_due or ctx.news.better is not None
+    return ctx.replica.is_restart_due or ctx.inbox.better_chain_peer is not None

@@ -199,7 +199,7 @@ class Engine:
         self._loop = RoundLoop(
             self.ctx, self._presence, self._following, self._chains, self.checkpoints, self._donor, self.history
         )
-        self.membership.ctx, self._donor.on_damage = self.ctx, self.ctx.news.suspect_state
+        self.membership.ctx, self._donor.on_damage = self.ctx, self.ctx.inbox.suspect_state
         await lost_votes.settle(self.ctx.peer, self.ctx.replica)
         taken = load_restarts(self._store)
         if taken:

@@ -52,9 +52,9 @@ async def serve_rollback(
         is_new and not restart.round and await offers_initial_state(replica.run, local.caller, nodes, SHORT_CALL_S)
     )
     if restart.term < _next_term(replica):
-        if not replica.news.restarts:
+        if not replica.inbox.restarts:
             restorer.let_go()
-        await stream.send(wire.RestartsAre(replica.news.restarts or load_restarts(replica.store)))
+        await stream.send(wire.RestartsAre(replica.inbox.restarts or load_restarts(replica.store)))
     elif is_had:
         replica.receive_restarts((request.document,))
         # The answer lets the command tell all peers. Until this one has gone back on disk, a stop could lose the state.
@@ -67,7 +67,7 @@ async def serve_rollback(
 
 def _next_term(replica: Replica) -> int:
     awaited = (
-        ballot_term(replica.run, read_restarts(replica.news.restarts, replica.run)) if replica.news.restarts else 0
+        ballot_term(replica.run, read_restarts(replica.inbox.restarts, replica.run)) if replica.inbox.restarts else 0
     )
     return next_term(replica.run, max(replica.voter_set.term, awaited))
 

@@ -148,7 +148,7 @@ class TrainerRounds:
             ctx.peer.in_background(watch_leader(ctx))
             if self._presence.mine.phase == "training":
                 self._announce_training()
-        ctx.news.changed.fire()
+        ctx.inbox.changed.fire()
 
     def _announce_training(self) -> None:
         self._presence.enter("training" if self._ctx.peer.makes_steps else "auxiliary")
@@ -238,7 +238,7 @@ class RoundLoop:
         end = await run_round(ctx, trainer)
         # Other peers claim to be ahead. The inner steps go on until records prove it.
         while isinstance(end, Behind) and not await self.sync.follow(ctx, self.switch, pause_trainer):
-            ctx.news.doubt_claims()
+            ctx.inbox.doubt_claims()
             end = await run_round(ctx, trainer)
         self._alarm.look(ctx.head)  # no round follows the last one
         self._report_standings()

@@ -217,7 +217,7 @@ class Attempt:
     @property
     def part_limit_bytes(self) -> int:
         """Size of the longest frame that carries a chunk."""
-        return self.run.most_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES + PRODUCT_BYTES * len(self.roster.participants)
+        return self.run.max_chunk_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES + PRODUCT_BYTES * len(self.roster.participants)
 
 
 class Arrivals:

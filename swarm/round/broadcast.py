@@ -287,7 +287,7 @@ class Broadcast:
             if isinstance(frame, wire.Committed):
                 self._replica.receive_record(frame.record)
             elif notice.round == self._replica.round:
-                self._replica.news.note_peer_ahead(notice.round)
+                self._replica.inbox.note_peer_ahead(notice.round)
         except ProtocolError as error:
             self._peer.sink(events.FrameRefused(peer=teller, reason=str(error)))
 

@@ -226,7 +226,7 @@ class HardwareCheck:
     async def ensure_unflipped(self) -> bool:
         """As `ensure_intact`, for every round: it hashes only if a checksum is wrong or unknown."""
         replica = self._replica
-        is_sound = not replica.news.is_state_suspect and await has_checksums(replica.run, replica.head, self._chunks)
+        is_sound = not replica.inbox.is_state_suspect and await has_checksums(replica.run, replica.head, self._chunks)
         return is_sound or await self.ensure_intact()
 
     @property
@@ -241,7 +241,7 @@ class HardwareCheck:
             StateError: they are damaged, and the state folder cannot restore them.
         """
         replica = self._replica
-        news, run = replica.news, replica.run
+        news, run = replica.inbox, replica.run
         chunks = range(run.fragments.whole.chunks) if news.is_state_suspect else self._chunks
         news.is_state_suspect = False
         if await is_intact(run, replica.head, chunks):

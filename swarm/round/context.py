@@ -70,7 +70,7 @@ class OpenRound:
     """The phase that this peer states while it collects joins as a leader."""
     parted: set[PeerId] = field(default_factory=set[PeerId])
     """Leaders whose streams broke. After one more missed answer they count as dead."""
-    island: Partition = field(default_factory=Partition)
+    partition: Partition = field(default_factory=Partition)
     began_s: float = field(default_factory=monotonic_s)
     roster: Roster | None = None
     """The last roster with this peer in it."""
@@ -134,8 +134,8 @@ class Context:
         return self.replica.voter_set
 
     @property
-    def news(self) -> Inbox:
-        return self.replica.news
+    def inbox(self) -> Inbox:
+        return self.replica.inbox
 
     def sink(self, event: events.AnyEvent) -> None:
         self.peer.sink(event)
@@ -172,9 +172,9 @@ class Context:
     def call_to(self, attempt: int) -> None:
         """Follows another peer to an attempt of the open round, at most one step at a time."""
         reached = min(attempt, self.open_round.attempt + MAX_STEP)
-        if reached > self.news.called_attempt:
-            self.news.called_attempt = reached
-            self.news.changed.fire()
+        if reached > self.inbox.called_attempt:
+            self.inbox.called_attempt = reached
+            self.inbox.changed.fire()
 
     def enter_attempt(self, attempt: int) -> None:
         """Enters an attempt. This peer will lead no earlier one: guests of those are sent away to ask again."""
@@ -187,10 +187,10 @@ class Context:
         self.aggregator.end_round()
         ended, self.open_round = self.open_round, OpenRound()
         self.peer.warned.clear()
-        self.news.record = None
-        self.news.called_attempt = 0
-        if ended.island.was_reported:
-            self.sink(events.IslandEnded(round=self.head.round, updates=ended.island.updates))
+        self.inbox.record = None
+        self.inbox.called_attempt = 0
+        if ended.partition.was_reported:
+            self.sink(events.IslandEnded(round=self.head.round, updates=ended.partition.updates))
         self.followers.clear_before(self.round, 0)
         self.adopt_rules()
         self._begin_due(ended)
@@ -213,7 +213,7 @@ class Context:
             before = self.replica.rulebook.run.rules  # a rollback goes to an earlier epoch, and calls no end off
             if self.head.rules.last_round or (before.finish_from and self.head.rules.epoch >= before.epoch):
                 self.sink(events.RunFinishing(round=since, last_round=self.head.rules.last_round))
-        restarts = (read_restart(document, self.run) for document in (*self.voter_set.restarts, *self.news.restarts))
+        restarts = (read_restart(document, self.run) for document in (*self.voter_set.restarts, *self.inbox.restarts))
         is_changed = self.replica.rulebook.adopt(
             self.head.rules, self.round, max((one.epoch for one in restarts), default=0)
         )
@@ -236,7 +236,7 @@ class Context:
         return frozenset(refused - self.peer.announced().keys())
 
     def status(self) -> wire.Status:
-        attempt = max(self.open_round.attempt, self.news.called_attempt)
+        attempt = max(self.open_round.attempt, self.inbox.called_attempt)
         phase = self.open_round.call if self.open_round.is_forming and self.ballot(attempt).leader == self.me else ""
         head = self.head
         return wire.Status(head.round, head.record_digest, attempt, phase, self.voter_set.term, self.due.stated_s)
@@ -249,7 +249,7 @@ class Context:
         elif status.term < self.voter_set.term:
             return  # that peer has yet to hear of the founders' restart
         if status.head > self.round:
-            self.news.note_peer_ahead(status.head)
+            self.inbox.note_peer_ahead(status.head)
         elif status.head == self.head.round and peer in self.voter_set.peers and peer not in self.attendance.shunned():
             self.call_to(status.attempt)
             if status.term == self.voter_set.term:
@@ -260,9 +260,9 @@ class Context:
             self.due.told(status.due_in_s)
         if status.phase == FORMING or (status.phase == AWAITING_STEPS and not self.peer.makes_steps):
             self.open_round.want()
-        if not self.is_voter and voter == self.ballot(max(1, self.news.called_attempt)).leader:
-            self.news.called_attempt = min(self.news.called_attempt, status.attempt)  # it may have started again
-        self.news.changed.fire()
+        if not self.is_voter and voter == self.ballot(max(1, self.inbox.called_attempt)).leader:
+            self.inbox.called_attempt = min(self.inbox.called_attempt, status.attempt)  # it may have started again
+        self.inbox.changed.fire()
 
     async def _ask_restarts(self, peer: PeerId) -> None:
         """Gets the restarts of a peer that is in a later term."""

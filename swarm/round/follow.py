@@ -160,7 +160,7 @@ class Follower:
                     raise AttemptError("the leader goes by other rules")
             case wire.Refusal(code, reason):
                 if code == "ahead":
-                    ctx.news.note_peer_ahead(ctx.round)
+                    ctx.inbox.note_peer_ahead(ctx.round)
                 elif code == NOT_NEEDED:
                     postpone_record(ctx)
                 raise AttemptError(f"the leader refused: {reason}")

@@ -228,7 +228,7 @@ class Forming:
         self._missed[peer] = 0
         ctx.receive_status(peer, status)
         if status.head == ctx.round and status.term == ctx.voter_set.term:
-            ctx.news.note_peer_ahead(status.head)
+            ctx.inbox.note_peer_ahead(status.head)
 
     async def _ask_witnesses(self) -> None:
         witnesses = sorted(self._ctx.voter_set.witnesses - {self._ctx.me})

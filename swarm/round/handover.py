@@ -123,10 +123,10 @@ async def hand_over(ctx: Context) -> None:
         _say(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
         ctx.leaves_from = None
         return
-    ctx.news.changed.fire()
+    ctx.inbox.changed.fire()
     try:
         async with asyncio.timeout(handover_limit_s(ctx.run)):
-            while _is_needed(ctx) and not ctx.open_round.island.missing(ctx.voter_set):  # noqa: ASYNC110
+            while _is_needed(ctx) and not ctx.open_round.partition.missing(ctx.voter_set):  # noqa: ASYNC110
                 await asyncio.sleep(_LOOK_EVERY_S)
             await _until_known(ctx)
     except TimeoutError:
@@ -138,7 +138,7 @@ async def hand_over(ctx: Context) -> None:
 def _outcome(ctx: Context) -> str:
     if not ctx.is_voter:
         return "other peers vote from now on"
-    if ctx.voter_set.has_quorum(ctx.voter_set.voters - ctx.open_round.island.silent - {ctx.me}):
+    if ctx.voter_set.has_quorum(ctx.voter_set.voters - ctx.open_round.partition.silent - {ctx.me}):
         return "this peer leaves before its vote is handed over: the other voters replace it if they stay"
     return "this peer leaves as a voter: rounds pause until a quorum is back, or until `tapestry run recover`"
 
@@ -201,7 +201,7 @@ def ends_as_planned(ctx: Context) -> bool:
 async def until_taken_back(ctx: Context) -> None:
     """Returns when founders restart a run that is over."""
     while is_over(ctx):
-        await ctx.news.changed.wait()
+        await ctx.inbox.changed.wait()
 
 
 async def until_alone(ctx: Context) -> None:
@@ -241,10 +241,10 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
     """Returns when this peer should enter the attempt, or when there is news."""
     has_hurried = has_said = False
     while not ctx.replica.is_overtaken:
-        if ctx.news.is_state_suspect:  # without that newcomer, no round may come that would find the damage
+        if ctx.inbox.is_state_suspect:  # without that newcomer, no round may come that would find the damage
             await ctx.hardware.ensure_intact()
             continue
-        called = max(attempt, ctx.news.called_attempt)
+        called = max(attempt, ctx.inbox.called_attempt)
         if called != ctx.open_round.attempt:
             ctx.enter_attempt(called)
         if wants_record(ctx) or _has_guests(ctx) or _wants_participant(ctx):
@@ -265,7 +265,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
             return
         sleep = asyncio.sleep(max(_MIN_WAIT_S, min(wait_s, ctx.due.left_s or wait_s)))
         update = () if trainer.offer is not None else (trainer.until_offer(),)
-        await first_of(*update, ctx.news.changed.wait(), ctx.followers.changed.wait(), sleep)
+        await first_of(*update, ctx.inbox.changed.wait(), ctx.followers.changed.wait(), sleep)
 
 
 def takes_updates(ctx: Context) -> bool:

@@ -38,7 +38,7 @@ async def poll_voters(ctx: Context) -> None:
     answers = await asyncio.gather(*(ask_status(ctx, peer) for peer in few))
     answered = {peer: status for peer, status in zip(few, answers, strict=True) if status is not None}
     hidden = (ctx.voter_set.voters & undialable) - {ctx.me}
-    ctx.open_round.island.learn(
+    ctx.open_round.partition.learn(
         hidden | frozenset(few), (answered.keys() | hidden & announced) - ctx.attendance.outdated()
     )
 
@@ -149,7 +149,7 @@ def receive_documents(ctx: Context, documents: Sequence[bytes]) -> list[bytes]:
         ctx.peer.in_background(ctx.replica.rulebook.shelf.save(taken))
         if not ctx.is_in_group:
             ctx.adopt_rules()
-        ctx.news.changed.fire()
+        ctx.inbox.changed.fire()
     return taken
 
 

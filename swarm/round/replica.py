@@ -49,7 +49,7 @@ class Inbox:
     """Highest attempt of the open round that another elector is in, at most `MAX_STEP` beyond this peer's own."""
     restarts: tuple[bytes, ...] = ()
     """The newest founders' restarts, verified and not yet in force here."""
-    better: PeerId | None = None
+    better_chain_peer: PeerId | None = None
     """A peer whose chain parted from this peer's and is the better one."""
     known_head: int = 0
     """Highest round that another peer says is committed and whose record was not pushed here."""
@@ -68,7 +68,7 @@ class Inbox:
 
     def note_better_chain(self, peer: PeerId) -> None:
         """Notes a peer whose chain parted from this one, and was verified as the better one."""
-        self.better = peer
+        self.better_chain_peer = peer
         self.changed.fire()
 
     def suspect_state(self) -> None:
@@ -86,7 +86,7 @@ class Replica:
     store: Store
     acceptor: Acceptor
     head: Head
-    news: Inbox = field(default_factory=Inbox)
+    inbox: Inbox = field(default_factory=Inbox)
     archive: Archive = field(init=False)
     step_cpu_s: float = 0.0
     """Processor seconds of the last outer step, for benchmarks. No event has them: equal runs differ in them."""
@@ -178,16 +178,16 @@ class Replica:
     @property
     def is_overtaken(self) -> bool:
         """Whether the open round is over elsewhere, or its term is."""
-        return self.news.record is not None or self.is_behind or self.is_restart_due
+        return self.inbox.record is not None or self.is_behind or self.is_restart_due
 
     @property
     def is_behind(self) -> bool:
-        return self.news.known_head >= self.round or self.news.better is not None
+        return self.inbox.known_head >= self.round or self.inbox.better_chain_peer is not None
 
     @property
     def is_restart_due(self) -> bool:
         """Whether this peer knows of a restart. It is due at once, since this chain may never reach its round."""
-        return bool(self.news.restarts)
+        return bool(self.inbox.restarts)
 
     def receive_record(self, record: bytes) -> None:
         """Takes a record from another peer. Raises ProtocolError if it is for the open round and not valid."""
@@ -196,10 +196,10 @@ class Replica:
             self.head.mark.verify(self.run, record)
             if restarts := wire.decode(record, Record).restarts:  # its value can be read only in their term
                 self.receive_restarts(restarts)
-            self.news.record = record
-            self.news.changed.fire()
+            self.inbox.record = record
+            self.inbox.changed.fire()
         elif round_number > self.round:
-            self.news.note_peer_ahead(round_number)
+            self.inbox.note_peer_ahead(round_number)
 
     def receive_restarts(self, documents: tuple[bytes, ...]) -> None:
         """Takes founders' restarts.
@@ -208,10 +208,10 @@ class Replica:
             ProtocolError: they are not valid, or another restart of the same term was taken.
         """
         newest = newer_restart(self.run, documents, self.voter_set.term, load_restarts(self.store))
-        told_term = ballot_term(self.run, read_restarts(self.news.restarts, self.run)) if self.news.restarts else 0
+        told_term = ballot_term(self.run, read_restarts(self.inbox.restarts, self.run)) if self.inbox.restarts else 0
         if newest is None or ballot_term(self.run, newest) <= told_term:
             return
-        self.news.restarts = documents
+        self.inbox.restarts = documents
         if newest.round > self.head.round:
-            self.news.note_peer_ahead(newest.round)
-        self.news.changed.fire()
+            self.inbox.note_peer_ahead(newest.round)
+        self.inbox.changed.fire()

@@ -88,9 +88,9 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
             attempt = _first_attempt(ctx)
             continue
         if ctx.replica.is_behind:
-            ctx.news.known_head = 0
+            ctx.inbox.known_head = 0
             return Behind(offer)
-        attempt = max(attempt, ctx.news.called_attempt)
+        attempt = max(attempt, ctx.inbox.called_attempt)
         ctx.enter_attempt(attempt)
         given = offer if takes_updates(ctx) else None
         if given is not None and not given.ballots and not await ctx.hardware.ensure_unflipped():
@@ -146,14 +146,14 @@ async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offe
     task = asyncio.create_task(take_part(role))
     try:
         while not task.done():
-            if ctx.news.record is not None or ctx.replica.is_restart_due:
+            if ctx.inbox.record is not None or ctx.replica.is_restart_due:
                 return None
             # Mere claims of other peers do not stop an attempt that has its roster.
-            if ctx.open_round.is_forming and (ctx.replica.is_behind or ctx.news.called_attempt > attempt):
+            if ctx.open_round.is_forming and (ctx.replica.is_behind or ctx.inbox.called_attempt > attempt):
                 return None
             if ctx.open_round.is_forming and ctx.run.rules.in_force != rules:
                 return None
-            await first_of(wait_until_done(task), ctx.news.changed.wait())
+            await first_of(wait_until_done(task), ctx.inbox.changed.wait())
         return task.result()
     finally:
         ctx.open_round.is_attempting = ctx.open_round.is_forming = False
@@ -162,7 +162,7 @@ async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offe
 
 async def _from_news(ctx: Context) -> Committed | None:
     """Commits a record that another peer pushed, if it is valid and its results can be had."""
-    record, ctx.news.record = ctx.news.record, None
+    record, ctx.inbox.record = ctx.inbox.record, None
     if record is None:
         return None
     try:
@@ -172,7 +172,7 @@ async def _from_news(ctx: Context) -> Committed | None:
     except StreamLostError as error:
         ctx.sink(events.RoundAborted(round=ctx.round, attempt=0, reason=str(error)))
         await asyncio.sleep(_LONGEST_BACKOFF_S)  # the peer that pushed the record will push it again at once
-        ctx.news.note_peer_ahead(ctx.round)  # a catch-up downloads the state instead, or pauses the trainer
+        ctx.inbox.note_peer_ahead(ctx.round)  # a catch-up downloads the state instead, or pauses the trainer
     return None
 
 
@@ -229,12 +229,12 @@ def _rejection(ctx: Context, decided: Decided, attempt: int, seconds: float) -> 
 
 def _look_for_quorum(ctx: Context, trainer: TrainerLink) -> None:
     """Reports a missing quorum, and sends a trainer on that waits for this round's result."""
-    missing = ctx.open_round.island.missing(ctx.voter_set)
+    missing = ctx.open_round.partition.missing(ctx.voter_set)
     if not missing:
         return
     voter_set, trains = ctx.voter_set, ctx.run.charter.quorum.island and not ctx.peer.is_auxiliary
-    if not ctx.open_round.island.was_reported:
-        ctx.open_round.island.was_reported = True
+    if not ctx.open_round.partition.was_reported:
+        ctx.open_round.partition.was_reported = True
         ctx.sink(
             events.IslandBegan(
                 round=ctx.round,
@@ -245,7 +245,7 @@ def _look_for_quorum(ctx: Context, trainer: TrainerLink) -> None:
             )
         )
     if trains and trainer.offer is not None and trainer.keep_training():
-        ctx.open_round.island.updates += 1
+        ctx.open_round.partition.updates += 1
 
 
 def _is_lost(ctx: Context, offer: Offer | None, outcome: Aborted | InDoubt) -> bool:
@@ -271,10 +271,10 @@ async def take_restart(ctx: Context) -> bool:
 
     Open votes are given up, since lost peers that return follow the restart from any depth.
     """
-    documents = ctx.news.restarts
+    documents = ctx.inbox.restarts
     newest = read_restarts(documents, ctx.run)
     if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
-        ctx.news.restarts = ()  # a record has brought it meanwhile
+        ctx.inbox.restarts = ()  # a record has brought it meanwhile
         return True
     if not is_named_by_restart(ctx.run, documents, ctx.head.mark):
         return False
@@ -282,8 +282,8 @@ async def take_restart(ctx: Context) -> bool:
     await ctx.replica.store.save_restarts(encode_restarts(mark.voter_set.restarts))
     await ctx.replica.acceptor.begin_term(mark.round, mark.voter_set.term)
     ctx.replica.head = replace(ctx.head, voter_set=mark.voter_set)
-    if ctx.news.restarts == documents:  # a later restart may have come while this one was saved
-        ctx.news.restarts = ()
+    if ctx.inbox.restarts == documents:  # a later restart may have come while this one was saved
+        ctx.inbox.restarts = ()
     ctx.begin_round()
     ctx.followers.clear_before(ctx.round + 1, 0)
     voters, is_elector = len(mark.voter_set.voters), ctx.me in mark.voter_set.peers

@@ -55,7 +55,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             ctx.replica.receive_restarts(documents)
         case wire.GetRestarts():
             # A founder must learn of a restart that this peer still waits for, to sign a later one.
-            await stream.send(wire.RestartsAre(ctx.news.restarts or load_restarts(ctx.replica.store)))
+            await stream.send(wire.RestartsAre(ctx.inbox.restarts or load_restarts(ctx.replica.store)))
         case wire.PushDocuments(documents):
             receive_documents(ctx, documents)
         case wire.CallToAttempt():
@@ -66,7 +66,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             ctx.replica.receive_record(record)
         case wire.FetchFrom():
             if request.round > ctx.round:
-                ctx.news.note_peer_ahead(request.round)
+                ctx.inbox.note_peer_ahead(request.round)
             elif stream.remote in ctx.voter_set.peers:  # strangers must not send this peer to dial others
                 await ctx.broadcast.take_record(stream.remote, request)
         case wire.GetPassed():
@@ -91,7 +91,7 @@ def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
             ctx.open_round.wanted_s = None
         else:
             ctx.open_round.want()
-        ctx.news.changed.fire()
+        ctx.inbox.changed.fire()
 
 
 async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wire.Frame | None:
@@ -115,7 +115,7 @@ async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed)
         record = ctx.broadcast.last_record_for(stream.remote) if join.round == ctx.head.round else None
         return record or wire.Refusal("ahead", f"round {join.round} is over")
     if join.round > ctx.round:
-        ctx.news.note_peer_ahead(join.round - 1)
+        ctx.inbox.note_peer_ahead(join.round - 1)
         return wire.Refusal("behind", f"this peer is still at round {ctx.round}")
     if join.base_digest != ctx.head.state_digest:
         return wire.Refusal("other_base", "this peer stands on another base")
@@ -172,7 +172,7 @@ async def _reduction_of(ctx: Context, round_number: int, ballot: wire.Ballot) ->
                 return reduction
             if here > (round_number, ballot):
                 return None
-        await ctx.news.changed.wait_within(until_s - monotonic_s())
+        await ctx.inbox.changed.wait_within(until_s - monotonic_s())
     return None
 
 

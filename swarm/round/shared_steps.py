@@ -165,7 +165,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
     )
     ctx.attendance.saw_roster(roster)
     ctx.aggregator.reduction = reduction
-    ctx.news.changed.fire()
+    ctx.inbox.changed.fire()
     return reduction
 
 

@@ -98,7 +98,7 @@ class ProvidedText:
         while not (offered := mailbox.read_offer(self._scratch)).turns:
             if offered.is_withdrawn:
                 return None
-            if end.has_word(_POLL_INTERVAL_S):
+            if end.has_message(_POLL_INTERVAL_S):
                 raise NetworkError("the node ended before there was any text")
         return Path(offered.turns[0].path).parent
 

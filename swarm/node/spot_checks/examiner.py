@@ -220,7 +220,7 @@ class Examiner:
         ctx = self._ctx
         async with asyncio.TaskGroup() as audits:
             while True:
-                await ctx.news.changed.wait_within(self._look_s)
+                await ctx.inbox.changed.wait_within(self._look_s)
                 if (sample := self._sample) is None or sample.roster.round > ctx.head.round:
                     continue
                 self._sample, decided = None, self._committed(sample.roster.round)

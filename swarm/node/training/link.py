@@ -76,7 +76,7 @@ class TrainerEnd:
             return None
         return self.receive()
 
-    def has_word(self, limit_s: float) -> bool:
+    def has_message(self, limit_s: float) -> bool:
         """Whether a message comes within a limit; it stays unread. Raises NetworkError when the node has ended."""
         if b"\n" in self._buffer:
             return True

@@ -176,7 +176,7 @@ class AdaptiveSchedule(AnyRulesSchedule):
 
 def _head(sim: Simulation, number: int) -> bytes | int:
     engine = sim.peers[number].engine
-    return number if engine is None or engine.ctx is None or engine.ctx.news.restarts else engine.head.record_digest
+    return number if engine is None or engine.ctx is None or engine.ctx.inbox.restarts else engine.head.record_digest
 
 
 def _has_rounds(sim: Simulation, began: dict[int, int]) -> bool:

@@ -157,11 +157,11 @@ def test_only_its_leader_calls_to_an_attempt_and_only_a_limited_number_ahead() -
         ctx = ctx_of(sim, 0)
         await Rogue(sim).send(0, wire.CallToAttempt(ctx.round, ctx.ballot(5)))
         await until(lambda: bool(sim.peers[0].of(events.FrameRefused)))
-        assert ctx.news.called_attempt <= 1
+        assert ctx.inbox.called_attempt <= 1
         ctx.receive_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
-        assert ctx.news.called_attempt == ctx.open_round.attempt + MAX_STEP
+        assert ctx.inbox.called_attempt == ctx.open_round.attempt + MAX_STEP
         ctx.receive_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
-        assert ctx.news.called_attempt == ctx.open_round.attempt + MAX_STEP
+        assert ctx.inbox.called_attempt == ctx.open_round.attempt + MAX_STEP
         await sim.finish()
 
     run_virtual(main())
@@ -171,8 +171,8 @@ def test_a_peer_far_behind_in_attempts_comes_to_the_others() -> None:
     async def main() -> None:
         sim = await three_peers()
         for number in (0, 1):
-            ctx_of(sim, number).news.called_attempt = 60
-            ctx_of(sim, number).news.changed.fire()
+            ctx_of(sim, number).inbox.called_attempt = 60
+            ctx_of(sim, number).inbox.changed.fire()
         await sim.until_round(max(sim.committed(number) for number in range(3)) + 2, within_s=60)
         await sim.finish()
         sim.check()

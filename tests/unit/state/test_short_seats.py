@@ -9,7 +9,13 @@ import msgspec
 import pytest
 
 from swarm.chain.committee import service_after
-from swarm.chain.participant import SEAT_BYTES, allows_compact_entries, matches_join, pack_entries, unpack_entries
+from swarm.chain.participant import (
+    COMPACT_ENTRY_BYTES,
+    allows_compact_entries,
+    matches_join,
+    pack_entries,
+    unpack_entries,
+)
 from swarm.chain.position import ChainPosition, check_batch
 from swarm.chain.records import Record, Value, pack_value, value_digest
 from swarm.chain.roster import read_join, read_roster
@@ -161,7 +167,7 @@ def test_a_voter_of_this_round_or_the_next_cannot_have_a_short_seat() -> None:
 def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
     table = Table(12)
     listed = table.listed
-    twice = msgspec.structs.replace(listed, short_seats=listed.short_seats + listed.short_seats[:SEAT_BYTES])
+    twice = msgspec.structs.replace(listed, short_seats=listed.short_seats + listed.short_seats[:COMPACT_ENTRY_BYTES])
     with pytest.raises(ProtocolError, match="twice"):
         table.read(twice)
     banned = unpack_entries(listed.short_seats, RUN)[0].peer
@@ -178,7 +184,7 @@ def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
         (33, b"\xff" * 8),
         *((place, struct.pack("<f", bad)) for place in (41, 45, 49, 53) for bad in (math.nan, -1.0, 1e30)),
         (57, struct.pack("<d", 1e9)),
-        (SEAT_BYTES, b"\0"),
+        (COMPACT_ENTRY_BYTES, b"\0"),
     ],
 )
 def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> None:
