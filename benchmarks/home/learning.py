@@ -185,7 +185,7 @@ class Learner:
 
 
 def _levelled(values_n: Vector) -> Vector:
-    """At length 1, with blocks of equal length: a cheap stand-in for the whitening of `peers.training.auditing`."""
+    """At length 1, with blocks of equal length: a cheap stand-in for the whitening of `peers.training.spot_checks`."""
     blocks = values_n.reshape(-1, 128)
     lengths = np.sqrt(np.einsum("ij,ij->i", blocks, blocks))[:, None]
     return np.divide(blocks, np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)).ravel()

@@ -108,7 +108,7 @@ def _in_step(charter: Charter, options: RunOptions) -> Charter:
 def _with_noise(charter: Charter, options: RunOptions) -> Charter:
     """The least noise with which the budget lasts the run. It is public, so it must not follow a member's records."""
     from peers.privacy.account import Charge, epsilon_of, require_opacus
-    from peers.privacy.records import sample_rate
+    from peers.privacy.examples import sample_rate
 
     require_opacus()
     rate, steps = sample_rate(PLANNED_RECORDS, BATCH_RECORDS), (options.rounds or 0) * charter.training.inner_steps

@@ -20,8 +20,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from peers.privacy.examples import Tokens
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import Tokens
 from swarm.errors import ModelError
 
 _ROUNDING = 1 - 2.0**-16

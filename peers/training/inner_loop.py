@@ -25,12 +25,12 @@ from peers.machine.device import NoMemoryError
 from peers.machine.trainer_memory import inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.attempts import MemoryWaiter
-from peers.training.auditing import SpotChecker
 from peers.training.context import TrainerContext
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
 from peers.training.learning_rate import set_rate
 from peers.training.parallel import RankedFeed, rank_and_world_size
+from peers.training.spot_checks import SpotChecker
 from peers.training.state.inner_state import InnerState, setup_digest
 from peers.training.state.whole import StateKeeper
 from peers.training.step import InnerStep, StepOptions

@@ -24,13 +24,13 @@ from peers.machine.accelerator import PREFERRED, Device, States
 from peers.machine.device import DTYPES, NoMemoryError, probe
 from peers.models.lora.nf4 import import_bitsandbytes
 from peers.training.attempts import attempt, clean_up, reserve_memory
+from peers.training.combined_optimizer import CombinedOptimizer
 from peers.training.lean.muon import LeanMuon
 from peers.training.lean.optimizer import LeanAdamW, LeanOptimizer
 from peers.training.lean.stepping import PieceStepper
 from peers.training.lean.weights import is_corrected, is_lean
 from peers.training.muon import Muon, scratch_bytes
 from peers.training.sharding import is_sharded, local, whole
-from peers.training.side_by_side import CombinedOptimizer
 from swarm.charter.manifest import Recipe, Training
 from swarm.compat.charters import expert_dimensions
 from swarm.diloco.ranks import ALONE, Ranks

@@ -28,9 +28,9 @@ from peers.machine.accelerator import Device, cpu
 from peers.machine.device import NoMemoryError, Shortage, keep_within_free
 from peers.models.loss import loss_of_one
 from peers.privacy.account import ACCOUNT, Account, Charge, accountant_name, epsilon_of, require_opacus
+from peers.privacy.examples import ExampleReader, Examples, PoissonSampler, sample_rate
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import ExampleReader, Examples, PoissonSampler, sample_rate
 from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
 from peers.training.attempts import MemoryWaiter, attempt, clean_up, require
 from peers.training.context import TrainerContext

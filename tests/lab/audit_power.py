@@ -24,7 +24,7 @@ from benchmarks.harness import commit, fingerprint
 from benchmarks.home.charters import draft
 from peers.machine.device import probe
 from peers.models.model import load_vector
-from peers.training.auditing import SpotChecker
+from peers.training.spot_checks import SpotChecker
 from peers.training.step import InnerStep, model_for
 from swarm.chain.run import Run
 from swarm.charter.manifest import Recipe, Reduce, Training

@@ -16,7 +16,7 @@ from dp_accounting.rdp import RdpAccountant
 
 from peers.demo.peer import masked_wire, peer_privacy
 from peers.privacy.account import Charge, epsilon_of
-from peers.privacy.records import find_records, sample_rate
+from peers.privacy.examples import find_records, sample_rate
 from swarm import events
 from swarm.charter import manifest
 from swarm.charter import passport as passports

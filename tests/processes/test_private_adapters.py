@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from peers.privacy.account import Charge, epsilon_of
-from peers.privacy.records import sample_rate
+from peers.privacy.examples import sample_rate
 from swarm import events
 from swarm.charter import files
 from swarm.identity.key import Identity

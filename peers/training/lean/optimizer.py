@@ -14,12 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from peers.training.combined_optimizer import CombinedOptimizer
 from peers.training.lean.moments import Moment, new_state, read_adamw, write_adamw
 from peers.training.lean.muon import LeanMuon
 from peers.training.lean.rounding import Noise, Seed
 from peers.training.lean.stepping import PieceStepper, TensorWork, block_views, piece_elements, process_pieces, state_of
 from peers.training.lean.weights import is_corrected, is_matrix, make_lean
-from peers.training.side_by_side import CombinedOptimizer
 from peers.training.state.forms import fill, is_lean_state, moments_of, sources_of
 
 _EPSILON = 1e-8

@@ -25,7 +25,7 @@ from peers.founding.options import RunOptions
 from peers.founding.pacing import usual_outer
 from peers.models.lora.frozen import adapted
 from peers.models.model import vector_parameters
-from peers.privacy.records import ExampleReader, Examples
+from peers.privacy.examples import ExampleReader, Examples
 from swarm.charter import files
 from swarm.identity.key import Identity
 from swarm.sovereignty.privacy import Spent

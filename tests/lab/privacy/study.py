@@ -22,9 +22,9 @@ from peers.machine.accelerator import cpu
 from peers.models.loss import loss_of_one
 from peers.models.model import load_vector, vector_parameters
 from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
+from peers.privacy.examples import Examples, PoissonSampler, sample_rate
 from peers.privacy.gradients import PerSample
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import Examples, PoissonSampler, sample_rate
 from peers.training.inner_optimizer import Updater, inner_optimizer
 from peers.training.learning_rate import share_at
 from peers.training.private_loop import PrivateSteps, private_hyperparameters

@@ -18,7 +18,7 @@ from peers.data.shards.manifest import read_manifest, verify_corpus
 from peers.data.shards.pack import Journal
 from peers.data.shards.sampler import PackedSampler
 from peers.data.tokens import read_tokenizer
-from peers.privacy.records import ExampleReader
+from peers.privacy.examples import ExampleReader
 from tests.long import LONG
 from tests.unit.peers.data.made_documents import label, pdf
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, texts, write_rows

@@ -11,7 +11,7 @@ from peers.founding.pacing import ADAPTER_OUTER, PRETRAINED_OUTER, SHORT_RUN_OUT
 from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.privacy.account import Charge, epsilon_of
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS, write_policy
-from peers.privacy.records import sample_rate
+from peers.privacy.examples import sample_rate
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Admission, Charter, Mean, Nesterov, Privacy

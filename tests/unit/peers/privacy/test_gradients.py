@@ -15,9 +15,9 @@ from peers.models.lora.frozen import adapted
 from peers.models.loss import causal_loss, loss_of_one
 from peers.models.model import build
 from peers.privacy.account import ACCOUNT, Account
+from peers.privacy.examples import find_records
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import find_records
 from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
 from peers.training.private_loop import PrivateSteps, private_hyperparameters
 from swarm.charter.manifest import Recipe, Training
@@ -224,7 +224,7 @@ def test_a_step_that_fails_after_its_charge_stays_charged(
         assert Account(tmp_path / ACCOUNT).steps == 1, "the charge is on the disk before anything is drawn"
         raise RuntimeError("killed")
 
-    monkeypatch.setattr("peers.privacy.records.PoissonSampler.draw", fails)
+    monkeypatch.setattr("peers.privacy.examples.PoissonSampler.draw", fails)
     with pytest.raises(RuntimeError, match="killed"):
         steps.gradient()
     assert Account(tmp_path / ACCOUNT).steps == 1

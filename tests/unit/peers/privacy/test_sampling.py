@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from peers.data.gather import DataFile, gather
+from peers.privacy.examples import PoissonSampler, find_records, rounded_down, sample_rate
 from peers.privacy.keystream import KEY_BYTES, NONCE_BYTES, Keystream
-from peers.privacy.records import PoissonSampler, find_records, rounded_down, sample_rate
 from swarm.errors import DataError
 from tests.unit.peers.privacy.fixed import fixed_entropy
 

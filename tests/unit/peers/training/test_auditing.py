@@ -14,8 +14,8 @@ from benchmarks.python_reference import reference_pages
 from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import MemoryMode
 from peers.machine.device import probe
-from peers.training.auditing import SpotChecker
 from peers.training.feed import Feed
+from peers.training.spot_checks import SpotChecker
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.chain.run import Run
 from swarm.charter.manifest import Reduce, Training

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from benchmarks.home.charters import draft
 from peers.machine.accelerator import Device, cpu
 from peers.machine.device import probe
-from peers.training.auditing import SpotChecker
+from peers.training.spot_checks import SpotChecker
 from peers.training.step import StepOptions
 from swarm.chain.run import Run
 from swarm.net import wire
@@ -34,4 +34,4 @@ def test_an_audit_gives_the_cosines_of_the_cpu_and_is_dropped_without_memory(tmp
 
     ours, callers = audit(probe("sim"))
     assert ours.rows[0] == pytest.approx(audit(cpu())[0].rows[0], rel=0.02)
-    assert audit(probe("sim"), callers.index("peers.training.auditing.__call__"))[0] == wire.Cosines()
+    assert audit(probe("sim"), callers.index("peers.training.spot_checks.__call__"))[0] == wire.Cosines()

@@ -25,7 +25,7 @@ from peers.machine.trainer_memory import Holding
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.records import find_records
+from peers.privacy.examples import find_records
 from peers.training.attempts import MemoryWaiter
 from peers.training.held_out import HeldOutText, make_vote_scorer
 from peers.training.inner_loop import run_inner_loop
