@@ -334,7 +334,7 @@ def device(
     ] = "all",
     json: Json = False,
 ) -> None:
-    """Measure the trainer's step on this machine: rungs, memory, dtypes, tokens per second, optimizer memory.
+    """Measure the trainer's step on this machine: memory modes, memory, dtypes, tokens per second, optimizer memory.
 
     This takes several minutes. After Ctrl+C, it prints the measurements that have finished.
     """

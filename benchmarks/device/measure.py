@@ -1,6 +1,6 @@
 """`tapestry bench device`: measures how well this machine can train for a run, with the trainer's own step.
 
-For each rung: speed, memory and losses (`rungs.py`). On the float32 rung also, for each precision the device has: the
+Per mode: speed, memory and losses (`memory_modes.py`). In float32 mode also, for each precision the device has: the
 micro-batch that the trainer finds, and its tokens per second. For each kind of optimizer state: whether it works here,
 its memory, and the seconds of a step. The tokens are random words of the model's vocabulary, in packed documents. If
 something does not run, the result names the cause.
@@ -87,8 +87,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     model: ModelFacts
     results: tuple[Throughput, ...]
     optimisers: tuple[OptimiserFacts, ...]
-    """Like `results`, they are of the float32 rung, and empty without it."""
-    memory_modes: tuple[MemoryModeFacts, ...] = ()
+    """Like `results`, they are of the float32 mode, and empty without it."""
+    memory_modes: tuple[MemoryModeFacts, ...] = msgspec.field(default=(), name="rungs")
     link: Link | None = None
     """None on a CPU."""
     interrupted: bool = False
@@ -102,17 +102,19 @@ def run(
 
     Args:
         largest: the micro-batch to begin with in each precision, if not the trainer's own.
-        rungs: by default all that the device has.
+        memory modes: by default all that the device has.
 
     Raises:
         DeviceError: an accelerator does not start, the one asked for is not there, or it has no room for the model.
         CharterError, ModelError: the charter or its model cannot be used.
-        UsageError: the device does not have such a rung.
+        UsageError: the device does not have such a memory mode.
     """
     chosen = None if charter is None else charter_model(charter)
     found = find(choice)  # says why a device does not start, and takes none of its memory
     if found.kind == "cpu" and "streamed" in memory_modes:
-        raise UsageError("the streamed rung needs an accelerator: on a CPU, take --rung float32 or --rung lean")
+        raise UsageError(
+            "the streamed mode needs an accelerator: on a CPU, take --memory-mode float32 or --memory-mode lean"
+        )
     config_json, training, source = chosen or sample_model(found)
     with weightless():
         outline: Any = model_for(config_json)
@@ -313,7 +315,7 @@ def _link(link: Link) -> str:
 
 
 def _format_memory_mode(facts: MemoryModeFacts) -> list[str]:
-    title = f"{facts.memory_mode} rung, {facts.optimizer}"
+    title = f"{facts.memory_mode} mode, {facts.optimizer}"
     if facts.cause:
         return [f"{title}: does not run here ({facts.cause})"]
     found = [
@@ -329,7 +331,7 @@ def _format_memory_mode(facts: MemoryModeFacts) -> list[str]:
     if facts.pinning_refusal:
         found.append(f"  pinned memory was refused ({facts.pinning_refusal})")
     if facts.loss_gap is not None:
-        found.append(f"  losses lie within {100 * facts.loss_gap:.3f} % of those of the highest rung")
+        found.append(f"  losses lie within {100 * facts.loss_gap:.3f} % of those of the highest mode")
     return found
 
 

@@ -1,7 +1,7 @@
-"""Measures the trainer's step on one rung: speed, memory beside its prediction, and the first losses.
+"""Measures the trainer's step in one memory mode: speed, memory beside its prediction, and the first losses.
 
 Each job has a process of its own, whose peak of host memory is that of the job. All jobs of a model begin with the same
-weights, and repeat the same batch. Steps are not compiled, since the streamed rung's cannot be.
+weights, and repeat the same batch. Steps are not compiled, since the streamed mode's cannot be.
 """
 
 import os
@@ -58,9 +58,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """Inner steps on one rung, in the precision that a peer would choose."""
+    """Inner steps in one memory mode, in the precision that a peer would choose."""
 
-    memory_mode: str
+    memory_mode: str = msgspec.field(name="rung")
     optimizer: str
     cause: str = ""
     """Why it does not run here; empty if it does."""
@@ -68,7 +68,7 @@ class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
     micro_batch: int = 0
     step_s: float = 0.0
     optimizer_s: float = 0.0
-    """The part of a step after the passes. On the streamed rung it holds the copies of weights and states."""
+    """The part of a step after the passes. In streamed mode it holds the copies of weights and states."""
     copy_wait_share: float | None = None
     """Of a streamed step: the time by which its passes are longer than the same passes without copies."""
     pinning_refusal: str = ""
@@ -84,7 +84,7 @@ class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
     losses: tuple[float, ...] = ()
     """Of the first steps."""
     loss_gap: float | None = None
-    """Their largest relative distance from those of the highest rung with this optimizer; None for that rung."""
+    """Their largest relative distance from those of the highest mode with this optimizer; None for that memory mode."""
 
 
 def measure_apart(job: Job, say: Say) -> MemoryModeFacts:
@@ -92,7 +92,7 @@ def measure_apart(job: Job, say: Say) -> MemoryModeFacts:
 
     The process prints lines of progress, and then its result as the last line.
     """
-    say(f"{job.memory_mode} rung, {job.training.recipe.optimizer}: starting")
+    say(f"{job.memory_mode} mode, {job.training.recipe.optimizer}: starting")
     command = [sys.executable, "-P", "-m", __name__]
     with tempfile.TemporaryFile() as job_file, tempfile.TemporaryFile() as errors:
         job_file.write(msgspec.json.encode(job))
@@ -133,7 +133,7 @@ def measure(job: Job, device: Device, say: Say = quiet) -> MemoryModeFacts:
 
 
 def compared(results: Sequence[MemoryModeFacts]) -> tuple[MemoryModeFacts, ...]:
-    """The same results with their `loss_gap`. Higher rungs must come first."""
+    """The same results with their `loss_gap`. Higher memory modes must come first."""
     highest = {each.optimizer: each for each in reversed(results) if not each.cause}
 
     def gap(facts: MemoryModeFacts) -> float | None:

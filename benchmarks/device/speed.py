@@ -1,6 +1,6 @@
 """`tapestry bench` without a subcommand: how many tokens a second this machine trains, measured within a minute.
 
-It times the trainer's own step on random weights and tokens. The device, precision, rung and threads are those that
+It times the trainer's own step on random weights and tokens. The device, precision, mode and threads are those that
 `join` would choose for a volunteer, and the batch is the one that `found` plans for this kind of device. Steps are not
 compiled, because that takes minutes.
 
@@ -62,7 +62,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The number of such devices in this machine. One of them was measured."""
     threads: int
     dtype: str
-    memory_mode: str
+    memory_mode: str = msgspec.field(name="rung")
     batch_size: int
     sequence_length: int
     tokens_per_s: float
@@ -131,7 +131,7 @@ def planned_run(config_json: str, device: Device) -> Charter:
 
 
 def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
-    """Build the model on the rung that a peer would choose, unless the machine lacks the memory."""
+    """Build the model on the memory mode that a peer would choose, unless the machine lacks the memory."""
     free_bytes = available_memory_bytes()
     choices = Choices(
         on_accelerator=device.kind != "cpu",
@@ -195,7 +195,7 @@ def lines(document: Document) -> list[str]:
         f"{_rate_text(gpu.predicted_tokens_per_s)} tokens/s (predicted, not measured)",
     ]
     if document.memory_mode != "float32":
-        details.append(f"The model is on the slower {document.memory_mode} rung, which saves memory.")
+        details.append(f"The model is in the slower {document.memory_mode} mode, which saves memory.")
     if document.device_kind != "cpu":
         details.append("A peer also compiles its steps, which usually makes a GPU faster than this.")
     if document.devices > 1:

@@ -33,7 +33,7 @@ _PIECE_ELEMENTS = 2**22
 
 @torch.no_grad()
 def fill_weights(model: Any, kind: str) -> None:
-    """Gives a model the same random weights on every rung, piece by piece. The device draws them: a CPU is slow."""
+    """Gives a model the same random weights in every mode, piece by piece. The device draws them: a CPU is slow."""
     torch.manual_seed(0)
     for name, parameter in model.named_parameters():
         if parameter.ndim < 2:

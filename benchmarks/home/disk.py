@@ -22,7 +22,7 @@ from swarm.vector.grid import Buffer, Readable, bytes_of
 
 _SYNC_S = 0.01
 PC = Choices(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 * 2**30)
-"""Assumed for every PC. It decides the rung, and which vectors lie in files."""
+"""Assumed for every PC. It decides the memory mode, and which vectors lie in files."""
 
 
 class Disk(MemoryStore):

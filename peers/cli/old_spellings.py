@@ -13,7 +13,7 @@ OLD_SPELLINGS = {
     "--link": "--link-mbit",
     "--no-island": "--no-train-partitioned",
     "--round0": "--initial-weights",
-    "--rung": "--memory-mode",
+    "--memory-mode": "--memory-mode",
     "--state0": "--initial-weights",
     "--witness": "--notary",
 }

@@ -149,7 +149,8 @@ def format_plan(charter: Charter, options: RunOptions) -> list[str]:
     said = [
         f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each"
         + (f" (assumed; give {assumed} for another swarm):" if assumed else ":"),
-        f"  the rate begins to decay after about {format_duration(from_s)}, and is at a hundredth after {format_duration(to_s)}",
+        f"  the rate begins to decay after about {format_duration(from_s)}, "
+        f"and is at a hundredth after {format_duration(to_s)}",
     ]
     if round(planned["decayed_day"], 1) > days:
         said.append(f"  the run ends before that, after {format_count(days, 'day')}: lower --tokens, or raise --days")
@@ -208,7 +209,8 @@ def hyperparameter_warnings(charter: Charter, options: RunOptions) -> list[str]:
     ]
     if not model.checkpoint_digest and charter.lr_decay.tokens < TOKENS_PER_PARAMETER * model.parameters:
         found.append(
-            f"a new model of this size needs about {TOKENS_PER_PARAMETER * model.parameters:,} tokens: bring more text, "
+            f"a new model of this size needs about {TOKENS_PER_PARAMETER * model.parameters:,} tokens: "
+            "bring more text, "
             "take a smaller --config, or continue an open model with --adopt"
         )
     safe = peak_learning_rate(model)
@@ -271,16 +273,14 @@ def _days(charter: Charter) -> int:
 
 
 def format_memory_modes(charter: Charter, gpu_gb: float) -> list[str]:
-    """The rungs down to the one that the smallest card takes."""
+    """The memory modes down to the one that the smallest card takes."""
     found: list[str] = []
     for memory_mode, least in _least(charter).items():
         memory = f"{in_bytes(least.without_files_bytes)} of memory"
         is_heavy = wear.is_heavy(least, wear.least_round_s(charter, least))
         if is_heavy and least.without_files_bytes > 1.25 * least.memory_bytes:
             memory += f", or {in_bytes(least.memory_bytes)} with vectors in files"
-        found.append(
-            f"on the {memory_mode} rung a PC needs {in_bytes(least.accelerator_bytes)} on its GPU, and {memory}"
-        )
+        found.append(f"in {memory_mode} mode a PC needs {in_bytes(least.accelerator_bytes)} on its GPU, and {memory}")
         if least.accelerator_bytes <= gpu_gb * 1e9:
             break
     return found

@@ -22,10 +22,10 @@ Form = Literal["bf16", "nf4"]
 Frozen = Literal["auto", "bf16", "nf4"]
 """A form, or the one that fits."""
 MemoryMode = Literal["float32", "lean", "streamed"]
-"""How a trainer holds all weights. Each rung needs less of a device than the one before it, and is slower."""
+"""How a trainer holds all weights. Each memory mode needs less of a device than the one before it, and is slower."""
 MemoryModeChoice = Literal["auto", "float32", "lean", "streamed"]
 States = Literal["full", "8bit"]
-"""The precision of AdamW's states on the float32 rung."""
+"""The precision of AdamW's states in float32 mode."""
 GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
 """Speeds in training: of a gaming GPU, and of one or two cores."""
 PREFERRED: tuple[Precision, ...] = ("bf16", "fp16", "fp32")

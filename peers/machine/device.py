@@ -1,7 +1,7 @@
 """The device that torch computes on: an accelerator or the CPU, and the memory that it shares with other programs.
 
 Accelerators go through `torch.accelerator`: CUDA, ROCm, MPS, XPU and out-of-tree backends share one path. A precision
-is that of the forward and backward pass (torch's autocast). The rung decides that of weights and optimizer state.
+is that of the forward and backward pass (torch's autocast). The mode decides that of weights and optimizer state.
 `python -m peers.machine.device CHOICE` starts the accelerator and describes all its cards as one:
 `peers.machine.discovery` runs that inside a trainer's sandbox.
 

@@ -125,7 +125,7 @@ class Planned:
         return next((fit for fit in (Fit.TOO_SMALL, Fit.TIGHT) if fit in found), Fit.GOOD)
 
     def on(self, memory_mode: MemoryModeChoice) -> "Planned":
-        """The same peer with `--rung`."""
+        """The same peer with `--memory-mode`."""
         return replace(self, choices=replace(self.choices, memory_mode=memory_mode))
 
 
@@ -169,7 +169,7 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
     if short and planned.choices.memory_mode != "auto":
         free = planned.on("auto")
         if free.fit(rules) is not Fit.TOO_SMALL:
-            short.append(f"it fits on the {free.needs(rules).memory_mode} rung: leave out --rung")
+            short.append(f"it fits in {free.needs(rules).memory_mode} mode: leave out --memory-mode")
     if short and not planned.anyway:
         causes = filter(None, (*short, planned.room.accelerator_warning))
         raise DeviceError(f"{'; '.join(causes)} (--anyway starts all the same)")
@@ -198,7 +198,7 @@ def _check_memory_mode(charter: Charter, choices: Choices) -> None:
         why = "saves nothing on a Mac, whose GPU has no memory of its own"
     elif choices.on_accelerator:
         why = "needs a chain of layers, and the layers of this model take more than the output of the one before"
-    raise UsageError(f"--rung {choices.memory_mode} {why}: leave it out")
+    raise UsageError(f"--memory-mode {choices.memory_mode} {why}: leave it out")
 
 
 def frozen_in_words(form: Form) -> str:
@@ -213,7 +213,7 @@ def traffic(needs: Needs, link_bps: float | None) -> str:
 
 
 def largest(runs: Sequence[Charter], planned: Planned) -> dict[MemoryMode, Charter | None]:
-    """For each rung that the machine has, the last of `runs` that fits; they are in the order of their sizes."""
+    """For each memory mode that the machine has, the last of `runs` that fits; they are in the order of their sizes."""
     return {
         memory_mode: last_that_fits(runs, planned.on(memory_mode))
         for memory_mode in available_memory_modes(runs[0], planned.choices)

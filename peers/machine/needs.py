@@ -1,4 +1,4 @@
-"""Computes from a charter what a run needs of a peer's machine, and chooses the rung and the placement that fit.
+"""Computes from a charter what a run needs of a peer's machine, and chooses the memory mode and the placement that fit.
 
 Nothing slow is imported, so that a peer can refuse before torch is loaded. The figures are peaks.
 `make lab NAME=billion` compares them with real peers.
@@ -58,12 +58,12 @@ class Needs:
     frozen: Form | None = None
     """The form of the frozen weights that these figures are for, if the peer trains an adapter."""
     memory_mode: MemoryMode | None = None
-    """The rung that they are for, if the built-in trainer trains all weights."""
+    """The memory mode that they are for, if the built-in trainer trains all weights."""
     placement: Placement = IN_MEMORY
     round_written_bytes: int = 0
     """Written in each round to the files that hold vectors."""
     without_files_bytes: int = 0
-    """The free memory from which no vector lies in a file, on this rung."""
+    """The free memory from which no vector lies in a file, in this memory mode."""
 
     @property
     def memory_bytes(self) -> int:
@@ -101,7 +101,7 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
 
 
 def available_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMode, ...]:
-    """The rungs that such a peer has in this run, the fastest first."""
+    """The memory modes that such a peer has in this run, the fastest first."""
     is_plain = charter.training.mode == "diloco" and not (charter.model.is_adapter or choices.is_private)
     wants_parts = choices.split == "parts" and ranks_of(charter, choices) > 1
     if not is_plain or not choices.is_built_in or wants_parts:
@@ -111,7 +111,7 @@ def available_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMo
 
 
 def choose_memory_mode(charter: Charter, choices: Choices) -> MemoryMode:
-    """The rung that was asked for, if the peer has it; else the fastest that fits, or else the nearest miss."""
+    """The memory mode that was asked for, if the peer has it; else the fastest that fits, or else the nearest miss."""
     memory_modes = available_memory_modes(charter, choices)
     if choices.memory_mode != "auto" and choices.memory_mode in memory_modes:
         return choices.memory_mode
@@ -119,7 +119,7 @@ def choose_memory_mode(charter: Charter, choices: Choices) -> MemoryMode:
         return "float32"
     taken = {memory_mode: _trainer(charter, choices, memory_mode) for memory_mode in memory_modes}
     if choices.on_accelerator:
-        # A rung may fill the device: a trainer whose memory runs out steps down.
+        # A memory mode may fill the device: a trainer whose memory runs out steps down.
         resident: list[MemoryMode] = [each for each in memory_modes if each != "streamed"]
         held: list[MemoryMode] = [each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes]
         # Computing activations twice costs more than lean weights do. Shards are always checkpointed.
@@ -130,7 +130,7 @@ def choose_memory_mode(charter: Charter, choices: Choices) -> MemoryMode:
         if "lean" in held and not (is_roomy or ("float32" in held and _shards_float32(charter, choices))):
             held = ["lean"]
         memory_modes = tuple(held) or memory_modes[-1:]
-    # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
+    # Files wear the disk for as long as the run lasts, which is worse than the lean mode.
     for placement in (IN_MEMORY, IN_FILES):
         for memory_mode in memory_modes:
             left_bytes = _for_vectors(choices, taken[memory_mode])
@@ -154,7 +154,7 @@ def _free_bytes(choices: Choices) -> int:
 
 
 def fallback_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMode, ...]:
-    """The rungs that a running trainer may step down to: the node's vectors stay where they are."""
+    """The memory modes that a running trainer may step down to: the node's vectors stay where they are."""
     memory_modes, needs = available_memory_modes(charter, choices), needs_of(charter, choices)
     if choices.memory_mode != "auto" or needs.memory_mode is None or is_sharded(charter, choices):
         return ()
@@ -168,7 +168,7 @@ def fallback_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMod
 
 
 def spare_memory_bytes(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> int:
-    """The memory that the peer may still take once its trainer is on this rung; negative if it lacks some."""
+    """The memory that the peer may still take once its trainer is in this memory mode; negative if it lacks some."""
     planned = needs_of(charter, choices)
     beside_bytes = planned.node_bytes + planned.shared_bytes
     return choices.memory_bytes - beside_bytes - _trainer(charter, choices, memory_mode).host_bytes

@@ -162,7 +162,7 @@ def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:
 
 
 def least_lean_bytes(shape: Shape, length: int, precision: Precision) -> int:
-    """The same on the lean rung, whose gradients are bf16."""
+    """The same in lean mode, whose gradients are bf16."""
     inputs, of_head = _inputs_bytes(shape, length), HALF_BYTES * shape.of_embedding
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
     in_layer = _lean_layer_bytes(shape, length, precision)
@@ -170,7 +170,7 @@ def least_lean_bytes(shape: Shape, length: int, precision: Precision) -> int:
 
 
 def least_streamed_bytes(shape: Shape, length: int, precision: Precision) -> int:
-    """All that the device holds on the streamed rung, for one sequence in a passage."""
+    """All that the device holds in streamed mode, for one sequence in a passage."""
     summed = 2 * HALF_BYTES + FLOAT_BYTES  # a weight, its gradient, and the sum of its gradients
     at_head = summed * shape.of_embedding + piece_bytes(shape, length)
     # Beside a layer lie the next one, and a gradient on its way to the host. Activations end before the sum begins.

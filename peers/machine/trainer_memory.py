@@ -42,7 +42,7 @@ class Choices(TrainerOptions):
     """The kind of device that the supervisor has found for `device`. A plug-in of torch may add kinds."""
     on_accelerator: bool = False
     device_bytes: int = 0
-    """The memory of the smallest accelerator, which decides the rung and the split `auto`; 0 if unknown."""
+    """The memory of the smallest accelerator, which decides the memory mode and the split `auto`; 0 if unknown."""
     device_free_bytes: int = 0
     """Its free part; 0 if unknown. Ranks shard a model that fits only an empty device."""
     is_private: bool = False
@@ -163,7 +163,7 @@ def streamed(charter: Charter, choices: Choices) -> Taken:
 
 
 def lean_bytes(charter: Charter) -> int:
-    """Weights, gradients and optimizer state on the lean and streamed rungs."""
+    """Weights, gradients and optimizer state on the lean and streamed modes."""
     states = inner_state_bytes(charter, Choices(), "lean")
     return round((_CORRECTED_BYTES + HALF_BYTES + states) * charter.model.parameters)
 

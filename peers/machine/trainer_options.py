@@ -31,9 +31,9 @@ class MachineOptions:
 @dataclass(frozen=True, kw_only=True)
 class TrainerOptions(MachineOptions):
     seed: Annotated[int, _option(help="Seed of the order in which data is drawn.", min=0, rich_help_panel="Data")] = 0
-    memory_mode: Annotated[MemoryModeChoice, _option(help=_MEMORY_MODE_HELP, metavar="RUNG")] = "auto"
+    memory_mode: Annotated[MemoryModeChoice, _option(help=_MEMORY_MODE_HELP, metavar="MODE")] = "auto"
     split: Annotated[Split, _option(help="whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
-    inner_state: Annotated[States, _option(help="Precision of AdamW's state on the float32 rung.")] = "full"
+    inner_state: Annotated[States, _option(help="Precision of AdamW's state in float32 mode.")] = "full"
     frozen: Annotated[Frozen, _option(help="The frozen weights of an adapter run; auto: bf16 if that fits.")] = "auto"
     threads: Annotated[int | None, _option(help="CPU threads: 1, or on a shared CPU all cores but one.", min=1)] = None
 

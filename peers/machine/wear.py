@@ -1,4 +1,4 @@
-"""Says on which rung a peer trains, where its vectors lie, and what their files cost its disk. Pure."""
+"""Says in which memory mode a peer trains, where its vectors lie, and what their files cost its disk. Pure."""
 
 import math
 
@@ -22,7 +22,7 @@ _NAMES = {"state": "the Shared Base", "residual": "the residual", "update": "the
 
 
 def describe_memory_mode(memory_mode: MemoryMode) -> str:
-    return f"it trains on the {memory_mode} rung: {MEMORY_MODE_DESCRIPTIONS[memory_mode]}"
+    return f"it trains in {memory_mode} mode: {MEMORY_MODE_DESCRIPTIONS[memory_mode]}"
 
 
 def least_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
@@ -54,7 +54,7 @@ def remedy(needs: Needs) -> str:
 
 
 def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:
-    """The rung and the placement for the screen, each with its style."""
+    """The memory mode and the placement for the screen, each with its style."""
     placed = wear(needs, round_s) + ("" if needs.placement == IN_MEMORY else f"; {remedy(needs)}")
     memory_mode = [] if needs.memory_mode is None else [(describe_memory_mode(needs.memory_mode), "")]
     return [*memory_mode, (placed, "yellow" if is_heavy(needs, round_s) else "")]

@@ -83,13 +83,15 @@ def _check_memory_mode(typed: Options) -> None:
     if typed.memory_mode == "auto":
         return
     if typed.trainer:
-        raise UsageError("--rung is for the built-in trainer: your script holds its model as it likes")
+        raise UsageError("--memory-mode is for the built-in trainer: your script holds its model as it likes")
     if typed.memory_mode != "float32" and typed.split == "parts":
-        raise UsageError(f"--split parts shards float32 weights: leave it out, or --rung {typed.memory_mode}")
+        raise UsageError(f"--split parts shards float32 weights: leave it out, or --memory-mode {typed.memory_mode}")
     if typed.memory_mode == "streamed" and typed.device == "cpu":
-        raise UsageError("--rung streamed passes layers through an accelerator: on a CPU, lean takes least memory")
+        raise UsageError(
+            "--memory-mode streamed passes layers through an accelerator: on a CPU, lean takes least memory"
+        )
     if typed.memory_mode == "streamed" and (typed.devices or 1) > 1:
-        raise UsageError("--rung streamed uses one accelerator: leave out --devices")
+        raise UsageError("--memory-mode streamed uses one accelerator: leave out --devices")
 
 
 def _check_together(typed: Options) -> list[str]:

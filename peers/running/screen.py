@@ -118,7 +118,7 @@ class Screen:
         self._traffic = self._alarm = ""
         self._held_out: events.HeldOutLoss | None = None
         self.reach = self.memory_mode = self.sandbox = ""
-        """How others reach this machine, and the trainer's rung and sandbox level, as they were last known."""
+        """How others reach this machine, and the trainer's memory mode and sandbox level, as they were last known."""
         self._first_step: Progress | None = None
         """From the node's start to the first step. Its bar pulses until the trainer reports a share."""
         self.said_choice = ""
@@ -215,8 +215,8 @@ class Screen:
             case events.Reachable() if event.how != self.reach and not self.is_detailed:
                 self.reach = event.how
                 self.say(*messages.sentence(event))
-            case events.TrainerSetUp() if self.memory_mode not in ("", event.memory_mode) and not self.is_detailed:
-                self.memory_mode = event.memory_mode
+            case events.TrainerSetUp() if self.memory_mode not in ("", event.rung) and not self.is_detailed:
+                self.memory_mode = event.rung
                 self.say(f"the trainer is now {event.reason}", "yellow")
             case events.Traffic():
                 self._traffic = f"traffic both ways: {in_bytes(event.bytes)}, {in_bytes(event.bytes_per_day)} a day"

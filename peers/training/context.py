@@ -69,7 +69,7 @@ class TrainerContext:
             micro_batch=micro_batch,
             batch=self.charter.training.batch_size,
             reason=reason if weights is None else f"{weights.description}; {reason}",
-            memory_mode="float32" if self.mode_selector is None else self.mode_selector.memory_mode,
+            rung="float32" if self.mode_selector is None else self.mode_selector.memory_mode,
         )
         self.end.send(SetUp(event))
 

@@ -1,6 +1,6 @@
-"""The rung that a trainer is on, and whether it steps down when memory runs out.
+"""The memory mode that a trainer is on, and whether it steps down when memory runs out.
 
-A trainer never steps up again while it runs. So it rather waits for a program that leaves no rung any room.
+A trainer never steps up again while it runs. So it rather waits for a program that leaves no memory mode any room.
 """
 
 from dataclasses import replace
@@ -14,7 +14,7 @@ from swarm.charter.manifest import Charter
 from swarm.diloco.ranks import ALONE, Ranks
 
 _FOR_INPUTS = 1 / 2
-"""A share of the machine's spare memory, for the layers' inputs on the streamed rung."""
+"""A share of the machine's spare memory, for the layers' inputs in streamed mode."""
 
 
 class MemoryModeSelector:
@@ -23,7 +23,7 @@ class MemoryModeSelector:
     def __init__(self, charter: Charter, choices: Choices, device: Device, ranks: Ranks = ALONE) -> None:
         self.memory_mode: MemoryMode = needs.choose_memory_mode(charter, choices)
         self.host_bytes = 0
-        """The machine's memory for the layers' inputs on the streamed rung."""
+        """The machine's memory for the layers' inputs in streamed mode."""
         self._charter, self._choices, self._device, self._ranks = charter, choices, device, ranks
         self._below: list[MemoryMode] = list(needs.fallback_memory_modes(charter, choices))
         if "streamed" in (self.memory_mode, *self._below):
@@ -38,10 +38,10 @@ class MemoryModeSelector:
     @property
     def description(self) -> str:
         """For the screen."""
-        return f"on the {self.memory_mode} rung, {self._why}"
+        return f"in {self.memory_mode} mode, {self._why}"
 
     def lower(self) -> MemoryMode | None:
-        """The rung to step down to now that memory has run out; None if the trainer should wait or end instead."""
+        """The mode to step down to now that memory has run out; None if the trainer should wait or end instead."""
         if not self._below:
             return None
         release_memory()
@@ -55,7 +55,7 @@ class MemoryModeSelector:
 
     def step_down(self, memory_mode: MemoryMode, what: str) -> None:
         """Notes the step, and what did not fit."""
-        self._why = f"since {what} did not fit on the {self.memory_mode} rung (a restart chooses anew)"
+        self._why = f"since {what} did not fit in {self.memory_mode} mode (a restart chooses anew)"
         self.memory_mode, self._below = memory_mode, self._below[self._below.index(memory_mode) + 1 :]
 
     def rule_out(self, memory_mode: MemoryMode, why: str) -> None:

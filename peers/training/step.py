@@ -7,7 +7,7 @@
 On fake tensors, pass a device of the kind "cpu" with a card's memory, a `precision`, and `Ranks(0, count)` over torch's
 `fake` process group. `step.accumulator.setting = (1, True)` is the setting that needs least.
 
-When not even that fits, the weights take a smaller form if they may: a lower rung, or NF4 for frozen ones. Parameters
+When not even that fits, the weights take a smaller form if they may: a lower mode, or NF4 for frozen ones. Parameters
 stay the same objects, and so do the optimizer's `state` and `param_groups`.
 
 Shapes: B sequences of L tokens each, plus the token to predict.
@@ -72,9 +72,9 @@ class StepOptions:
     """Whether each rank gets a part of the model (FSDP) instead of all of it."""
     memory_mode: MemoryMode = "float32"
     mode_selector: MemoryModeSelector | None = None
-    """Names the rung instead, and lets the step go to a lower one when memory runs out."""
+    """Names the memory mode instead, and lets the step go to a lower one when memory runs out."""
     host_bytes: int = 0
-    """On the streamed rung: host memory for the layers' inputs that the device has no room for."""
+    """In streamed mode: host memory for the layers' inputs that the device has no room for."""
     typed: TrainerOptions = field(default_factory=TrainerOptions)
     precision: Precision | None = None
     """By default the device's own choice."""
@@ -105,7 +105,7 @@ class InnerStep:
         Raises:
             NoMemoryError: the model does not fit. The same model may be given again.
             DeviceError: 8-bit states do not work on this device.
-            NotStreamableError: on the streamed rung, the model's layers cannot run one after the other.
+            NotStreamableError: in streamed mode, the model's layers cannot run one after the other.
         """
         frozen = options.frozen
         self.model, self.training, self.device, self.options = model, training, device, options
@@ -115,7 +115,7 @@ class InnerStep:
         self._on_change = on_change
         self._set_up_for: MemoryMode | None = None
         self._closed: Any = None
-        """A hook that keeps scorers from a model which is between two rungs."""
+        """A hook that keeps scorers from a model which is between two memory modes."""
         keep_within_free(device)
         self._or_in_less(lambda: None)
 
@@ -265,11 +265,11 @@ class InnerStep:
     # --- passes -------------------------------------------------------------------------------------------------------
 
     def _set_up(self) -> None:
-        """Makes all that depends on the rung, for weights that are in their place."""
+        """Makes all that depends on the memory mode, for weights that are in their place."""
         model, training, device = self.model, self.training, self.device
         model.train()
         if self.options.mode_selector is not None and getattr(model, "is_activation_checkpointing", False):
-            model.activation_checkpointing_disable()  # a higher rung needed it
+            model.activation_checkpointing_disable()  # a higher mode needed it
         loss = self._loss(router=training.router_loss)
         self.loss_of_text = self._loss(router=False) if training.router_loss else loss
         """Without a router's term."""
@@ -326,4 +326,4 @@ class InnerStep:
 
 
 def _refuse(*_: object) -> NoReturn:
-    raise torch.OutOfMemoryError("the weights wait for memory on their way to a lower rung")
+    raise torch.OutOfMemoryError("the weights wait for memory on their way to a lower mode")

@@ -148,7 +148,7 @@ class RoundPlanned(Event, frozen=True, kw_only=True):
 
 
 class TrainerSetUp(Event, frozen=True, kw_only=True):
-    """The built-in trainer's device and settings. It is repeated if the micro-batch or the rung is lowered."""
+    """The built-in trainer's device and settings. It is repeated if the micro-batch or the memory mode is lowered."""
 
     device: str
     """"cpu", or as torch calls the accelerator: "cuda" (ROCm as well), "mps" or "xpu"."""

@@ -80,7 +80,7 @@ def measure(folder: Path) -> dict[str, Any]:
             "--machine",
             "shared",
         )
-        words += ("--anyway", "--rung", "float32")  # a real card's driver alone takes more than this card has
+        words += ("--anyway", "--memory-mode", "float32")  # a real card's driver alone takes more than this card has
         peer = Peer(folder / "ada", *words, environment=environment)
         (thread := threading.Thread(target=game.run, args=(machine, nvml, peer))).start()
         stack.callback(thread.join)

@@ -26,7 +26,7 @@ TIMES = 4
 
 
 def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
-    """The peer chooses its rung by itself. The card refuses every allocation beyond its memory."""
+    """The peer chooses its memory mode by itself. The card refuses every allocation beyond its memory."""
     credentials = Credentials(folder / "papers", model=DEEP, training=TRAINING, chunk_elements=2**16)
     alone = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
     credentials.charter = replace(credentials.charter, genesis=alone)
@@ -41,7 +41,7 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
         "parameters": credentials.charter.model.parameters,
         "weights_bytes": weights_bytes,
         "card_bytes": set_up.memory_bytes,
-        "rung": set_up.memory_mode,
+        "rung": set_up.rung,
         "reason": set_up.reason,
         "rounds": len(_counted(peer)),
         "losses": losses,

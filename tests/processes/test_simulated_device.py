@@ -84,7 +84,7 @@ def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(t
         )
 
 
-def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path: Path) -> None:
+def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(tmp_path: Path) -> None:
     credentials = Credentials(tmp_path / "papers")
     machine = Machine(tmp_path, [Card(pinnable_bytes=0)])
     with ExitStack() as stack:
@@ -98,7 +98,7 @@ def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path
                 bootstrap.start(),
                 "--listen",
                 LOOPBACK,
-                "--rung",
+                "--memory-mode",
                 memory_mode,
             )
             peer = Peer(tmp_path / name, *words, environment=machine.environment if memory_mode == "streamed" else None)
@@ -112,18 +112,18 @@ def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path
                     events.RoundCommitted, lambda made: made.round > after and three <= set(made.contributors)
                 )
 
-        rungs = {"ada": "float32", "bo": "lean", "cy": "streamed"}
-        ada, bo, cy = peers = [start(name, memory_mode) for name, memory_mode in rungs.items()]
+        modes = {"ada": "float32", "bo": "lean", "cy": "streamed"}
+        ada, bo, cy = peers = [start(name, memory_mode) for name, memory_mode in modes.items()]
         await_round_of_all(peers, 2)
-        for peer, memory_mode in zip(peers, rungs.values(), strict=True):
-            assert {each.memory_mode for each in peer.happened(events.TrainerSetUp)} == {memory_mode}
-            assert f"on the {memory_mode} rung, as asked" in peer.stdout
+        for peer, memory_mode in zip(peers, modes.values(), strict=True):
+            assert {each.rung for each in peer.happened(events.TrainerSetUp)} == {memory_mode}
+            assert f"in {memory_mode} mode, as asked" in peer.stdout
         assert "pinned memory was refused" in cy.stdout
         assert cy.end(signal.SIGINT) == 0, cy.stderr
         again = start("cy", "float32")
         await_round_of_all([ada, bo, again], cy.round + 1)
         (set_up,) = again.happened(events.TrainerSetUp)
-        assert set_up.memory_mode == "float32" and "the inner optimizer goes on from round" in set_up.reason
+        assert set_up.rung == "float32" and "the inner optimizer goes on from round" in set_up.reason
         untrained = min((peer.happened(events.UpdateReady)[0] for peer in peers), key=lambda made: made.round)
         assert again.happened(events.UpdateReady)[-1].loss < untrained.loss
         assert all(len(each) == 1 for each in digests_of(*peers, again).values())

@@ -58,7 +58,7 @@ def doctor(
 ) -> None:
     """Check this machine: libraries, memory, disk, accelerator, sandbox, ports, and with --join, NAT and clock.
 
-    Says the largest model that it trains on each rung. With --gpu-gb it only predicts, for the machine described.
+    Says the largest model that it trains in each mode. With --gpu-gb it only predicts, for the machine described.
     With --config it also predicts a cluster's gateway, which does not count for the verdict.
     Takes no part in anything and leaves nothing behind. Exit status 1 if something stands in the way.
     """

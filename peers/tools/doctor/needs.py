@@ -1,4 +1,4 @@
-"""Findings about runs on a machine: one run's needs, a day in that run, and the largest model on each rung."""
+"""Findings about runs on a machine: one run's needs, a day in that run, and the largest model in each memory mode."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -22,6 +22,9 @@ from swarm.storage.placement import IN_MEMORY
 
 USUAL_OTHERS = RunPeers(trainers=49, auxiliary=1, dialable=10)
 """Stands for a run's peers where nobody was asked."""
+
+_JSON_KEYS = {"memory_mode": "rung"}
+"""The released JSON keys of those fields of `Needs` that have another name in the code."""
 
 
 def plan_here(state: Path, choice: Choice = "auto", granted_bytes: int | None = None) -> Planned:
@@ -52,12 +55,14 @@ def run_findings(charter: Charter, planned: Planned) -> list[Finding]:
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
     if planned.fit(charter) is not Fit.TOO_SMALL:
         if found.memory_mode is not None:
-            held.append(good("rung", wear.describe_memory_mode(found.memory_mode)))
+            held.append(good("memory mode", wear.describe_memory_mode(found.memory_mode)))
         placed = wear.wear(found, wear.least_round_s(charter, found, room.link_bps))
         is_in_memory = found.placement == IN_MEMORY
         held.append(good("placement", placed) if is_in_memory else note("placement", placed, wear.remedy(found)))
     elif found.memory_mode is not None:
-        held.append(note("rung", f"these needs are those of the {found.memory_mode} rung, which comes nearest", ""))
+        held.append(
+            note("memory mode", f"these needs are those of the {found.memory_mode} mode, which comes nearest", "")
+        )
     unknown = [good("disk", f"the run needs {in_bytes(found.disk_bytes)} of it")] * (room.disk_bytes is None)
     return [*held, *_compared(found, room), *unknown, good("round", traffic(found, room.link_bps))]
 
@@ -99,7 +104,7 @@ def memory_modes(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
     """`runs` are in the order of their sizes. The link does not count: a run's founder plans for it."""
     planned, found = replace(planned, room=replace(planned.room, link_bps=None)), list[Finding]()
     for memory_mode, run in largest(runs, planned).items():
-        check, how = f"{memory_mode} rung", wear.MEMORY_MODE_DESCRIPTIONS[memory_mode]
+        check, how = f"{memory_mode} mode", wear.MEMORY_MODE_DESCRIPTIONS[memory_mode]
         if run is None:
             found.append(
                 note(check, f"too little room for {format_large_number(runs[0].model.parameters)} parameters", "")
@@ -117,7 +122,8 @@ def describe_run(run: Charter) -> str:
     training = run.training
     optimizer = "AdamW" if training.recipe.optimizer == "adamw" else "Muon"
     rounds = f"rounds of {format_duration(training.round_seconds)} on home links"
-    return f"{format_large_number(run.model.parameters)} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
+    size = format_large_number(run.model.parameters)
+    return f"{size} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
 
 
 def document_of(run: Charter, planned: Planned) -> dict[str, Any]:
@@ -128,5 +134,5 @@ def document_of(run: Charter, planned: Planned) -> dict[str, Any]:
         "rung": needs.memory_mode if fits else None,
         "placement": needs.placement if fits else None,
         "written_gb_per_day": round(written_bytes_a_day(run, planned) / 1e9, 1) if fits else None,
-        "needs": needs,
+        "needs": {_JSON_KEYS.get(name, name): value for name, value in vars(needs).items()},
     }

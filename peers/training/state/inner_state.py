@@ -1,11 +1,11 @@
 """Keeps the inner optimizer's state over restarts, in one file in the trainer's scratch folder.
 
 The trainer writes the file after it has handed an update over, or at its end, if `Saves` says so. The format is
-safetensors, so nothing in the file is ever executed. Under differential privacy no state is kept, and `remove_saved_state` removes
+safetensors, so nothing in the file is ever executed. Under differential privacy no state is kept, and we remove
 an old one.
 
 A state is used only with the model, the recipe and the data files that it was made with. Otherwise a data set that was
-withdrawn would live on in the state. A state of another rung is converted as it is read.
+withdrawn would live on in the state. A state of another memory mode is converted as it is read.
 """
 
 import shutil
@@ -89,7 +89,7 @@ class InnerState(StateKeeper):
 
 
 def setup_digest(charter: Charter, files: Sequence[bytes], states: States) -> str:
-    """A digest of the model, the recipe, the data files and the kind of states that the float32 rung has."""
+    """A digest of the model, the recipe, the data files and the kind of states that the float32 mode has."""
     recipe = growing.to_canonical(charter.training.recipe)
     parts = (charter.model.schema_digest.encode(), charter.model.state_digest.encode(), recipe, states.encode())
     return sha256(b"\0".join((*parts, *sorted(files)))).hexdigest()

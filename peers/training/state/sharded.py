@@ -130,7 +130,7 @@ class ShardedInnerState(StateKeeper):
 def load_from_parts(
     path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, marks: Collection[str]
 ) -> int:
-    """Fills a whole model's allocated states, of any rung, from a folder of parts: one parameter at a time.
+    """Fills a whole model's allocated states, of any memory mode, from a folder of parts: one parameter at a time.
 
     Returns the last round that the state has seen. Raises UnusableError.
     """

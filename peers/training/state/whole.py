@@ -48,7 +48,7 @@ def encode_state(tensors: dict[str, Tensor], about: StateMetadata) -> Iterator[m
 def load_whole(
     path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, marks: Collection[str]
 ) -> int:
-    """Fills an optimizer's allocated states from a file of any rung. Returns the last round that the state has seen.
+    """Fills an optimizer's allocated states from a file of any mode. Returns the last round that the state has seen.
 
     Args:
         marks: digests of the function `made_with` that fit.

@@ -1,4 +1,4 @@
-"""Computes the gradient of one batch on the streamed rung, in as few passages as fit.
+"""Computes the gradient of one batch in streamed mode, in as few passages as fit.
 
 When memory runs out, the micro-batch is halved first. Then the device's room for the layers' inputs is halved: they go
 to host memory as far as its budget allows, and beyond that the batch takes more passages.

@@ -33,7 +33,7 @@ class NotStreamableError(ModelError):
 
     def __init__(self, model: Any, why: str) -> None:
         self.why = f"{type(model).__name__} cannot be streamed, since {why}"
-        super().__init__(f"{self.why}: only a device that holds it on the lean rung can train it")
+        super().__init__(f"{self.why}: only a device that holds it in lean mode can train it")
 
 
 class Part:

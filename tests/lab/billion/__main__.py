@@ -208,7 +208,7 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
         "fragments": charter.training.fragments,
         "outer": charter.outer,
         "round_seconds": round_s,
-        "rung": trainer.happened(events.TrainerSetUp)[-1].memory_mode,
+        "rung": trainer.happened(events.TrainerSetUp)[-1].rung,
         "rounds_trained": len(_trained(trainer)),
         "commands": commands,
         "seconds": lab.seconds,

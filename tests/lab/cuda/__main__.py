@@ -1,4 +1,4 @@
-"""Runs every rung and adapters on fake CUDA tensors, builds their kernels, and predicts speeds from the counts.
+"""Runs every memory mode and adapters on fake CUDA tensors, builds their kernels, and predicts speeds from the counts.
 
 It needs torch's CUDA build and no GPU: `make lab NAME=cuda`. A step that fails ends it; a missed bar is only recorded.
 
@@ -54,7 +54,8 @@ def checked(case: Case) -> dict[str, Any]:
     print(case, file=sys.stderr)
     counts = count(case)
     kernels = counts.first + counts.later + counts.optimizer
-    return asdict(case) | {
+    fields = {"rung" if name == "memory_mode" else name: value for name, value in asdict(case).items()}
+    return fields | {
         "kernels": len(kernels),
         "operations": sum(each.operations for each in kernels),
         "bytes": sum(each.moved_bytes for each in kernels),
@@ -63,7 +64,7 @@ def checked(case: Case) -> dict[str, Any]:
 
 
 def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
-    """Without the streamed rung, which does the work of a checkpointed, uncompiled lean rung and copies besides."""
+    """Without the streamed mode, which does the work of a checkpointed, uncompiled lean mode and copies besides."""
     for memory_mode in ("float32", "lean"):
         if case := settled(run, card, memory_mode):
             row = predicted(case, card) | {
@@ -97,7 +98,7 @@ def measure(folder: Path) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="a file for the result")
-    parser.add_argument("--quick", action="store_true", help="only predicts the float32 rung on an RTX 4090")
+    parser.add_argument("--quick", action="store_true", help="only predicts the float32 mode on an RTX 4090")
     parser.add_argument("--baseline", action="store_true", help=f"the same with the trainer of {BASELINE}")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:

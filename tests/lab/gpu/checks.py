@@ -160,7 +160,7 @@ def rungs(found: Device) -> dict[str, Any]:
             continue
         if not (each.losses[-1] < each.losses[0] and (each.loss_gap or 0.0) < _LOSS_GAP):
             faults.append(f"{name}: its losses do not fall like float32's")
-        # The float32 rung spends a larger card's memory on whole logits: `memory` checks that rung.
+        # The float32 mode spends a larger card's memory on whole logits: `memory` checks that rung.
         if each.memory_mode != "float32" and (each.least_bytes or 0) > (1 + TOLERANCE) * each.predicted_bytes:
             faults.append(f"{name}: its smallest step takes more of the device than predicted")
         if job.refuses_pinning and found.kind != "cpu" and not each.pinning_refusal:

@@ -1,4 +1,4 @@
-"""Predicts the speed of each rung from its operations and the bytes that it copies. No GPU has shown these figures."""
+"""Predicts the speed of each mode from its operations and the bytes that it copies. No GPU has shown these figures."""
 
 from dataclasses import dataclass
 
@@ -23,7 +23,7 @@ class Step:
 
 
 def resident(row: Row, *, computes_twice: bool) -> Step:
-    """A step on the float32 or the lean rung, which both multiply in bf16."""
+    """A step on the float32 or the lean mode, which both multiply in bf16."""
     of_forward = 2 * row.parameters + 2 * row.layers * LENGTH * row.heads * row.head_width  # attention is causal
     operations = (3 + computes_twice) * of_forward * SEQUENCES * LENGTH
     return Step(operations, 0, operations / OPERATIONS_PER_S)

@@ -1,1 +1,1 @@
-"""Each rung's fall in held-out loss beside float32's: `make lab NAME=rungs`."""
+"""Each memory mode's fall in held-out loss beside float32's: `make lab NAME=rungs`."""

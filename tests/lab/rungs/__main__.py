@@ -1,7 +1,7 @@
-"""Checks that each rung reaches 95 % of float32's fall in held-out loss, and that rounding never looks like an update.
+"""Checks that each mode reaches 95 % of float32's fall in held-out loss, and that rounding never looks like an update.
 
-All rungs get the same batches, and their passes run in bf16 as on a GPU. The compute device is the CPU, also for the
-streamed rung. The float32 Shared Base is scored. Plain bf16 weights are the control, which must miss the bar at 3e-5.
+All modes get the same batches, and their passes run in bf16 as on a GPU. The compute device is the CPU, also for the
+streamed mode. The float32 Shared Base is scored. Plain bf16 weights are the control, which must miss the bar at 3e-5.
 """
 
 import argparse
@@ -27,11 +27,11 @@ NAMES = ("scratch", "open", "micro", "muon")
 _MEMORY_MODES: tuple[Way, ...] = ("lean", "streamed")
 
 
-def _measure(case: Case, rungs: tuple[Way, ...]) -> dict[str, Any]:
+def _measure(case: Case, memory_modes: tuple[Way, ...]) -> dict[str, Any]:
     training, is_open = case.training, case.model == OPEN_MODEL
     idle = dataclasses.replace(case, training=replace(training, inner_lr=0.0, inner_steps=2))
     before, rows = held_out_loss(case, case.start.base_N), list[dict[str, Any]]()
-    ways: tuple[Way, ...] = ("float32", *rungs, CONTROL) if is_open else ("float32", *rungs)
+    ways: tuple[Way, ...] = ("float32", *memory_modes, CONTROL) if is_open else ("float32", *memory_modes)
     trained_N, first = case.start.base_N, before
     for way in ways:
         began_s, bases = time.process_time(), bases_of(case, way)
@@ -41,7 +41,7 @@ def _measure(case: Case, rungs: tuple[Way, ...]) -> dict[str, Any]:
         reached = rows[0]["loss"] if rows else loss
         row = {"rung": way, "loss": loss, "share": (before - loss) / (before - reached)}
         row["share_after_first_round"] = (first - loss) / (first - reached)
-        if is_open:  # open weights have 16 bits, which every rung holds exactly. Trained ones have 32
+        if is_open:  # open weights have 16 bits, which every memory mode holds exactly. Trained ones have 32
             row["largest_update"] = idle_updates(idle, way, trained_N)
         rows.append(row | {"cpu_s": round(time.process_time() - began_s, 1)})
         print(f"{case.name}: {before:.4f} before, {rows[-1]}", flush=True)

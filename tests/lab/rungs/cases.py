@@ -61,7 +61,7 @@ class Case:
 
     @cached_property
     def batches_SBL(self) -> Tensor:
-        """The same for every rung. No token comes twice."""
+        """The same for every memory mode. No token comes twice."""
         steps, rows = self.rounds * self.training.inner_steps, self.training.batch_size
         return self._sequences(self.start.tokens, steps * rows).view(steps, rows, -1)
 

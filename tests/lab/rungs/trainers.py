@@ -1,4 +1,4 @@
-"""One trainer on a rung, with the product's inner step and optimizer, in a swarm of one."""
+"""One trainer in a memory mode, with the product's inner step and optimizer, in a swarm of one."""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -21,9 +21,9 @@ from tests.lab.rungs.cases import Case
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds
 
 CONTROL = "plain bf16"
-"""The float32 rung's code with bfloat16 matrices: no correction, and torch's own optimizer."""
+"""The float32 mode's code with bfloat16 matrices: no correction, and torch's own optimizer."""
 RESIDUAL = "bf16 residual"
-"""The float32 rung with the residual stream of an NVIDIA card's compiled passes. Here it is rounded more often."""
+"""The float32 mode with the residual stream of an NVIDIA card's compiled passes. Here it is rounded more often."""
 Way = MemoryMode | Literal["plain bf16", "bf16 residual"]
 _DEVICE = Device("cpu", "a CPU that computes in bf16", 2**33, ("bf16", "fp32"))
 _SCORED_TOKENS = 512

@@ -1,4 +1,4 @@
-"""Open models on gaming PCs, and their predicted needs on the lean and streamed rungs. Imports no torch."""
+"""Open models on gaming PCs, and their predicted needs on the lean and streamed modes. Imports no torch."""
 
 from dataclasses import dataclass
 

@@ -1,6 +1,6 @@
-"""Counts a step on the lean and streamed rungs, as `tracker.py` counts one in float32.
+"""Counts a step on the lean and streamed modes, as `tracker.py` counts one in float32.
 
-Fake tensors all lie on one device. On the streamed rung, what exists before the step is host memory: weights,
+Fake tensors all lie on one device. In streamed mode, what exists before the step is host memory: weights,
 corrections, gradients and optimizer state. New tensors count for the device. Copies take no time here, so
 the count lacks a gradient on its way to the host, and the pinned buffers.
 """

@@ -1,4 +1,4 @@
-"""Counts open models on the lean and streamed rungs with torch's memory tracker: `make lab NAME=rung_sizes`.
+"""Counts open models on the lean and streamed modes with torch's memory tracker: `make lab NAME=rung_sizes`.
 
 Exits with 1 if a prediction is off by more than a tenth.
 """

@@ -27,7 +27,7 @@ def billions(run: Charter) -> str:
 
 @table("What a machine can train", "Predicted")
 def machines() -> Rows:
-    """Each cell gives the largest model that a PC can train on a [rung](../../guides/hardware.md), in billions of
+    """Each cell gives the largest model that a PC can train in a [mode](../../guides/hardware.md), in billions of
     parameters, and its disk writes per day. The prediction assumes that all weights are trained with AdamW on home
     links, with sequences of 2,048 tokens and a vocabulary of 32,000. "With files" means that the node keeps vectors on
     disk because memory is short, which wears an SSD. `tapestry doctor` makes the same calculation for your machine.
@@ -73,7 +73,7 @@ def tracked_rungs() -> Rows:
     adds libraries, buffers and the node's vectors.
     """
     yield (
-        *("model", "optimizer", "GPU, memory", "rung", "GPU: tracked", "predicted"),
+        *("model", "optimizer", "GPU, memory", "memory mode", "GPU: tracked", "predicted"),
         *("host tensors: tracked", "predicted", "whole peer: predicted", "fits"),
     )
     for case, row in zip(CASES, read("rungs/sizes.json")["rows"], strict=True):
@@ -94,7 +94,7 @@ def tracked_rungs() -> Rows:
 
 @table("Memory in float32", "Predicted")
 def sizes() -> Rows:
-    """The float32 rung is counted in the same way, with AdamW, and with FSDP where a model needs several cards. The
+    """The float32 mode is counted in the same way, with AdamW, and with FSDP where a model needs several cards. The
     host memory is that of a peer without vectors on disk. Transfer times are ideal ones for eight peers at 100 Mbit/s
     with 2-bit updates.
     """
@@ -111,11 +111,11 @@ def sizes() -> Rows:
 @table("A model four times the size of the card", "Simulated")
 def small_card() -> Rows:
     """A whole peer trains a Llama of 48 layers on a simulated device that refuses any allocation beyond its memory. The
-    peer chooses its own rung, commits two rounds and exports the model. This shows that the memory is sufficient, but
+    peer chooses its own mode, commits two rounds and exports the model. This shows that the memory is sufficient, but
     says nothing about speed.
     """
     found = read(name := "rungs/simulated-device.json")
-    yield "weights in bf16", "memory of the card", "rung", "training loss in each round"
+    yield "weights in bf16", "memory of the card", "memory mode", "training loss in each round"
     sizes = (in_bytes(found[key]) for key in ("weights_bytes", "card_bytes"))
     yield *sizes, found["rung"], ", ".join(f"{loss:.2f}" for loss in found["losses"])
     yield Source(name)

@@ -14,7 +14,7 @@ _TRAIN_BAR = 0.97
 def cuda_speeds() -> Rows:
     """**No real GPU has run Tapestry**, so expect these speeds to be off by a fifth. They are calculated from the
     kernels of a compiled training step, traced on fake CUDA tensors. The default run has 518 million parameters and
-    uses Muon. The last column checks that the trainer never chooses a rung more than 5 % slower than another that fits.
+    uses Muon. The last column checks that the trainer never chooses a mode more than 5 % slower than another that fits.
 
     The calculation makes these assumptions:
 
@@ -35,7 +35,7 @@ def cuda_speeds() -> Rows:
     def of_peak(one: Any) -> str:
         return " to ".join(f"{100 * one[share]:.1f}" for share in shares) + " %"
 
-    yield "run", "card", "chosen rung", "micro-batch", "GB", "tokens/s", "of the peak", "behind the fastest rung"
+    yield "run", "card", "chosen mode", "micro-batch", "GB", "tokens/s", "of the peak", "behind the fastest mode"
     for one in (chosen := [one for one in speeds if one["is_chosen"]]):
         behind = max(1 - one[share] / other[share] for other in among(speeds, one) for share in shares)
         passes = f"{one['micro_batch']}{', checkpointed' * one['is_checkpointed']}"
@@ -59,13 +59,13 @@ def cuda_speeds() -> Rows:
 
 @table("Speed of the rungs", "Predicted")
 def rung_speeds() -> Rows:
-    """This simpler estimate compares the rungs on larger models, wherever they fit the card. Activation checkpointing
+    """This simpler estimate compares the modes on larger models, wherever they fit the card. Activation checkpointing
     and streaming both add a second forward pass. Streaming also copies 8 bytes per parameter in each pass, which
     overlaps with computing if the memory is pinned, and 14 bytes in each optimizer step, which does not. The
     optimizer's own arithmetic is left out, although it matters for small batches and for Muon. `tapestry bench device`
     measures the real speeds on your card.
     """
-    yield "model", "rung", "operations a step", "GB over PCIe", "predicted seconds", "predicted tokens/s"
+    yield "model", "memory mode", "operations a step", "GB over PCIe", "predicted seconds", "predicted tokens/s"
     for row in (MODELS[name] for name in ("Llama-3.2-1B", "Llama-3.2-3B", "Llama-2-7B")):
         for memory_mode, step in (
             ("float32 or lean", speeds.resident(row, computes_twice=False)),
@@ -84,7 +84,7 @@ def _quality(name: str) -> Rows:
     yield (
         "case",
         "steps x tokens",
-        "rung",
+        "memory mode",
         "held-out loss",
         "share of float32's fall",
         "after the first round",
@@ -105,10 +105,10 @@ def _quality(name: str) -> Rows:
 
 @table("Quality of the rungs", "Measured")
 def rung_quality() -> Rows:
-    """The rungs that save memory should achieve at least 95 % of float32's fall in held-out loss on the same batches. A
+    """The modes that save memory should achieve at least 95 % of float32's fall in held-out loss on the same batches. A
     single trainer on a CPU trains a new Llama of 0.5 million parameters or continues pythia-14m, with one seed and
     without quantising its updates. Because the first round's gain is the easiest, a second column counts only the fall
-    after it. `plain bf16` is a control without the lean rung's correction, and is expected to miss the target.
+    after it. `plain bf16` is a control without the lean mode's correction, and is expected to miss the target.
     """
     return _quality("rungs/quality.json")
 

@@ -86,14 +86,14 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
     assert all(parameter.grad is None for parameter in model.parameters())
 
 
-def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_memory_mode_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory_modes, "available_memory_bytes", lambda: 10**9)
     config = PILOT_MODEL | {"num_hidden_layers": 24, "hidden_size": 4096, "intermediate_size": 11008}
     found = memory_modes.measure(
         memory_modes.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, memory_mode="lean"), CPU
     )
     assert "GB of the machine's memory" in found.cause
-    assert bench._format_memory_mode(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
+    assert bench._format_memory_mode(found) == [f"lean mode, adamw: does not run here ({found.cause})"]
 
 
 def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,7 +107,7 @@ def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(bench, "measure_apart", measure_apart)
     for_people = CliRunner().invoke(app, ["bench", "device", "--device", "cpu"])
     assert for_people.exit_code == 1 and for_people.stderr.endswith("tapestry: interrupted\n")
-    assert "float32 rung, adamw: 1,234 tokens/s" in for_people.stdout
+    assert "float32 mode, adamw: 1,234 tokens/s" in for_people.stdout
     assert "the demo's Llama with SmolLM2's vocabulary: 6,885,248 parameters" in for_people.stdout
 
     document = json.loads(CliRunner().invoke(app, ["bench", "device", "--device", "cpu", "--json"]).stdout)
@@ -124,8 +124,8 @@ def test_a_job_in_its_own_process_shows_progress() -> None:
     assert any(f"{facts.tokens_per_s:,.0f} tokens/s" in line for line in said)
 
 
-def test_a_cpu_has_no_streamed_rung() -> None:
-    with pytest.raises(UsageError, match="--rung lean"):
+def test_a_cpu_has_no_streamed_memory_mode() -> None:
+    with pytest.raises(UsageError, match="--memory-mode lean"):
         bench.run(None, "cpu", None, print, ["streamed"])
 
 

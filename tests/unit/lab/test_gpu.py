@@ -39,7 +39,7 @@ def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("in_this_process")
 @LONG
-def test_every_rung_learns_like_float32_with_both_optimizers() -> None:
+def test_every_memory_mode_learns_like_float32_with_both_optimizers() -> None:
     found = checks.rungs(cpu())
     assert "cause" not in found, found
     pairs = {(each["rung"], each["optimizer"]) for each in found["rungs"]}
@@ -52,7 +52,7 @@ def test_every_rung_learns_like_float32_with_both_optimizers() -> None:
         assert (each["copy_wait_share"] is None) == (each["rung"] != "streamed")
 
 
-def test_a_rung_that_learns_otherwise_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_memory_mode_that_learns_otherwise_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     def given(job: Job, say: object) -> MemoryModeFacts:
         losses = (6.0, 5.5 if job.memory_mode == "lean" else 5.0)
         return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, losses=losses)

@@ -28,7 +28,9 @@ def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
 
 @LONG
 @pytest.mark.parametrize("memory_mode", ["lean", "streamed"])
-def test_the_lower_rungs_take_the_predicted_memory(memory_mode: MemoryMode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lower_memory_modes_take_the_predicted_memory(
+    memory_mode: MemoryMode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Two layers of Llama-3.2-1B; `make lab NAME=rung_sizes` counts whole models."""
     monkeypatch.setitem(MODELS, "shallow", replace(MODELS["Llama-3.2-1B"], layers=2, words=65_536))
     case = Case("shallow", 12, 16, memory_mode)

@@ -43,7 +43,7 @@ def test_a_config_or_its_folder(tmp_path: Path) -> None:
     assert fitting["needs"]["parameters"] == row.parameters and fitting["written_gb_per_day"] > 100
     code, small = said("--config", tmp_path, "--gpu-gb", 12, "--memory-gb", 16)
     assert (code, small["fits"], small["rung"]) == (1, False, None)
-    assert "these needs are those of the streamed rung" in str(small["findings"])
+    assert "these needs are those of the streamed mode" in str(small["findings"])
 
 
 def test_a_gateway_for_235_billion_parameters(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_a_charter_and_a_cpu(tmp_path: Path) -> None:
     assert (code, found["rung"], found["needs"]["accelerator_bytes"]) == (0, "lean", 0)
 
 
-def test_without_a_model_it_names_the_largest_of_each_rung() -> None:
+def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
     lines = doctor(*PC).stdout.splitlines()
     assert [line.split()[1] for line in lines] == ["float32", "lean", "streamed"]
     assert all("of writes a day" in line for line in lines) and "billion" in lines[1] and "in files" in lines[2]

@@ -86,7 +86,7 @@ def test_a_package_installed_over_ours_stops_bench_only_if_it_replaces_our_code(
 
     (site / "benchmarks/cli.py").write_text("")
     assert tapestry("--version", folder=tmp_path, python_path=str(site)).returncode == 0
-    done = tapestry("bench", "device", "--rung", "lean", folder=tmp_path, python_path=str(site))
+    done = tapestry("bench", "device", "--memory-mode", "lean", folder=tmp_path, python_path=str(site))
     assert done.returncode == 1 and "`benchmarks` is damaged" in done.stderr and "of its own" in done.stderr
 
 

@@ -1,4 +1,4 @@
-"""A peer chooses the fastest rung that fits, and puts into files only what does not fit beside its trainer."""
+"""A peer chooses the fastest mode that fits, and puts into files only what does not fit beside its trainer."""
 
 import json
 from dataclasses import replace
@@ -49,7 +49,7 @@ def test_gaming_pcs_take_open_models(case: Case) -> None:
         (0, 10, "lean", True),
     ],
 )
-def test_the_fastest_rung_that_fits(gpu_gb: int, memory_gb: int, memory_mode: str, has_files: bool) -> None:
+def test_the_fastest_memory_mode_that_fits(gpu_gb: int, memory_gb: int, memory_mode: str, has_files: bool) -> None:
     pc = described(gpu_gb, memory_gb)
     needs = pc.needs(BILLION)
     assert (needs.memory_mode, needs.placement != IN_MEMORY) == (memory_mode, has_files) and pc.fit(
@@ -108,9 +108,9 @@ def test_other_trainers_stay_in_float32() -> None:
     assert needs_of(BILLION, replace(small, own_trainer=True)).memory_mode is None
 
 
-def test_a_typed_rung_or_limit_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
+def test_a_typed_memory_mode_or_limit_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
     path = written(tmp_path, large())
-    with pytest.raises(DeviceError, match="it fits on the lean rung: leave out --rung"):
+    with pytest.raises(DeviceError, match="it fits in lean mode: leave out --memory-mode"):
         check_fit(path, described(12, 64).on("float32"))
     with pytest.raises(UsageError, match="the CPU trains here"):
         check_fit(path, described(0, 64).on("streamed"))
@@ -143,7 +143,7 @@ def test_the_node_of_a_loop_places_its_vectors_once_it_has_the_charter() -> None
         for_vectors(float("nan"))
 
 
-def test_the_largest_model_of_a_rung_is_the_last_that_fits() -> None:
+def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits() -> None:
     runs, pc = planned_llama_runs(), described(16, 64)
     found = largest(runs, pc)
     assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest(runs, described(0, 64))
@@ -155,7 +155,7 @@ def test_the_largest_model_of_a_rung_is_the_last_that_fits() -> None:
 
 def test_a_founder_reads_which_cards_train_the_model() -> None:
     float32, lean, streamed = summary.format_memory_modes(SEVEN, 16)
-    assert "float32 rung" in float32 and "lean rung" in lean and "with vectors in files" in streamed
+    assert "float32 mode" in float32 and "lean mode" in lean and "with vectors in files" in streamed
     assert len(summary.format_memory_modes(BILLION, 24)) == 1 and not summary.small_pc_warnings(BILLION, 12)
     assert (
         "of writes a day" in summary.small_pc_warnings(THREE, 12)[0]

@@ -84,7 +84,7 @@ def test_a_policy_is_enough_and_all_its_data_sets_bind(host: Any, way_in: str) -
     label('isolation = "site"', table(uses='["shared-base"]', privacy="secagg"), exams)
     result = host.type(f"{way_in} --cluster folder --data site/text --threads 2")
     assert result.exit_code == 0 and 'records "site"' in result.stdout, result.output
-    assert "rung" not in result.stdout and "trainer" not in result.stdout
+    assert "float32 mode" not in result.stdout and "trainer" not in result.stdout
     node, training, text = host.peer.settings, host.peer._training, Path("site/text").absolute()
     for bound, use in ((node.restrictions, "shared-base"), (node.held_out, "evaluation")):
         assert (bound.label, bound.residency, bound.privacy, bound.uses) == ("sovereign", {"FR"}, {"secagg"}, {use})

@@ -102,9 +102,9 @@ def test_a_shared_machine_watches_only_the_cards_of_its_ranks(pc: Any, monkeypat
 
 
 @WAYS_IN
-def test_with_enough_memory_it_names_the_rung(pc: Any, way_in: str) -> None:
+def test_with_enough_memory_it_names_the_memory_mode(pc: Any, way_in: str) -> None:
     said = pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
-    assert "on the lean rung" in said and "its vectors lie in memory" in said
+    assert "in lean mode" in said and "its vectors lie in memory" in said
     assert pc.started == [(IN_MEMORY, "auto", 1)]
 
 
@@ -183,17 +183,17 @@ def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batc
 @WAYS_IN
 def test_of_several_small_cards_one_streams(pc: Any, way_in: str) -> None:
     pc.card = replace(pc.card, memory_bytes=4 * 10**9, count=2)
-    assert "on the streamed rung" in pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
+    assert "in streamed mode" in pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
     assert pc.started == [(IN_MEMORY, "streamed", 1)]
 
 
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        ("--rung lean --split parts", "shards float32 weights"),
-        ("--rung streamed --device cpu", "through an accelerator"),
-        ("--rung streamed --devices 2", "uses one accelerator"),
-        ("--rung lean --trainer python", "for the built-in trainer"),
+        ("--memory-mode lean --split parts", "shards float32 weights"),
+        ("--memory-mode streamed --device cpu", "through an accelerator"),
+        ("--memory-mode streamed --devices 2", "uses one accelerator"),
+        ("--memory-mode lean --trainer python", "for the built-in trainer"),
         ("--memory-gb nan", "--memory-gb nan: give"),
         ("--memory-gb -1", "--memory-gb -1: give"),
     ],
@@ -209,8 +209,6 @@ def test_a_volunteer_reads_of_a_step_down_once(tmp_path: Path) -> None:
     screen.memory_mode = "lean"
     for memory_mode in ("lean", "streamed", "streamed"):
         card = {"device": "cuda", "name": "a card", "memory_bytes": 10**10, "precision": "bf16"}
-        event = events.TrainerSetUp(
-            **card, batch=2, micro_batch=1, memory_mode=memory_mode, reason=f"on the {memory_mode} rung"
-        )
+        event = events.TrainerSetUp(**card, batch=2, micro_batch=1, rung=memory_mode, reason=f"in {memory_mode} mode")
         screen.see(events.Stamped(at=1e9, event=event))
-    assert output.getvalue() == "the trainer is now on the streamed rung\n"
+    assert output.getvalue() == "the trainer is now in streamed mode\n"

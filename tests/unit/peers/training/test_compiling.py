@@ -172,7 +172,7 @@ def test_layers_share_one_graph_and_hand_in_their_gradients_one_by_one() -> None
 @LONG
 def test_a_tiny_model_on_a_cpu_compiles_once_for_all_documents(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.compile", partial(torch.compile, backend="aot_eager"))
-    monkeypatch.delattr("peers.training.step.by_layer")
+    monkeypatch.delattr("peers.training.step.compile_by_layer")
     torch.compiler.reset()
     step = InnerStep(model := model_with(), TRAINING, CPU, StepOptions(boundary=0))
     compiled = step._compiled_loss()

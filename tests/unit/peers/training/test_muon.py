@@ -91,7 +91,7 @@ def test_equal_shapes_share_their_products() -> None:
         muon = Muon(matrices([(32, 64), (64, 32)] * copies), lr=0.01, weight_decay=0.1, dtype=torch.float32)
         with Operations() as seen:
             step(muon, 0)
-        return sum("bmm" in name for name, _, _ in seen.note_saved)
+        return sum("bmm" in name for name, _, _ in seen.made)
 
     assert products(32) == products(1) == 17
 

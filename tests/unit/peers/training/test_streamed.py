@@ -1,4 +1,4 @@
-"""The streamed rung with the CPU as its device: the arithmetic. `on_device/` tests copies and memory."""
+"""The streamed mode with the CPU as its device: the arithmetic. `on_device/` tests copies and memory."""
 
 import json
 from dataclasses import replace
@@ -93,7 +93,7 @@ def test_scorers_call_a_streamed_model_like_any_other() -> None:
     ],
 )
 def test_layers_that_are_no_chain_are_refused(config: dict[str, Any], why: str) -> None:
-    with pytest.raises(NotStreamableError, match=f"Gemma4ForCausalLM cannot be streamed, since {why}.* lean rung"):
+    with pytest.raises(NotStreamableError, match=f"Gemma4ForCausalLM cannot be streamed, since {why}.* lean mode"):
         step_of("gemma4_text", "streamed", **config)
 
 

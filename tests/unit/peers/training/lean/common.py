@@ -32,7 +32,7 @@ def training_with(optimizer: Any, **fields: Any) -> Training:
 
 
 def made(form: str, training: Training, **config: Any) -> tuple[Any, torch.optim.Optimizer]:
-    """A model with its optimizer and allocated states. The form is "lean", or the float32 rung's "full" or "8bit"."""
+    """A model with its optimizer and allocated states. The form is "lean", or the float32 mode's "full" or "8bit"."""
     model = build(json.dumps(LLAMA | config))
     if form == "lean":
         make_lean(model, "cpu")

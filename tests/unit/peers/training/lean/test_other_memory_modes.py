@@ -1,4 +1,4 @@
-"""The optimizer's state goes on after a restart on any rung, and after a step down."""
+"""The optimizer's state goes on after a restart in any memory mode, and after a step down."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""The lean rung on one small card."""
+"""The lean mode on one small card."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The lean rung on two ranks. Both run every case."""
+"""The lean mode on two ranks. Both run every case."""
 
 import json
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""The streamed rung on one card, and the steps down to it."""
+"""The streamed mode on one card, and the steps down to it."""
 
 import gc
 import json
@@ -153,7 +153,7 @@ def test_a_pass_that_fails_anywhere_is_made_again(right_N: torch.Tensor) -> None
         assert step.accumulator.micro_batch == 4 and DRIVER.used_bytes == before_bytes
 
 
-def test_scores_are_those_of_the_lean_rung() -> None:
+def test_scores_are_those_of_the_lean_memory_mode() -> None:
     score = make_vote_scorer(Reading(None, None, 10), bytes(range(128)), 64, ALONE, pytest.fail)
     ours, right = (
         [float(HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model)), *score(step.model)]
@@ -201,16 +201,16 @@ def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp
         assert kept._inner.state is step.inner.state and optimizer.param_groups is step.inner.param_groups
         return used
 
-    assert one_round([None, None, None]) == 3 * ["on the float32 rung, the fastest that fits"]
+    assert one_round([None, None, None]) == 3 * ["in float32 mode, the fastest that fits"]
     _, lean, streamed = one_round([None, 2**18, 2**18])
-    assert lean.startswith("on the lean rung, since one sequence of 8 tokens did not fit on the float32 rung")
-    assert streamed.startswith("on the streamed rung, since one sequence of 8 tokens did not fit on the lean rung")
+    assert lean.startswith("in lean mode, since one sequence of 8 tokens did not fit in float32 mode")
+    assert streamed.startswith("in streamed mode, since one sequence of 8 tokens did not fit in lean mode")
     assert distance(*map(torch.from_numpy, updates)) < 0.1
 
 
-def test_it_steps_down_at_set_up_unless_the_rung_was_asked_for_or_the_host_is_too_small() -> None:
+def test_it_steps_down_at_set_up_unless_the_memory_mode_was_asked_for_or_the_host_is_too_small() -> None:
     leave(2 * 10**6)
-    for choices in ({"rung": "float32"}, {"memory_bytes": 10**9}):
+    for choices in ({"memory_mode": "float32"}, {"memory_bytes": 10**9}):
         with pytest.raises(NoMemoryError):
             step_on(
                 CARD, StepOptions(mode_selector=available_memory_modes(MODEL | HEAVY, **choices)), SHORT, **HEAVY
@@ -221,7 +221,7 @@ def test_it_steps_down_at_set_up_unless_the_rung_was_asked_for_or_the_host_is_to
     assert step.memory_mode == "streamed" and step.accumulator.backward(TOKENS_BL[:1, :9]).isfinite()
 
 
-def test_it_waits_on_its_rung_for_a_game_that_takes_all() -> None:
+def test_it_waits_on_its_memory_mode_for_a_game_that_takes_all() -> None:
     step = step_on(CARD, StepOptions(mode_selector=available_memory_modes(MODEL)), SHORT)
     machine.fill(Path(machine.__file__).parent, CARD.memory_bytes, 0)
     with pytest.raises(NoMemoryError):
