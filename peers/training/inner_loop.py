@@ -206,7 +206,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
         def at_base() -> None:
             for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
                 warn_once(sentence)
-            if step.may_compile and ranks.broadcast(step.compiling.is_due):
+            if step.may_compile and ranks.broadcast(step.compiler.is_due):
                 with suppress(NoMemoryError):  # the next step waits for memory
                     step.report(_compile(run, step))
             if optimizer.round != final_round:
@@ -267,7 +267,7 @@ def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
     options = StepOptions(
         ranks=run.ranks,
         is_sharded=run.is_sharded,
-        typed=run.options,
+        trainer_options=run.options,
         boundary=packed.boundary,
         bos=run.reading.bos,
         frozen=run.frozen,

@@ -75,7 +75,7 @@ class StepOptions:
     """Names the memory mode instead, and lets the step go to a lower one when memory runs out."""
     host_bytes: int = 0
     """In streamed mode: host memory for the layers' inputs that the device has no room for."""
-    typed: TrainerOptions = field(default_factory=TrainerOptions)
+    trainer_options: TrainerOptions = field(default_factory=TrainerOptions)
     precision: Precision | None = None
     """By default the device's own choice."""
     boundary: int | None = None
@@ -152,7 +152,7 @@ class InnerStep:
                 why = "each rank has a part of the model" if self.options.is_sharded else "the layers are streamed"
                 return f"steps are not compiled, since {why}"
             self._make_states()
-            return self.compiling.attempt()
+            return self.compiler.attempt()
 
         return self._or_in_less(compile_if_possible)
 
@@ -260,7 +260,9 @@ class InnerStep:
 
     def _optimizer(self) -> torch.optim.Optimizer:
         options = self.options
-        return inner_optimizer(self.model, self.training, options.typed.inner_state, self.device, options.ranks)
+        return inner_optimizer(
+            self.model, self.training, options.trainer_options.inner_state, self.device, options.ranks
+        )
 
     # --- passes -------------------------------------------------------------------------------------------------------
 
@@ -276,7 +278,7 @@ class InnerStep:
         self.accumulator = self._streamed(loss) if self.memory_mode == "streamed" else self._resident(loss)
         self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, self.options.ranks)
         shape = self.rows, training.sequence_length + 1
-        self.compiling = StepCompiler(self.accumulator, self._compiled_loss, model, device, shape)
+        self.compiler = StepCompiler(self.accumulator, self._compiled_loss, model, device, shape)
         self._set_up_for = self.memory_mode
 
     def _resident(self, loss: Loss) -> Accumulator:
@@ -311,7 +313,7 @@ class InnerStep:
         adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
         modules = *self.model.get_decoder().modules(), self.model.get_output_embeddings()
         linear = [each for each in modules if type(each) in (torch.nn.Linear, Bf16Head)]
-        linear = [each for each in linear if each.weight not in self.compiling.unused]
+        linear = [each for each in linear if each.weight not in self.compiler.unused]
         return compile_by_layer(loss, self.model, linear if is_roomy and has_cublas and adds_plainly else ())
 
     def _loss(self, *, router: bool, rows: float = 0) -> Loss:

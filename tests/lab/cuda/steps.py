@@ -111,7 +111,7 @@ def count(case: Case) -> Counts:
 
 def _compile(step: InnerStep) -> None:
     """Leaves out the search and the timing, which mean nothing here. Cases share compiled code, to save minutes."""
-    step.compiling._shape = step.accumulator.micro_batch, step.training.sequence_length + 1
+    step.compiler._shape = step.accumulator.micro_batch, step.training.sequence_length + 1
     layer = type(step.model.get_decoder().layers[0]).forward.__code__
     variants = len(_debug_get_cache_entry_list(layer))
 
@@ -121,7 +121,7 @@ def _compile(step: InnerStep) -> None:
 
     with (
         patch.object(step.accumulator, "backward", plain_pass),
-        patch.object(step.compiling, "_timed", return_value=None),
+        patch.object(step.compiler, "_timed", return_value=None),
         patch("torch.compiler.reset"),
         torch._dynamo.config.patch(recompile_limit=256),
     ):

@@ -116,12 +116,12 @@ def test_code_is_compiled_beside_the_optimizers_states_and_for_one_micro_batch(m
     medians = iter([2.0, 1.0])
     monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
     monkeypatch.setattr("peers.training.compiling.WORTH_AFTER_S", 0.0)
-    monkeypatch.setattr(step.compiling, "_make", lambda *_: compiled)
+    monkeypatch.setattr(step.compiler, "_make", lambda *_: compiled)
     step.compile()
-    assert not step.compiling.is_due
+    assert not step.compiler.is_due
     step.accumulator.micro_batch = 1
     step(torch.randint(256, (2, 9)))
-    assert seen == {(2, len(list(step.model.parameters())))} and step.compiling.is_due
+    assert seen == {(2, len(list(step.model.parameters())))} and step.compiler.is_due
 
 
 @pytest.mark.parametrize(("plain_fits", "compiled_fits"), [(2, 4), (4, 2), (4, 0)])
