@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-_START_TIME = 19
-"""Field 22 of /proc/PID/stat (proc(5)), counted from the field after the process's name."""
+_START_TIME_FIELD = 19
+"""The index of `starttime` in /proc/PID/stat (field 22 in proc(5)), counted from the field after the process name."""
+_SCHEDSTAT = Path("/proc/thread-self/schedstat")
 
 WallClock = Callable[[], float]
 """Returns seconds since the Unix epoch. Functions that judge a document's expiry take one as an argument."""
@@ -28,18 +29,24 @@ def monotonic_s() -> float:
 
 
 def process_s() -> float:
-    """Seconds on the system's monotonic clock, the same in every process. For code without an event loop (trainer,
-    benchmarks, CLI) and for spans that begin in another process."""
+    """Seconds on the system's monotonic clock, which is the same in every process.
+
+    Use it in code without an event loop, and for spans that begin in another process.
+    """
     return time.monotonic()
 
 
 def process_began_s() -> float:
-    """The start of this process, on the clock of `process_s`; now, if the system does not tell."""
+    """The time at which this process started, on the clock of `process_s`. Without /proc, it is the current time."""
     try:
-        ticks = float(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[_START_TIME])
+        stat = Path("/proc/self/stat").read_text()
     except FileNotFoundError:
         return time.monotonic()
-    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+
+    # The process name may contain spaces and brackets, so count fields from its closing bracket.
+    fields = stat.rpartition(")")[2].split()
+    started_after_boot_s = float(fields[_START_TIME_FIELD]) / os.sysconf("SC_CLK_TCK")
+    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - started_after_boot_s
     return time.monotonic() - age_s
 
 
@@ -58,11 +65,8 @@ def pause_s(seconds: float) -> None:
     time.sleep(seconds)
 
 
-_SCHEDSTAT = Path("/proc/thread-self/schedstat")
-
-
 def thread_busy_s() -> float:
-    """Seconds for which this thread has used a processor or, if the system tells, waited for one."""
+    """Seconds for which this thread has used a processor or, where the kernel reports it, has waited for one."""
     try:
         ran_ns, waited_ns, _ = _SCHEDSTAT.read_bytes().split()
     except FileNotFoundError:

@@ -9,12 +9,12 @@
     │   └── UnlabelledDataError   data without a label: refused, fail closed
     ├── DataError                 data folder missing, empty or unreadable
     ├── StateError                state folder corrupted or not writable; nothing in it is overwritten
-    ├── LineageError              a statement or an exit bundle is not what was signed, or lacks a document it rests on
+    ├── LineageError              a statement or an exit bundle is not what was signed, or lacks a document it needs
     ├── ModelError                transformers refuses the config, or the model is not the charter's
     ├── DeviceError               the chosen accelerator is missing, or its memory is too small for one sequence
     ├── NetworkError              an address that cannot be reached, a port in use, a daemon that does not start
     └── ProtocolError             a stranger's frame broke the rules; its stream is closed, nothing else changes
-        └── RulesApartError       its author follows another epoch or revocation list: both exchange documents
+        └── RulesApartError       its author has other amendments or revocations, so both peers exchange documents
 
 Expected outcomes are values, not errors: `Committed | Aborted | InDoubt`, `Permit | Denied`, `Admitted | Refused`.
 """
@@ -69,7 +69,7 @@ class StateError(TapestryError):
 
 
 class LineageError(TapestryError):
-    """A statement about a model, or a bundle, does not hold."""
+    """A signed statement about a model, or an exit bundle, does not verify."""
 
 
 class ModelError(TapestryError):
@@ -93,14 +93,21 @@ class RulesApartError(ProtocolError):
 
 
 def first_line(error: BaseException) -> str:
-    """The beginning of a library's message, for a sentence of ours."""
-    first, *more = str(error).splitlines() or [type(error).__name__]
-    return f"{first} {more[0].strip()}" if more and first.endswith(":") else first
+    """Return the first line of a library's error, to quote it in a message of ours.
+
+    If that line ends in a colon, the cause is on the second line, which is then included.
+    """
+    lines = str(error).splitlines()
+    if not lines:
+        return type(error).__name__
+    if len(lines) > 1 and lines[0].endswith(":"):
+        return f"{lines[0]} {lines[1].strip()}"
+    return lines[0]
 
 
 @contextmanager
 def disk_errors(path: Path, action: str = "use") -> Generator[None]:
-    """Turns an error of the disk into a StateError: "cannot ACTION PATH", with the cause."""
+    """Turn an OSError in the block into a StateError that reads "cannot ACTION PATH", followed by the cause."""
     try:
         yield
     except OSError as error:

@@ -1,13 +1,14 @@
-"""Encodes types that gain fields from release to release, so that older documents stay the same.
+"""Serializes types that gain fields from release to release, so that older documents keep their exact bytes.
+
+Three rules apply to every type that is signed, hashed, sent or stored:
 
  1. A field of the first release is always written. It keeps its name, type and default.
  2. Every later field has a default that means "as before". While a field has its default, it is not written.
- 3. A later field is sent only to peers that have said that they read the field's release.
+ 3. A later field is sent only to peers that have announced a release that can read it.
 
-This holds for all types that are signed, hashed, sent or stored. So canonical bytes, run ids and digests of released
-documents never change, and a released peer can read every document without newer fields. `releases.json` lists the
-fields of each release; `make released` adds those of the next one. A new field needs a default and nothing else: the
-functions here apply the rule.
+As a result, the canonical bytes, run ids and digests of released documents never change, and an older peer can read
+every document that does not use newer fields. `releases.json` lists the fields of each release, and `make released`
+adds those of the next one. A new field needs only a default, because the functions here apply the rules.
 """
 
 import json
@@ -22,100 +23,129 @@ import rfc8785
 from swarm.moved import today
 
 FIRST = "0.1"
-"""The first release: its fields are always written."""
+"""The first release, whose fields are always written."""
 THIS = "0.11"
-"""The release that this code becomes; the same as in version.py."""
+"""The release that this code will become. It must match `RELEASE` in version.py."""
 
 Fields = dict[str, dict[str, Any]]
-"""For each field, by its written name: its type, its default if it has one, and the words that it may hold."""
-_RELEASES: dict[str, dict[str, Fields]] = {
-    release: {today(name): fields for name, fields in types.items()}
-    for release, types in json.loads(Path(__file__).with_name("releases.json").read_bytes()).items()
-}
+"""Describes each field of a type, by its serialized name: "type", an optional "default", and for a literal or an enum
+its allowed values, under the key "words"."""
+_SCALARS = frozenset((bool, int, float, str, bytes, memoryview, type(None)))
+_MSGPACK = msgspec.msgpack.Encoder()
+
+
+def _read_releases() -> dict[str, dict[str, Fields]]:
+    """Return the types of each release, by their current dotted names."""
+    stored = json.loads(Path(__file__).with_name("releases.json").read_bytes())
+    releases: dict[str, dict[str, Fields]] = {}
+    for release, types in stored.items():
+        releases[release] = {today(name): fields for name, fields in types.items()}
+    return releases
+
+
+_RELEASES = _read_releases()
 RELEASES = tuple(dict.fromkeys((*_RELEASES, THIS)))
 """All releases that this code knows, oldest first."""
 
 
 def to_builtins(value: object, reader: str = THIS) -> Any:
-    """The value as dicts, lists and scalars, for a reader of release `reader`."""
-    return msgspec.to_builtins(_thinned(value, reader))
+    """Convert a value to dicts, lists and scalars that a peer of release `reader` understands."""
+    return msgspec.to_builtins(_prune(value, reader))
 
 
 def to_json(value: object) -> bytes:
-    """The value as JSON."""
-    return msgspec.json.encode(_thinned(value, THIS))
+    """Encode a value as JSON."""
+    return msgspec.json.encode(_prune(value, THIS))
 
 
 def to_msgpack(value: object, reader: str = THIS) -> bytes:
-    """The value as msgpack, for a reader of release `reader`."""
-    return _MSGPACK.encode(_thinned(value, reader))
+    """Encode a value as msgpack that a peer of release `reader` understands."""
+    return _MSGPACK.encode(_prune(value, reader))
 
 
 def to_canonical(value: object) -> bytes:
-    """Canonical JSON (RFC 8785), for signing and hashing.
+    """Encode a value as canonical JSON (RFC 8785), for signing and hashing.
 
     Raises:
-        rfc8785.CanonicalizationError: a number or text that JSON cannot hold exactly.
+        rfc8785.CanonicalizationError: The value has a number or a text that JSON cannot represent exactly.
     """
     return rfc8785.dumps(to_builtins(value))
 
 
 def needed(value: object) -> str:
-    """The oldest release that can read all of this value."""
+    """Return the oldest release that can read all of this value."""
     if isinstance(value, msgspec.Struct):
-        if not _may_need(type(value)):
+        if not _may_need_later_release(type(value)):
             return FIRST
-        return max((_needed_by(value, field) for field in _fields(type(value))), key=_rank, default=FIRST)
-    if isinstance(value, tuple | list):
-        return max(map(needed, cast(list[object], value)), key=_rank, default=FIRST)
-    return FIRST
+        releases = [_release_needed_by_field(value, field) for field in _fields(type(value))]
+    elif isinstance(value, tuple | list):
+        releases = [needed(item) for item in cast(list[object], value)]
+    else:
+        return FIRST
+    return max(releases, key=_parse_release, default=FIRST)
 
 
 def is_newer(release: str, than: str) -> bool:
-    """Whether one release is newer than another. Raises ValueError for text that is no release, such as "0.2-rc"."""
-    return _rank(release) > _rank(than)
+    """Return whether one release is newer than another.
+
+    Raises:
+        ValueError: One of the texts is not a release number, such as "0.2-rc".
+    """
+    return _parse_release(release) > _parse_release(than)
 
 
 @cache
 def release_of(kind: type[msgspec.Struct], field: str | None = None) -> str:
-    """The first release with this type, or with this field of it."""
-    name = _name(kind)
+    """Return the release that introduced a type, or one of its fields."""
+    type_name = _name(kind)
     for release, types in _RELEASES.items():
-        if name in types and (field is None or field in types[name]):
+        if type_name in types and (field is None or field in types[type_name]):
             return release
     return THIS
 
 
 @cache
-def _may_need(kind: type[msgspec.Struct]) -> bool:
-    """Whether a value of this type can hold anything that the first release cannot read. Cached by type, since charters
-    list thousands of members."""
-    released = _RELEASES[FIRST]
-    return _grows(kind) or any(
-        "words" in field for each in _types_in(kind) for field in released.get(_name(each), {}).values()
-    )
+def _may_need_later_release(kind: type[msgspec.Struct]) -> bool:
+    """Return whether a value of this type can contain anything that the first release cannot read.
+
+    Deciding this by type saves walking through values, and a charter can list thousands of members.
+    """
+    if _has_later_fields(kind):
+        return True
+    # A literal or an enum may have gained values.
+    for nested_type in _types_in(kind):
+        released_fields = _RELEASES[FIRST].get(_name(nested_type), {})
+        if any("words" in description for description in released_fields.values()):
+            return True
+    return False
 
 
-def _needed_by(value: msgspec.Struct, field: msgspec.structs.FieldInfo) -> str:
-    held = getattr(value, field.name)
-    release = release_of(type(value), field.encode_name)
-    if release != FIRST and _is_default(held, field):
-        return FIRST
-    return max(release, _release_of_word(type(value), field.encode_name, held), needed(held), key=_rank)
+def _release_needed_by_field(struct: msgspec.Struct, field: msgspec.structs.FieldInfo) -> str:
+    value = getattr(struct, field.name)
+    field_release = release_of(type(struct), field.encode_name)
+    if field_release != FIRST and _is_default(value, field):
+        return FIRST  # the field is not written
+    literal_release = _release_of_literal(type(struct), field.encode_name, value)
+    return max(field_release, literal_release, needed(value), key=_parse_release)
 
 
-def _release_of_word(kind: type[msgspec.Struct], field: str, held: object) -> str:
-    """The first release in which a field may hold this word; the first of all if the field takes any value."""
-    name, word = _name(kind), held.value if isinstance(held, Enum) else held
-    listed = [(release, types[name][field]) for release, types in _RELEASES.items() if field in types.get(name, {})]
-    if not any("words" in known for _, known in listed):
-        return FIRST
-    return next((release for release, known in listed if word in known.get("words", ())), THIS)
+def _release_of_literal(kind: type[msgspec.Struct], field: str, value: object) -> str:
+    """Return the first release in which a literal or enum field allows this value. For other fields it is `FIRST`."""
+    type_name = _name(kind)
+    literal = value.value if isinstance(value, Enum) else value
+    is_restricted = False
+    for release, types in _RELEASES.items():
+        description = types.get(type_name, {}).get(field, {})
+        if "words" in description:
+            is_restricted = True
+            if literal in description["words"]:
+                return release
+    return THIS if is_restricted else FIRST
 
 
 @cache
 def _fields(kind: type[msgspec.Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
-    """Cached, since msgspec evaluates a type's annotations at every call."""
+    """Return a type's fields. They are cached, since msgspec evaluates the annotations at every call."""
     return msgspec.structs.fields(kind)
 
 
@@ -123,71 +153,82 @@ def _name(kind: type[msgspec.Struct]) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _thinned(value: Any, reader: str) -> Any:
-    """The value itself if its type has no later fields; else the fields to write, as a dict."""
+def _prune(value: Any, reader: str) -> Any:
+    """Return a value without the fields that must not be written. Structs that may have such fields become dicts."""
     if isinstance(value, msgspec.Struct):
-        return _written(value, reader) if _grows(type(value)) else value
+        if _has_later_fields(type(value)):
+            return _struct_to_dict(value, reader)
+        return value
     if isinstance(value, tuple | list):
-        return [_thinned(each, reader) for each in cast(list[Any], value)]
+        return [_prune(item, reader) for item in cast(list[Any], value)]
     if isinstance(value, dict):
-        return {key: _thinned(each, reader) for key, each in cast(dict[Any, Any], value).items()}
+        return {key: _prune(item, reader) for key, item in cast(dict[Any, Any], value).items()}
     return value
 
 
-def _written(value: msgspec.Struct, reader: str) -> dict[str, Any]:
-    config = value.__struct_config__
-    found: dict[str, Any] = {} if config.tag is None else {cast(str, config.tag_field): config.tag}
-    for field, is_optional in _fields_for(type(value), reader):
-        held = getattr(value, field.name)
-        if not (is_optional and _is_default(held, field)):
-            found[field.encode_name] = held if type(held) in _SCALARS else _thinned(held, reader)
-    return found
+def _struct_to_dict(struct: msgspec.Struct, reader: str) -> dict[str, Any]:
+    written: dict[str, Any] = {}
+    config = struct.__struct_config__
+    if config.tag is not None:
+        written[cast(str, config.tag_field)] = config.tag
+
+    for field, omits_default in _readable_fields(type(struct), reader):
+        value = getattr(struct, field.name)
+        if omits_default and _is_default(value, field):
+            continue
+        # Most fields are scalars, and skipping the call for them is faster.
+        written[field.encode_name] = value if type(value) in _SCALARS else _prune(value, reader)
+    return written
 
 
-@lru_cache(1024)  # strangers name their releases
-def _fields_for(kind: type[msgspec.Struct], reader: str) -> list[tuple[msgspec.structs.FieldInfo, bool]]:
-    """The fields that a release reads, each with whether it is left out while it has its default."""
-    since = ((field, release_of(kind, field.encode_name)) for field in _fields(kind))
-    known = ((field, release) for field, release in since if release == FIRST or not is_newer(release, reader))
-    return [(field, release != FIRST or kind.__struct_config__.omit_defaults) for field, release in known]
+@lru_cache(1024)  # bounded, because `reader` comes from strangers
+def _readable_fields(kind: type[msgspec.Struct], reader: str) -> list[tuple[msgspec.structs.FieldInfo, bool]]:
+    """Return the fields that a release can read, each with whether it is omitted while it has its default."""
+    readable: list[tuple[msgspec.structs.FieldInfo, bool]] = []
+    for field in _fields(kind):
+        release = release_of(kind, field.encode_name)
+        if release == FIRST:
+            readable.append((field, kind.__struct_config__.omit_defaults))
+        elif not is_newer(release, reader):
+            readable.append((field, True))
+    return readable
 
 
-def _is_default(held: object, field: msgspec.structs.FieldInfo) -> bool:
+def _is_default(value: object, field: msgspec.structs.FieldInfo) -> bool:
     if field.default_factory is not msgspec.NODEFAULT:
-        return held == field.default_factory()
-    return field.default is not msgspec.NODEFAULT and held == field.default
+        return value == field.default_factory()
+    return field.default is not msgspec.NODEFAULT and value == field.default
 
 
 @cache
-def _grows(kind: type[msgspec.Struct]) -> bool:
-    """Whether this type, or a type inside it, has a field that the first release does not have."""
-    return any(release_of(each, field.encode_name) != FIRST for each in _types_in(kind) for field in _fields(each))
+def _has_later_fields(kind: type[msgspec.Struct]) -> bool:
+    """Return whether this type, or a type inside it, has a field that the first release does not have."""
+    for nested_type in _types_in(kind):
+        if any(release_of(nested_type, field.encode_name) != FIRST for field in _fields(nested_type)):
+            return True
+    return False
 
 
 def _types_in(kind: type[msgspec.Struct]) -> set[type[msgspec.Struct]]:
-    """A type and all types that its fields may hold, at any depth."""
-    found: set[type[msgspec.Struct]] = set()
-    waiting: list[object] = [msgspec.inspect.type_info(kind)]
-    while waiting:
-        match waiting.pop():
-            case msgspec.inspect.StructType(cls=cls, fields=fields) if cls not in found:
-                found.add(cls)
-                waiting += [field.type for field in fields]
+    """Return a struct type and all struct types that its fields may contain, at any depth."""
+    structs: set[type[msgspec.Struct]] = set()
+    pending: list[object] = [msgspec.inspect.type_info(kind)]
+    while pending:
+        match pending.pop():
+            case msgspec.inspect.StructType(cls=cls, fields=fields) if cls not in structs:
+                structs.add(cls)
+                pending += [field.type for field in fields]
             case msgspec.inspect.UnionType(types=types) | msgspec.inspect.TupleType(item_types=types):
-                waiting += types
-            case msgspec.inspect.VarTupleType(item_type=one) | msgspec.inspect.ListType(item_type=one):
-                waiting.append(one)
-            case msgspec.inspect.DictType(value_type=one):
-                waiting.append(one)
+                pending += types
+            case msgspec.inspect.VarTupleType(item_type=item_type) | msgspec.inspect.ListType(item_type=item_type):
+                pending.append(item_type)
+            case msgspec.inspect.DictType(value_type=value_type):
+                pending.append(value_type)
             case _:
                 pass
-    return found
+    return structs
 
 
 @cache
-def _rank(release: str) -> tuple[int, ...]:
+def _parse_release(release: str) -> tuple[int, ...]:
     return tuple(map(int, release.split(".")))
-
-
-_SCALARS = frozenset((bool, int, float, str, bytes, memoryview, type(None)))
-_MSGPACK = msgspec.msgpack.Encoder()

@@ -1,4 +1,4 @@
-"""Writes the commands that add packages to this installation. A bare `pip` may belong to another one."""
+"""Formats the commands that add packages to this installation, since a bare `pip` may belong to another one."""
 
 import sys
 from importlib.util import find_spec
@@ -7,11 +7,15 @@ from swarm.printable import shell_word
 
 
 def pip(action: str) -> str:
-    """The beginning of a command, for the action "install" or "uninstall"."""
+    """Return the beginning of a pip command for this interpreter. `action` is "install" or "uninstall"."""
+    python = shell_word(sys.executable)
     if find_spec("pip") is None:  # uv makes environments without pip
-        return f"uv pip {action} --python {shell_word(sys.executable)}"
-    return f"{shell_word(sys.executable)} -m pip {action}" + " --yes" * (action == "uninstall")
+        return f"uv pip {action} --python {python}"
+    if action == "uninstall":
+        return f"{python} -m pip uninstall --yes"
+    return f"{python} -m pip {action}"
 
 
 def install_extra(name: str) -> str:
+    """Return the command that installs one of Tapestry's optional extras."""
     return f'{pip("install")} "tapestry-swarm[{name}]"'

@@ -1,6 +1,6 @@
 """Keeps the module names of earlier releases working, for imports, `python -m` and the keys of `releases.json`.
 
-An old name gives the very module that has the code now. Our own code uses only today's names.
+Importing an old name returns the same module object as the new name. Our own code uses only the new names.
 """
 
 import sys
@@ -147,31 +147,36 @@ MOVED_TYPES = {
 
 
 def today(name: str, moved: Mapping[str, str] = MOVED | MOVED_TYPES) -> str:
-    """Today's dotted name of a module, or of something in it."""
-    module = name
-    while module and module not in moved:
-        module = module.rpartition(".")[0]
-    return moved[module] + name[len(module) :] if module else name
+    """Return the current dotted name of a module, or of something in it. The longest prefix in `moved` decides."""
+    prefix = name
+    while prefix and prefix not in moved:
+        prefix = prefix.rpartition(".")[0]
+    if not prefix:
+        return name
+    return moved[prefix] + name.removeprefix(prefix)
 
 
 def keep_working(moved: Mapping[str, str]) -> None:
-    """Lets this process import modules by their old names."""
-    # First in line: Python's own finder would load the files of a renamed package a second time.
+    """Let this process import modules by their old names."""
+    # This finder must come first, because Python's own would load the files of a renamed package a second time.
     sys.meta_path.insert(0, _Aliases(moved))
 
 
 class _Aliases:
-    """Finder and loader of old names."""
+    """An import hook that finds and loads modules by their old names."""
 
     def __init__(self, moved: Mapping[str, str]) -> None:
         self._moved = moved
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        new = today(name, self._moved)
-        real = None if new == name else find_spec(new)
-        if real is None:
+        new_name = today(name, self._moved)
+        if new_name == name:
             return None
-        return ModuleSpec(name, cast(Any, self), origin=real.origin, is_package=bool(real.submodule_search_locations))
+        real_spec = find_spec(new_name)
+        if real_spec is None:
+            return None
+        is_package = bool(real_spec.submodule_search_locations)
+        return ModuleSpec(name, cast(Any, self), origin=real_spec.origin, is_package=is_package)
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -180,5 +185,6 @@ class _Aliases:
         sys.modules[module.__name__] = import_module(today(module.__name__, self._moved))
 
     def get_code(self, name: str) -> CodeType:
-        real = cast(Any, find_spec(today(name, self._moved)))
-        return real.loader.get_code(real.name)
+        """Return the code of the real module, for `python -m OLD_NAME`."""
+        real_spec = cast(Any, find_spec(today(name, self._moved)))
+        return real_spec.loader.get_code(real_spec.name)

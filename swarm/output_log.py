@@ -1,17 +1,22 @@
-"""Bounds a file to which another process appends its output."""
+"""Limits the size of a log file to which another process appends its output."""
 
 import os
 from contextlib import suppress
 
 
 def trim(descriptor: int, most_bytes: int) -> None:
-    """Cuts a file that is too long down to the last half of its limit. Lines written just then may be lost.
+    """If the file exceeds the limit, keep only its end, up to half the limit. Lines written meanwhile may be lost.
 
-    The file must be open for reading and appending. It is never opened by name: the writer may have put a link there.
+    The file must be open for reading and appending. It is never opened by name, because a sandboxed writer could have
+    replaced it with a link to another file.
     """
-    with suppress(OSError):  # a full disk loses old output, and ends nothing
+    # On a full disk, losing old output is better than stopping the peer.
+    with suppress(OSError):
         size_bytes = os.fstat(descriptor).st_size
-        if size_bytes > most_bytes:
-            end = os.pread(descriptor, most_bytes // 2, size_bytes - most_bytes // 2)
-            os.ftruncate(descriptor, 0)
-            os.write(descriptor, end[end.find(b"\n") + 1 :])
+        if size_bytes <= most_bytes:
+            return
+        kept_bytes = most_bytes // 2
+        tail = os.pread(descriptor, kept_bytes, size_bytes - kept_bytes)
+        first_whole_line = tail.find(b"\n") + 1
+        os.ftruncate(descriptor, 0)
+        os.write(descriptor, tail[first_whole_line:])

@@ -10,34 +10,41 @@ SPELLING = re.compile(
     "|[\u180e\u200b-\u200d\u2060]"  # they part or join letters: Mongolian, Khmer, Persian, Indic scripts, emoji
     "|(?<=\U0001f3f4)[\U000e0030-\U000e007a]{3,6}\U000e007f"  # the tags of a flag such as Scotland's
 )
-"""Characters that `str.isprintable` refuses, although words need them. None moves the cursor or turns text around."""
-_NEWER = re.compile("[\U0001f300-\U0001faff\U00020000-\U000323af]")
-"""Emoji and Chinese characters: older Pythons do not know all of them, and all peers must judge a name alike."""
+"""Characters that `str.isprintable` rejects, although words need them. None moves the cursor or reverses text."""
+_RECENT_CHARACTERS = re.compile("[\U0001f300-\U0001faff\U00020000-\U000323af]")
+"""Emoji and Chinese characters. Older Pythons do not know all of them, but all peers must judge a name alike."""
 
 
 def is_printable(text: str) -> bool:
-    """Whether a text in any script is free of control characters, escapes and marks that change its direction."""
-    return text.isprintable() or _NEWER.sub("", SPELLING.sub("", text)).isprintable()
+    """Return whether a text in any script is free of control characters, escapes and marks that change direction."""
+    if text.isprintable():
+        return True
+    without_spelling = SPELLING.sub("", text)
+    return _RECENT_CHARACTERS.sub("", without_spelling).isprintable()
 
 
 def printable(text: str) -> str:
-    """The text with "?" for each control character, so that it cannot move the cursor or hide a line."""
+    """Replace each control character with "?", so that the text cannot move the cursor or hide a line."""
     if is_printable(text):
         return text
     return "".join(char if is_printable(char) else "?" for char in text)
 
 
 def one_line(text: str) -> str:
-    """Joins the lines of a message. Other spaces stay as they are, since they may belong to a path."""
-    return " ".join(filter(None, map(str.strip, text.replace("\t", " ").splitlines())))
+    """Join the lines of a message. Spaces within a line stay as they are, since they may belong to a path."""
+    lines = (line.strip() for line in text.replace("\t", " ").splitlines())
+    return " ".join(line for line in lines if line)
 
 
 def shell_word(value: str | PurePath) -> str:
-    """A name or a path for a printed command: after pasting, the program gets that very name or path."""
+    """Quote a name or a path for a printed command, so that pasting it passes exactly that value to the program."""
     word = str(value)
-    if isinstance(value, PurePath) and word.startswith(("-", "~", "=")):  # an option, a home, or a program to zsh
+    # These prefixes would be taken for an option, a home folder or, in zsh, a program's path.
+    if isinstance(value, PurePath) and word.startswith(("-", "~", "=")):
         word = f"./{word}"
     if is_printable(word):
         return shlex.quote(word)
-    # `printable` would make another path of it. Bash and zsh read these escapes.
-    return "$'" + re.sub(rb"[^\w./-]", lambda byte: b"\\%03o" % ord(byte[0]), os.fsencode(word)).decode() + "'"
+
+    # Replacing control characters would name another path, so write octal escapes, which bash and zsh read.
+    escaped = re.sub(rb"[^\w./-]", lambda match: b"\\%03o" % ord(match[0]), os.fsencode(word))
+    return f"$'{escaped.decode()}'"

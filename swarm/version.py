@@ -1,6 +1,6 @@
 """Gives every commit its own version, because pip skips an upgrade to a version that it has already.
 
-`setup.py` runs this file by itself, so it imports nothing of Tapestry. Peers compare only releases (`growing.THIS`).
+`setup.py` runs this file by itself, so it imports nothing of Tapestry. Peers compare only releases, not these versions.
 """
 
 import subprocess
@@ -9,23 +9,28 @@ from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
 
-DISTRIBUTION, RELEASE = "tapestry-swarm", "0.11.0"
+DISTRIBUTION = "tapestry-swarm"
+RELEASE = "0.11.0"
 
 
 def source_version(root: Path) -> str:
-    """Such as 0.11.0+20260913081500.g1a2b3c4d; only the release in a copy without git's files."""
+    """Return the version of a source tree, such as 0.11.0+20260913081500.g1a2b3c4d, or just the release without git."""
     if (root / "PKG-INFO").exists():  # a source distribution
         return metadata.PathDistribution(root).version
     if (root / ".git").exists():  # without it, git would answer for a repository around this folder
         with suppress(OSError, subprocess.CalledProcessError):
-            # Time orders the versions, since a shallow clone cannot count its commits.
-            line = ("git", "-C", root, "rev-list", "--timestamp", "-1", "HEAD")
-            at_s, commit = subprocess.run(line, capture_output=True, text=True, check=True).stdout.split()
-            return f"{RELEASE}+{datetime.fromtimestamp(int(at_s), UTC):%Y%m%d%H%M%S}.g{commit[:8]}"
+            # The commit's time orders the versions, since a shallow clone cannot count its commits.
+            command = ("git", "-C", root, "rev-list", "--timestamp", "-1", "HEAD")
+            output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+            timestamp, commit = output.split()
+            committed_at = datetime.fromtimestamp(int(timestamp), UTC)
+            return f"{RELEASE}+{committed_at:%Y%m%d%H%M%S}.g{commit[:8]}"
     return RELEASE
 
 
 def running_version() -> str:
-    """Asks git in a clone, where the installed metadata is outdated by the next commit."""
+    """Return the version of the running code. In a clone it comes from git, since installed metadata soon is stale."""
     root = Path(__file__).parents[1]
-    return source_version(root) if (root / ".git").exists() else metadata.version(DISTRIBUTION)
+    if (root / ".git").exists():
+        return source_version(root)
+    return metadata.version(DISTRIBUTION)

@@ -1,14 +1,14 @@
-"""Reads text files as any editor or system has saved them, small documents and endless files alike.
+"""Decodes text files as any editor or system has saved them, whole or as a stream of chunks.
 
-Only a byte-order mark and valid UTF-8 are certain. Other text is refused, and the error names the likely code page.
+An encoding is certain only if a byte-order mark names it, the user names it, or the text is valid UTF-8. Anything else
+is refused instead of guessed, and the error names the likely code page.
 """
 
 import codecs
 import re
 from collections.abc import Iterable, Iterator
-from itertools import chain
 
-_MARKS = (  # UTF-32 begins like UTF-16
+_BYTE_ORDER_MARKS = (  # UTF-32's mark begins like UTF-16's, so it must be tried first
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -16,8 +16,8 @@ _MARKS = (  # UTF-32 begins like UTF-16
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 LFS_POINTER = "only a pointer of Git LFS: fetch the file itself with `git lfs pull`"
-_LFS_MARK = b"version https://git-lfs.github.com/spec/"
-_NO_TEXT = (
+_LFS_SIGNATURE = b"version https://git-lfs.github.com/spec/"
+_BINARY_SIGNATURES = (
     (b"\x1f\x8b", "packed with gzip"),
     (b"\x28\xb5\x2f\xfd", "packed with zstd"),
     (b"BZh", "packed with bzip2"),
@@ -28,134 +28,171 @@ _NO_TEXT = (
     (b"{\\rtf", "an RTF document"),
     (b"PAR1", "a Parquet file"),
     (b"ARROW1\x00", "an Arrow file"),
-    (_LFS_MARK, LFS_POINTER),
+    (_LFS_SIGNATURE, LFS_POINTER),
     (b"/annex/objects/", "only a pointer of git-annex: fetch the file itself with `git annex get`"),
 )
-_FOR_NO_FILES = ("idna", "punycode", "utf-7", "unicode-escape", "raw-unicode-escape")
-_UNMARKED = {"utf-16": "utf-16-le", "utf-32": "utf-32-le"}
-"""The byte order that Windows writes, for text without a mark."""
-_LOOKED_AT_BYTES = 65_536
-"""Bytes around the first invalid one that the code page is guessed from."""
-_SURE_OF_UTF8 = 8
-"""In another code page, so many characters are not valid UTF-8 by chance."""
+_SIGNATURE_BYTES = 64
+"""This many bytes at the start of a file hold any byte-order mark or signature."""
+_NOT_FOR_FILES = ("idna", "punycode", "utf-7", "unicode-escape", "raw-unicode-escape")
+"""Python's text codecs that no editor writes."""
+_DEFAULT_BYTE_ORDER = {"utf-16": "utf-16-le", "utf-32": "utf-32-le"}
+"""The byte order that Windows writes, for text without a byte-order mark."""
+_SAMPLE_BYTES = 65_536
+"""How many bytes are examined to guess an encoding."""
+_MIN_UTF8_CHARACTERS = 8
+"""Text in another code page does not contain this many valid multi-byte characters of UTF-8 by chance."""
 
 
 class NotTextError(ValueError):
-    """Bytes that this reader cannot surely read as text. The message names line and cause."""
+    """The bytes cannot be decoded with certainty. The message names the line and the cause."""
 
     def __init__(self, line: int, cause: str, likely: str) -> None:
         self.line = line
         self.likely = likely
-        """The probable code page, by Python's name; empty without a guess."""
+        """Python's name for the probable code page, or an empty string if there is no guess."""
         super().__init__(f"line {line}: {cause}")
 
 
 def mark_of(data: bytes) -> tuple[str, int]:
-    """The encoding that a byte-order mark names, and the mark's length. Without a mark: UTF-8 and 0."""
-    return next(((name, len(mark)) for mark, name in _MARKS if data.startswith(mark)), ("utf-8", 0))
+    """Return the encoding that a leading byte-order mark names and the mark's length, or UTF-8 and 0 without one."""
+    for mark, encoding in _BYTE_ORDER_MARKS:
+        if data.startswith(mark):
+            return encoding, len(mark)
+    return "utf-8", 0
 
 
 def other_than_text(beginning: bytes) -> str:
-    """The kind of a file by its first 64 bytes, such as "packed with xz"; empty if they do not tell."""
-    return next((what for mark, what in _NO_TEXT if beginning.startswith(mark)), "")
+    """Describe a file that is not text by its first bytes, such as "packed with xz". Return "" for any other file."""
+    for signature, description in _BINARY_SIGNATURES:
+        if beginning.startswith(signature):
+            return description
+    return ""
 
 
 def pointed_bytes(data: bytes) -> int | None:
-    """The size of the file that a pointer of Git LFS stands for; None if the data is no such pointer."""
-    size = re.search(rb"\nsize (\d{1,18})", data) if data.startswith(_LFS_MARK) else None
+    """Return the size of the file that a Git LFS pointer stands for, or None if `data` is not such a pointer."""
+    if not data.startswith(_LFS_SIGNATURE):
+        return None
+    size = re.search(rb"\nsize (\d{1,18})", data)
     return None if size is None else int(size[1])
 
 
 def is_encoding(name: str) -> bool:
-    """Whether a name is that of a code page or of another encoding of text files."""
+    """Return whether `name` names a code page or another encoding of text files."""
     try:
-        return codecs.lookup(name).name not in _FOR_NO_FILES and bool("a".encode(name))
+        # `encode` rejects the codecs that are not for text, such as base64.
+        return codecs.lookup(name).name not in _NOT_FOR_FILES and bool("a".encode(name))
     except (LookupError, ValueError):
         return False
 
 
 def as_text(data: bytes) -> str:
-    """The text without its mark. Every line ends in "\\n", the last one too.
+    """Decode a whole document, so that every line ends in "\\n", including the last one.
 
     Raises:
-        NotTextError: it is in another encoding, or damaged.
+        NotTextError: The document is damaged or in an unknown encoding.
     """
-    return "".join(decoded([data])).replace("\r\n", "\n").replace("\r", "\n").rstrip("\n") + "\n"
+    text = "".join(decoded([data]))
+    text = text.replace("\r\n", "\n").replace("\r", "\n")
+    return text.rstrip("\n") + "\n"
 
 
 def decoded(chunks: Iterable[bytes], encoding: str = "") -> Iterator[str]:
-    """Decodes text chunk by chunk, without its mark. Line ends stay as they are.
+    """Decode text chunk by chunk, dropping its byte-order mark. Line ends stay as they are.
 
     Args:
-        chunks: the bytes in order, cut anywhere.
-        encoding: the code page of text without a mark; empty for UTF-8.
+        chunks: The bytes in order, cut anywhere.
+        encoding: The code page of text without a byte-order mark. By default it is UTF-8.
 
     Raises:
-        NotTextError: it is in another encoding, damaged, or no text.
+        NotTextError: The data is damaged, in another encoding, or not text.
     """
     chunks = iter(chunks)
-    first = _beginning(chunks)
-    marked, skipped = mark_of(first)
-    used = marked if skipped else _UNMARKED.get(encoding.lower(), encoding) or "utf-8"
-    if not skipped:
-        _check_beginning(first, encoding)
-    decoder = codecs.getincrementaldecoder(used)()
-    line, before = 1, b""
-    # The empty chunk at the end finds a character that is cut off.
-    for chunk, is_last in chain([(first[skipped:], False)], ((each, False) for each in chunks), [(b"", True)]):
+    beginning = _read_beginning(chunks)
+    codec, mark_bytes = mark_of(beginning)
+    if not mark_bytes:
+        _check_beginning(beginning, encoding)
+        if encoding:
+            codec = _DEFAULT_BYTE_ORDER.get(encoding.lower(), encoding)
+
+    decoder = codecs.getincrementaldecoder(codec)()
+    line = 1
+    previous_chunk = b""
+    for chunk, is_last in _with_final_flush(beginning[mark_bytes:], chunks):
         try:
             text = decoder.decode(chunk, is_last)
         except UnicodeDecodeError as error:
-            line += error.object[: error.start].decode(used, "replace").count("\n")
-            if skipped:
-                raise NotTextError(line, f"damaged {used.upper()} text", "") from None
-            kept = len(error.object) - len(chunk)  # of the chunk before, the character that was cut
-            before = before[: len(before) - kept] + error.object[: error.start]
-            behind = (error.object[error.start :] + next(chunks, b""))[: _LOOKED_AT_BYTES // 2]
-            raise _no_text(line, before[-_LOOKED_AT_BYTES // 2 :], behind, encoding) from None
-        line, before = line + text.count("\n"), chunk
+            valid = error.object[: error.start]
+            line += valid.decode(codec, "replace").count("\n")
+            if mark_bytes:
+                raise NotTextError(line, f"damaged {codec.upper()} text", "") from None
+
+            # The decoder's input begins with the bytes of a character that the previous chunk left incomplete.
+            carried_bytes = len(error.object) - len(chunk)
+            before = previous_chunk[: len(previous_chunk) - carried_bytes] + valid
+            after = error.object[error.start :] + next(chunks, b"")
+            context_bytes = _SAMPLE_BYTES // 2
+            raise _decoding_error(line, before[-context_bytes:], after[:context_bytes], encoding) from None
+        line += text.count("\n")
+        previous_chunk = chunk
         if text:
             yield text
 
 
-def _beginning(chunks: Iterator[bytes]) -> bytes:
-    """Joins chunks until they can hold a mark."""
-    first = b""
+def _read_beginning(chunks: Iterator[bytes]) -> bytes:
+    """Join the first chunks until they are long enough to hold a byte-order mark or a signature."""
+    beginning = b""
     for chunk in chunks:
-        first += chunk
-        if len(first) >= 64:
+        beginning += chunk
+        if len(beginning) >= _SIGNATURE_BYTES:
             break
-    return first
+    return beginning
 
 
-def _check_beginning(first: bytes, encoding: str) -> None:
-    """Raises NotTextError for data that would be decoded to nonsense without an error."""
-    if what := other_than_text(first):
-        raise NotTextError(1, f"no text, but {what}", "")
-    if not encoding:
-        pairs = first[: _LOOKED_AT_BYTES // 2 * 2]
-        for likely, zeros in (("utf-16-le", pairs[1::2].count(0)), ("utf-16-be", pairs[::2].count(0))):
-            if len(pairs) > 3 and zeros > len(pairs) // 4:
-                raise NotTextError(1, f"not UTF-8 text, but probably {likely} without a byte-order mark", likely)
-    elif codecs.lookup(encoding).name != "utf-8" and _is_utf8(first[:_LOOKED_AT_BYTES], _SURE_OF_UTF8):
-        raise NotTextError(1, f"UTF-8 text, not {encoding}", "utf-8")
+def _with_final_flush(first: bytes, rest: Iterator[bytes]) -> Iterator[tuple[bytes, bool]]:
+    """Yield each chunk with whether it is the last. An empty last chunk reveals a character that is cut off."""
+    yield first, False
+    for chunk in rest:
+        yield chunk, False
+    yield b"", True
 
 
-def _is_utf8(data: bytes, characters: int) -> bool:
-    """Whether the data begins like UTF-8 text and has at least so many characters beyond ASCII."""
+def _check_beginning(beginning: bytes, encoding: str) -> None:
+    """Raise NotTextError for data that would be decoded to nonsense without any error."""
+    description = other_than_text(beginning)
+    if description:
+        raise NotTextError(1, f"no text, but {description}", "")
+
+    sample = beginning[:_SAMPLE_BYTES]
+    if encoding:
+        if codecs.lookup(encoding).name != "utf-8" and _is_utf8(sample, _MIN_UTF8_CHARACTERS):
+            raise NotTextError(1, f"UTF-8 text, not {encoding}", "utf-8")
+        return
+
+    # Latin text in UTF-16 is valid UTF-8, in which every other byte is zero.
+    zero_counts = {"utf-16-le": sample[1::2].count(0), "utf-16-be": sample[::2].count(0)}
+    for likely, zeros in zero_counts.items():
+        if len(sample) > 3 and zeros > len(sample) // 4:
+            raise NotTextError(1, f"not UTF-8 text, but probably {likely} without a byte-order mark", likely)
+
+
+def _is_utf8(data: bytes, min_characters: int) -> bool:
+    """Return whether `data` is the beginning of a UTF-8 text with at least this many characters beyond ASCII."""
     try:
         text = codecs.getincrementaldecoder("utf-8")().decode(data)
     except UnicodeDecodeError:
         return False
-    return sum(letter > "\x7f" for letter in text) >= characters
+    return sum(not character.isascii() for character in text) >= min_characters
 
 
-def _no_text(line: int, before: bytes, behind: bytes, encoding: str) -> NotTextError:
-    """The error for text that cannot be decoded: `before` is valid, and `behind` begins with the invalid byte."""
+def _decoding_error(line: int, before: bytes, after: bytes, encoding: str) -> NotTextError:
+    """Return the error for an invalid byte, given the valid bytes before it and the bytes from it onwards."""
     from swarm.code_pages import likely_encoding
 
-    if not encoding and _is_utf8(before + behind[1:], 1):
+    if not encoding and _is_utf8(before + after[1:], 1):
         return NotTextError(line, "a damaged character in UTF-8 text", "")
-    likely = likely_encoding(before + behind)
-    cause = f"not {encoding or 'UTF-8'} text" + (f", but probably {likely}" if likely else "")
+    likely = likely_encoding(before + after)
+    cause = f"not {encoding or 'UTF-8'} text"
+    if likely:
+        cause += f", but probably {likely}"
     return NotTextError(line, cause, likely)

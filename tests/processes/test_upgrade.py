@@ -32,7 +32,7 @@ from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.credentials import Credentials
 from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of, is_alive, wait_for
 
-ROOT = Path(growing.__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 KERNELS = Path("swarm/vector/_kernels.c")
 RELEASE_0_8, RELEASE_0_9, RELEASE_0_10 = "7b796c8", "4de837a", "ba25376"
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")

@@ -28,7 +28,7 @@ from tests.simulated.chaos.faults import WITNESS
 from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
 
 RELEASES = ("7b796c8", "4de837a")
-_ROOT = Path(growing.__file__).parents[1]
+_ROOT = Path(__file__).parents[3]
 
 
 class OldDisk(msgspec.Struct):

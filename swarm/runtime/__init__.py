@@ -1,0 +1,1 @@
+"""Deals with the Python process and its installation: the platform, installed packages, Hub code and output logs."""

@@ -1,0 +1,1 @@
+"""Keeps documents, messages and module names compatible between releases."""
