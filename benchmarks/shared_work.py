@@ -80,7 +80,7 @@ def shared_work(run: Run) -> Generator[None]:
     encode_value, decode_long = lru_cache(8)(encode), lru_cache(64)(decode)
     kept: dict[tuple[int, str], tuple[wire.Frame, bytes]] = {}
 
-    def encode_once(frame: wire.Frame, reader: str = growing.THIS) -> bytes:
+    def encode_once(frame: wire.Frame, reader: str = growing.CURRENT_RELEASE) -> bytes:
         """A leader tells every guest the same frame."""
         if type(frame) is Value or type(frame) is Record:
             return encode_value(frame, reader)

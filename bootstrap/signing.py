@@ -19,7 +19,10 @@ _NOT_BEGUN = wire.Refusal("draft", "the run begins when all invited members have
 
 async def collect_signatures(draft: Draft, transport: Transport, report: Callable[[], None]) -> None:
     """Calls `report` once it serves, and after each change. Raises StateError if the disk refuses."""
-    door, news = strangers_door(transport, Ledger(None, unix_s), growing.THIS), asyncio.Queue[StateError | None]()
+    door, news = (
+        strangers_door(transport, Ledger(None, unix_s), growing.CURRENT_RELEASE),
+        asyncio.Queue[StateError | None](),
+    )
 
     async def handle(raw: Stream) -> None:
         with closing(door.audit(raw)) as stream, suppress(ProtocolError, StreamLostError, TimeoutError):

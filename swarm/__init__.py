@@ -21,7 +21,7 @@ from swarm.errors import (
     UsageError,
 )
 from swarm.moved import MOVED as _MOVED
-from swarm.moved import keep_working as _keep_working
+from swarm.moved import install_aliases as _keep_working
 
 if TYPE_CHECKING:
     from peers.hugging_face import TapestryCallback, frozen_folder, lora_config

@@ -20,11 +20,11 @@ from typing import Any, cast
 import msgspec
 import rfc8785
 
-from swarm.moved import today
+from swarm.moved import current_name
 
-FIRST = "0.1"
+FIRST_RELEASE = "0.1"
 """The first release, whose fields are always written."""
-THIS = "0.11"
+CURRENT_RELEASE = "0.11"
 """The release that this code will become. It must match `RELEASE` in version.py."""
 
 Fields = dict[str, dict[str, Any]]
@@ -39,26 +39,26 @@ def _read_releases() -> dict[str, dict[str, Fields]]:
     stored = json.loads(Path(__file__).with_name("releases.json").read_bytes())
     releases: dict[str, dict[str, Fields]] = {}
     for release, types in stored.items():
-        releases[release] = {today(name): fields for name, fields in types.items()}
+        releases[release] = {current_name(name): fields for name, fields in types.items()}
     return releases
 
 
 _RELEASES = _read_releases()
-RELEASES = tuple(dict.fromkeys((*_RELEASES, THIS)))
+RELEASES = tuple(dict.fromkeys((*_RELEASES, CURRENT_RELEASE)))
 """All releases that this code knows, oldest first."""
 
 
-def to_builtins(value: object, reader: str = THIS) -> Any:
+def to_builtins(value: object, reader: str = CURRENT_RELEASE) -> Any:
     """Convert a value to dicts, lists and scalars that a peer of release `reader` understands."""
     return msgspec.to_builtins(_prune(value, reader))
 
 
 def to_json(value: object) -> bytes:
     """Encode a value as JSON."""
-    return msgspec.json.encode(_prune(value, THIS))
+    return msgspec.json.encode(_prune(value, CURRENT_RELEASE))
 
 
-def to_msgpack(value: object, reader: str = THIS) -> bytes:
+def to_msgpack(value: object, reader: str = CURRENT_RELEASE) -> bytes:
     """Encode a value as msgpack that a peer of release `reader` understands."""
     return _MSGPACK.encode(_prune(value, reader))
 
@@ -72,17 +72,17 @@ def to_canonical(value: object) -> bytes:
     return rfc8785.dumps(to_builtins(value))
 
 
-def needed(value: object) -> str:
+def required_release(value: object) -> str:
     """Return the oldest release that can read all of this value."""
     if isinstance(value, msgspec.Struct):
         if not _may_need_later_release(type(value)):
-            return FIRST
+            return FIRST_RELEASE
         releases = [_release_needed_by_field(value, field) for field in _fields(type(value))]
     elif isinstance(value, tuple | list):
-        releases = [needed(item) for item in cast(list[object], value)]
+        releases = [required_release(item) for item in cast(list[object], value)]
     else:
-        return FIRST
-    return max(releases, key=_parse_release, default=FIRST)
+        return FIRST_RELEASE
+    return max(releases, key=_parse_release, default=FIRST_RELEASE)
 
 
 def is_newer(release: str, than: str) -> bool:
@@ -101,7 +101,7 @@ def release_of(kind: type[msgspec.Struct], field: str | None = None) -> str:
     for release, types in _RELEASES.items():
         if type_name in types and (field is None or field in types[type_name]):
             return release
-    return THIS
+    return CURRENT_RELEASE
 
 
 @cache
@@ -114,7 +114,7 @@ def _may_need_later_release(kind: type[msgspec.Struct]) -> bool:
         return True
     # A literal or an enum may have gained values.
     for nested_type in _types_in(kind):
-        released_fields = _RELEASES[FIRST].get(_name(nested_type), {})
+        released_fields = _RELEASES[FIRST_RELEASE].get(_name(nested_type), {})
         if any("words" in description for description in released_fields.values()):
             return True
     return False
@@ -123,14 +123,14 @@ def _may_need_later_release(kind: type[msgspec.Struct]) -> bool:
 def _release_needed_by_field(struct: msgspec.Struct, field: msgspec.structs.FieldInfo) -> str:
     value = getattr(struct, field.name)
     field_release = release_of(type(struct), field.encode_name)
-    if field_release != FIRST and _is_default(value, field):
-        return FIRST  # the field is not written
+    if field_release != FIRST_RELEASE and _is_default(value, field):
+        return FIRST_RELEASE  # the field is not written
     literal_release = _release_of_literal(type(struct), field.encode_name, value)
-    return max(field_release, literal_release, needed(value), key=_parse_release)
+    return max(field_release, literal_release, required_release(value), key=_parse_release)
 
 
 def _release_of_literal(kind: type[msgspec.Struct], field: str, value: object) -> str:
-    """Return the first release in which a literal or enum field allows this value. For other fields it is `FIRST`."""
+    """Return the first release in which a literal or enum field allows this value. For other fields it is `FIRST_RELEASE`."""
     type_name = _name(kind)
     literal = value.value if isinstance(value, Enum) else value
     is_restricted = False
@@ -140,7 +140,7 @@ def _release_of_literal(kind: type[msgspec.Struct], field: str, value: object) -
             is_restricted = True
             if literal in description["words"]:
                 return release
-    return THIS if is_restricted else FIRST
+    return CURRENT_RELEASE if is_restricted else FIRST_RELEASE
 
 
 @cache
@@ -187,7 +187,7 @@ def _readable_fields(kind: type[msgspec.Struct], reader: str) -> list[tuple[msgs
     readable: list[tuple[msgspec.structs.FieldInfo, bool]] = []
     for field in _fields(kind):
         release = release_of(kind, field.encode_name)
-        if release == FIRST:
+        if release == FIRST_RELEASE:
             readable.append((field, kind.__struct_config__.omit_defaults))
         elif not is_newer(release, reader):
             readable.append((field, True))
@@ -204,7 +204,7 @@ def _is_default(value: object, field: msgspec.structs.FieldInfo) -> bool:
 def _has_later_fields(kind: type[msgspec.Struct]) -> bool:
     """Return whether this type, or a type inside it, has a field that the first release does not have."""
     for nested_type in _types_in(kind):
-        if any(release_of(nested_type, field.encode_name) != FIRST for field in _fields(nested_type)):
+        if any(release_of(nested_type, field.encode_name) != FIRST_RELEASE for field in _fields(nested_type)):
             return True
     return False
 

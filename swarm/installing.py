@@ -1,4 +1,4 @@
-"""Formats the commands that add packages to this installation, since a bare `pip` may belong to another one."""
+"""Formats the commands that add packages to this installation, since a bare `pip_command` may belong to another one."""
 
 import sys
 from importlib.util import find_spec
@@ -6,7 +6,7 @@ from importlib.util import find_spec
 from swarm.printable import shell_word
 
 
-def pip(action: str) -> str:
+def pip_command(action: str) -> str:
     """Return the beginning of a pip command for this interpreter. `action` is "install" or "uninstall"."""
     python = shell_word(sys.executable)
     if find_spec("pip") is None:  # uv makes environments without pip
@@ -18,4 +18,4 @@ def pip(action: str) -> str:
 
 def install_extra(name: str) -> str:
     """Return the command that installs one of Tapestry's optional extras."""
-    return f'{pip("install")} "tapestry-swarm[{name}]"'
+    return f'{pip_command("install")} "tapestry-swarm[{name}]"'

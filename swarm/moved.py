@@ -146,7 +146,7 @@ MOVED_TYPES = {
 """Stored types that moved or were renamed, while their old module stayed."""
 
 
-def today(name: str, moved: Mapping[str, str] = MOVED | MOVED_TYPES) -> str:
+def current_name(name: str, moved: Mapping[str, str] = MOVED | MOVED_TYPES) -> str:
     """Return the current dotted name of a module, or of something in it. The longest prefix in `moved` decides."""
     prefix = name
     while prefix and prefix not in moved:
@@ -156,7 +156,7 @@ def today(name: str, moved: Mapping[str, str] = MOVED | MOVED_TYPES) -> str:
     return moved[prefix] + name.removeprefix(prefix)
 
 
-def keep_working(moved: Mapping[str, str]) -> None:
+def install_aliases(moved: Mapping[str, str]) -> None:
     """Let this process import modules by their old names."""
     # This finder must come first, because Python's own would load the files of a renamed package a second time.
     sys.meta_path.insert(0, _Aliases(moved))
@@ -169,7 +169,7 @@ class _Aliases:
         self._moved = moved
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        new_name = today(name, self._moved)
+        new_name = current_name(name, self._moved)
         if new_name == name:
             return None
         real_spec = find_spec(new_name)
@@ -182,9 +182,9 @@ class _Aliases:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(today(module.__name__, self._moved))
+        sys.modules[module.__name__] = import_module(current_name(module.__name__, self._moved))
 
     def get_code(self, name: str) -> CodeType:
         """Return the code of the real module, for `python -m OLD_NAME`."""
-        real_spec = cast(Any, find_spec(today(name, self._moved)))
+        real_spec = cast(Any, find_spec(current_name(name, self._moved)))
         return real_spec.loader.get_code(real_spec.name)

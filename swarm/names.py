@@ -9,7 +9,7 @@ from swarm.printable import is_printable
 NAME_FILE = "name"
 """The file is missing if the peer never had a name, and empty if the name was withdrawn."""
 MAX_CHARACTERS = 40
-SHORT_ID = 8
+SHORT_ID_LENGTH = 8
 """How many characters from the end of the peer id are shown beside every name."""
 _MAX_MARKS = 6
 """The limit on consecutive combining marks. Tibetan and Burmese stack five, and a higher stack covers other lines."""
@@ -20,7 +20,7 @@ _LOOK_ALIKES = str.maketrans("авекмнорстухіјѕαβεζηικμνο
 """Maps Cyrillic and Greek letters, and digits, to the Latin letters that they resemble in upper or lower case."""
 
 
-def tidied(text: str) -> str:
+def normalise_name(text: str) -> str:
     """Return a name in Unicode's composed form (NFC), with single spaces between its words."""
     return unicodedata.normalize("NFC", " ".join(text.split()))
 
@@ -33,13 +33,13 @@ def skeleton(name: str) -> str:
     return visible.translate(_LOOK_ALIKES)
 
 
-def fault_of(name: str) -> str | None:
+def find_name_problem(name: str) -> str | None:
     """Return the reason why a text cannot be a name, or None if it can. The empty text is valid, and means no name."""
     if len(name) > MAX_CHARACTERS:
         return f"has {len(name):,} characters, and at most {MAX_CHARACTERS} are allowed"
     if not is_printable(name):
         return "has a control character, or a mark that changes the direction of text"
-    if name != tidied(name):
+    if name != normalise_name(name):
         return "is not in NFC, or has extra spaces"
 
     # A zero-width character between two marks does not end their stack on the screen.
@@ -58,12 +58,12 @@ def _is_visible(char: str) -> bool:
     return category[0] in "LNPS" or category == "Cn"
 
 
-def remembered(state: Path) -> str | None:
+def read_stored_name(state: Path) -> str | None:
     """Return the name in a state folder: empty if it was withdrawn or is invalid, and None if there never was one."""
     try:
-        name = tidied((state / NAME_FILE).read_text(encoding="utf-8"))
+        name = normalise_name((state / NAME_FILE).read_text(encoding="utf-8"))
     except FileNotFoundError:
         return None
     except (OSError, UnicodeDecodeError):
         return ""
-    return "" if fault_of(name) else name
+    return "" if find_name_problem(name) else name

@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 
 
-def trim(descriptor: int, most_bytes: int) -> None:
+def trim(descriptor: int, max_bytes: int) -> None:
     """If the file exceeds the limit, keep only its end, up to half the limit. Lines written meanwhile may be lost.
 
     The file must be open for reading and appending. It is never opened by name, because a sandboxed writer could have
@@ -13,9 +13,9 @@ def trim(descriptor: int, most_bytes: int) -> None:
     # On a full disk, losing old output is better than stopping the peer.
     with suppress(OSError):
         size_bytes = os.fstat(descriptor).st_size
-        if size_bytes <= most_bytes:
+        if size_bytes <= max_bytes:
             return
-        kept_bytes = most_bytes // 2
+        kept_bytes = max_bytes // 2
         tail = os.pread(descriptor, kept_bytes, size_bytes - kept_bytes)
         first_whole_line = tail.find(b"\n") + 1
         os.ftruncate(descriptor, 0)

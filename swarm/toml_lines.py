@@ -12,7 +12,7 @@ _ERROR_PATH = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
 _UNKNOWN_FIELD = re.compile(r"unknown field `([^`]*)`")
 
 
-def explained(text: str, error: msgspec.ValidationError, within: str = "") -> str:
+def describe_error(text: str, error: msgspec.ValidationError, within: str = "") -> str:
     """Return the error with its line in front, such as "line 7: Expected `int`, got `str` - at `training.inner_steps`".
 
     Args:
@@ -32,13 +32,13 @@ def explained(text: str, error: msgspec.ValidationError, within: str = "") -> st
     unknown_field = _UNKNOWN_FIELD.search(cause)
     if unknown_field:
         key_path = f"{key_path}.{unknown_field[1]}".lstrip(".")
-    line = line_of(text, key_path) if key_path else None
+    line = find_line(text, key_path) if key_path else None
     if line is None:
         return message
     return f"line {line}: {message}"
 
 
-def line_of(text: str, key_path: str) -> int | None:
+def find_line(text: str, key_path: str) -> int | None:
     """Return the line of a key such as `dataset[1].label`, or else of its nearest parent, or None if neither occurs."""
     lines = _lines_by_key_path(text)
     while key_path and key_path not in lines:

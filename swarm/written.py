@@ -53,7 +53,7 @@ class NotTextError(ValueError):
         super().__init__(f"line {line}: {cause}")
 
 
-def mark_of(data: bytes) -> tuple[str, int]:
+def detect_byte_order_mark(data: bytes) -> tuple[str, int]:
     """Return the encoding that a leading byte-order mark names and the mark's length, or UTF-8 and 0 without one."""
     for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
@@ -61,7 +61,7 @@ def mark_of(data: bytes) -> tuple[str, int]:
     return "utf-8", 0
 
 
-def other_than_text(beginning: bytes) -> str:
+def describe_binary_file(beginning: bytes) -> str:
     """Describe a file that is not text by its first bytes, such as "packed with xz". Return "" for any other file."""
     for signature, description in _BINARY_SIGNATURES:
         if beginning.startswith(signature):
@@ -69,7 +69,7 @@ def other_than_text(beginning: bytes) -> str:
     return ""
 
 
-def pointed_bytes(data: bytes) -> int | None:
+def lfs_pointer_size(data: bytes) -> int | None:
     """Return the size of the file that a Git LFS pointer stands for, or None if `data` is not such a pointer."""
     if not data.startswith(_LFS_SIGNATURE):
         return None
@@ -86,18 +86,18 @@ def is_encoding(name: str) -> bool:
         return False
 
 
-def as_text(data: bytes) -> str:
+def decode_document(data: bytes) -> str:
     """Decode a whole document, so that every line ends in "\\n", including the last one.
 
     Raises:
         NotTextError: The document is damaged or in an unknown encoding.
     """
-    text = "".join(decoded([data]))
+    text = "".join(decode_chunks([data]))
     text = text.replace("\r\n", "\n").replace("\r", "\n")
     return text.rstrip("\n") + "\n"
 
 
-def decoded(chunks: Iterable[bytes], encoding: str = "") -> Iterator[str]:
+def decode_chunks(chunks: Iterable[bytes], encoding: str = "") -> Iterator[str]:
     """Decode text chunk by chunk, dropping its byte-order mark. Line ends stay as they are.
 
     Args:
@@ -109,7 +109,7 @@ def decoded(chunks: Iterable[bytes], encoding: str = "") -> Iterator[str]:
     """
     chunks = iter(chunks)
     beginning = _read_beginning(chunks)
-    codec, mark_bytes = mark_of(beginning)
+    codec, mark_bytes = detect_byte_order_mark(beginning)
     if not mark_bytes:
         _check_beginning(beginning, encoding)
         if encoding:
@@ -159,7 +159,7 @@ def _with_final_flush(first: bytes, rest: Iterator[bytes]) -> Iterator[tuple[byt
 
 def _check_beginning(beginning: bytes, encoding: str) -> None:
     """Raise NotTextError for data that would be decoded to nonsense without any error."""
-    description = other_than_text(beginning)
+    description = describe_binary_file(beginning)
     if description:
         raise NotTextError(1, f"no text, but {description}", "")
 

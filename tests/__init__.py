@@ -1,13 +1,13 @@
 """All tests, and the simulated swarm that they share."""
 
 from swarm.hub_code import forbid_hub_kernels
-from swarm.moved import keep_working
+from swarm.moved import install_aliases
 
 # Tests run the trainer's code in their own process, so they begin as the trainer does.
 forbid_hub_kernels()
 
 # Result files and the docs of releases have commands with these names.
-keep_working(
+install_aliases(
     {
         "tests.canaries": "tests.lab.canaries",
         "tests.chaos": "tests.simulated.chaos",

@@ -204,7 +204,7 @@ class MemoryTransport:
         return await self.open(peer, is_bulk=True)
 
     def reads(self, peer: PeerId) -> str:
-        return self._network.releases.get(peer, growing.FIRST)
+        return self._network.releases.get(peer, growing.FIRST_RELEASE)
 
     @property
     def rates_bps(self) -> tuple[int, int]:

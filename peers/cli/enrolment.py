@@ -221,7 +221,7 @@ class _Enrolment:
         addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
 
         async def ask(network: Network, request: wire.Frame, expected: UnionType) -> Any:
-            caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), growing.THIS))
+            caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), growing.CURRENT_RELEASE))
             tries = count()
             while True:
                 for address in await reach(network.transport, by_peer(addresses)):

@@ -29,7 +29,7 @@ from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset, Quoting
 from swarm.version import RELEASE
-from swarm.written import mark_of
+from swarm.written import detect_byte_order_mark
 
 IN_PLACE_BYTES = 2**26
 """The least size of a file that is read in place."""
@@ -231,7 +231,7 @@ def _is_plain(file: DataFile) -> bool:
     if format_of(path.name) not in (Format(FileKind.TEXT), None) or file.encoding:
         return False
     with read_errors(path), path.open("rb") as source:
-        if mark_of(source.read(4))[1]:
+        if detect_byte_order_mark(source.read(4))[1]:
             return False
         source.seek(0)
         parts = cut_outside_base64(text_parts(source, file.name, "", ""))

@@ -19,7 +19,7 @@ from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
 from swarm.sovereignty.files.patterns import normalise_name
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
 from swarm.sovereignty.reasons import Reason
-from swarm.written import NotTextError, as_text
+from swarm.written import NotTextError, decode_document
 
 _COMMENTS = {
     "label": "  # open | controlled | sovereign | private",
@@ -107,7 +107,7 @@ def policy_errors(path: Path, jurisdiction: str | None) -> Iterator[TapestryErro
 def _missing_keys(path: Path, jurisdiction: str | None) -> list[str]:
     """Missing keys by table, as they could be written; none if the file is too broken to tell."""
     try:
-        found: dict[str, Any] = msgspec.toml.decode(as_text(path.read_bytes()))
+        found: dict[str, Any] = msgspec.toml.decode(decode_document(path.read_bytes()))
     except (OSError, NotTextError, msgspec.DecodeError, ValueError, RecursionError):
         return []
     if found.get("version", POLICY_VERSION) != POLICY_VERSION:

@@ -8,7 +8,7 @@ from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
 
-from swarm.installing import pip
+from swarm.installing import pip_command
 
 TORCH = "2.13.0"
 """The version in constraints.txt. Other versions come in other builds."""
@@ -32,7 +32,7 @@ def installed() -> dict[str, str]:
 
 def command(build: str) -> str:
     """The shell command that puts this build in place of the installed one, in this Python's environment."""
-    install, uninstall = pip("install"), pip("uninstall")
+    install, uninstall = pip_command("install"), pip_command("uninstall")
     # Without the build in the version, pip would be satisfied by any installed build.
     line = f"{install} torch=={TORCH}+{build} --index-url {_INDEX}/{build}"
     # The build's libraries that an earlier build has left. Pip takes them for whole, and would not restore them.

@@ -56,7 +56,7 @@ def remember_name(state: Path, text: str | None) -> None:
 
 
 def public_line(options: Options, me: str, country: str) -> str:
-    name = names.remembered(options.folder) if options.name is None else typed_name(options.name)
-    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {me[-names.SHORT_ID :]}"
+    name = names.read_stored_name(options.folder) if options.name is None else typed_name(options.name)
+    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {me[-names.SHORT_ID_LENGTH :]}"
     country = "none" if country == UNNAMED_JURISDICTION else country
     return f"Public: your IP address, country{country and f' ({country})'}, work done and {who}."

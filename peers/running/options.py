@@ -198,7 +198,7 @@ def monthly_bytes(typed_gb: float | None) -> int:
 
 def typed_name(text: str | None) -> str | None:
     """The name that --name gives; empty to withdraw one. Raises UsageError."""
-    name = None if text is None else names.tidied(text)
-    if name is not None and (fault := names.fault_of(name)) is not None:
+    name = None if text is None else names.normalise_name(text)
+    if name is not None and (fault := names.find_name_problem(name)) is not None:
         raise UsageError(f"--name {fault}: type another name")
     return name

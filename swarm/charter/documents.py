@@ -13,7 +13,7 @@ import msgspec
 import rfc8785
 
 from swarm.errors import CharterError, TapestryError, UsageError
-from swarm.written import NotTextError, as_text
+from swarm.written import NotTextError, decode_document
 
 D = TypeVar("D")
 DocumentError = type[TapestryError]
@@ -41,7 +41,7 @@ def read_document(path: Path, max_bytes: int, error_type: DocumentError) -> byte
         TapestryError: as `error_type` says, when it cannot be read, is no text or is longer than `max_bytes`.
     """
     try:
-        return as_text(read_limited(path, max_bytes, error_type)).encode()
+        return decode_document(read_limited(path, max_bytes, error_type)).encode()
     except NotTextError as error:
         raise error_type(f"{path}, {error}: save it as UTF-8") from None
 

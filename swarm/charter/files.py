@@ -18,7 +18,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.needs import check_readable
 from swarm.charter.signing import SignedCharter
 from swarm.errors import CharterError
-from swarm.toml_lines import explained
+from swarm.toml_lines import describe_error
 
 MAX_CHARTER_BYTES = 1_048_576
 MAX_DOTS = 4_096
@@ -51,7 +51,7 @@ def decode_toml(text: str) -> SignedCharter:
         check_readable(tables.get("needs"))
         charter = msgspec.convert(tables, Charter)
     except msgspec.ValidationError as error:
-        raise CharterError(f"charter, {explained(text, error)}") from None
+        raise CharterError(f"charter, {describe_error(text, error)}") from None
     except msgspec.DecodeError as error:
         raise CharterError(f"the charter is not TOML: {error}") from None
     except RecursionError:
@@ -61,7 +61,7 @@ def decode_toml(text: str) -> SignedCharter:
     try:
         return SignedCharter(charter=charter, signatures=msgspec.convert(signatures, tuple[Signature, ...]))
     except msgspec.ValidationError as error:
-        raise CharterError(f"charter, {explained(text, error, 'signatures')}") from None
+        raise CharterError(f"charter, {describe_error(text, error, 'signatures')}") from None
 
 
 def decode_bytes(data: bytes) -> SignedCharter:

@@ -22,7 +22,7 @@ _TAKES_CLUSTERS, EARLIER_MAX_PARAMETERS = "0.10", 10**12
 
 def stated(charter: Charter) -> Charter:
     """The charter, with the oldest release that reads all of it in `needs`; empty for the first release."""
-    release = growing.needed(msgspec.structs.replace(charter, needs=""))
+    release = growing.required_release(msgspec.structs.replace(charter, needs=""))
     names = [charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences]
     names += (each.name for each in (*charter.members, *charter.regions, *charter.data.corpora))
     names += (licence for corpus in charter.data.corpora for licence in corpus.licences)
@@ -32,7 +32,7 @@ def stated(charter: Charter) -> Charter:
     is_refused = has_masked_fragments or charter.model.parameters > EARLIER_MAX_PARAMETERS
     if is_refused and growing.is_newer(_TAKES_CLUSTERS, release):
         release = _TAKES_CLUSTERS
-    return msgspec.structs.replace(charter, needs="" if release == growing.FIRST else release)
+    return msgspec.structs.replace(charter, needs="" if release == growing.FIRST_RELEASE else release)
 
 
 def check_needs(charter: Charter) -> None:
@@ -43,7 +43,7 @@ def check_needs(charter: Charter) -> None:
     """
     check_readable(charter.needs)
     release = stated(charter).needs
-    if release and growing.is_newer(release, charter.needs or growing.FIRST):
+    if release and growing.is_newer(release, charter.needs or growing.FIRST_RELEASE):
         raise CharterError(f'the charter sets what releases before {release} cannot read: add needs = "{release}"')
 
 
@@ -53,8 +53,10 @@ def check_readable(needs: object) -> None:
         return
     if not isinstance(needs, str) or _RELEASE.fullmatch(needs) is None:
         raise CharterError('the charter\'s needs must be a release, such as "0.2"')
-    if growing.is_newer(needs, growing.THIS):
-        raise CharterError(f"the charter needs Tapestry {needs}, and this is {growing.THIS}: upgrade this machine")
+    if growing.is_newer(needs, growing.CURRENT_RELEASE):
+        raise CharterError(
+            f"the charter needs Tapestry {needs}, and this is {growing.CURRENT_RELEASE}: upgrade this machine"
+        )
 
 
 class _Charter(msgspec.Struct):

@@ -22,13 +22,15 @@ _EARLIER_MAX_FILES_BYTES = 512 * 10**6
 
 def _is_old(charter: Charter) -> bool:
     """Whether earlier releases can read this charter, and would run it on their second protocol."""
-    return not charter.training.round_seconds and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST)
+    return not charter.training.round_seconds and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST_RELEASE)
 
 
 def without_older_peers(charter: Charter) -> Charter:
     """A new charter, with a `needs` that keeps out the releases that would run it differently, or refuse it."""
     is_refused = charter.training.round_seconds and (charter.training.waits or charter.quorum.kind == "available")
-    is_kept_out = _is_old(charter) or (is_refused and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST))
+    is_kept_out = _is_old(charter) or (
+        is_refused and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST_RELEASE)
+    )
     return msgspec.structs.replace(charter, needs=ONE_PROTOCOL) if is_kept_out else charter
 
 
@@ -39,7 +41,7 @@ def for_model_files(charter: Charter, files_bytes: int) -> Charter:
     """
     model_type = json.loads(charter.model.config_json or "{}").get("model_type")
     is_refused = model_type == "mistral3" or files_bytes > _EARLIER_MAX_FILES_BYTES
-    if is_refused and growing.is_newer(_KEEPS_TOWERS, charter.needs or growing.FIRST):
+    if is_refused and growing.is_newer(_KEEPS_TOWERS, charter.needs or growing.FIRST_RELEASE):
         return msgspec.structs.replace(charter, needs=_KEEPS_TOWERS)
     return charter
 
@@ -66,7 +68,7 @@ def min_release(charter: Charter) -> str:
 
 def scoring_rounds(charter: Charter) -> int:
     """Rounds that a finish adds to score the final model: none if a peer may be unable to read `scoring_seconds`."""
-    return 0 if growing.is_newer(ONE_PROTOCOL, min_release(charter) or growing.FIRST) else 1
+    return 0 if growing.is_newer(ONE_PROTOCOL, min_release(charter) or growing.FIRST_RELEASE) else 1
 
 
 def restart_ranks(charter: Charter) -> int:

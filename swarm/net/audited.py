@@ -164,7 +164,7 @@ class AuditedStream:
         stream: Stream,
         ledger: Ledger,
         standing: Permit,
-        reads: str = growing.FIRST,
+        reads: str = growing.FIRST_RELEASE,
         throttle: Throttle | None = None,
     ) -> None:
         self._reads = reads
@@ -259,7 +259,7 @@ class AuditedTransport:
         `throttle` limits the sending rate of all streams together.
         """
         self._throttle = throttle
-        self._needs = needs or growing.FIRST
+        self._needs = needs or growing.FIRST_RELEASE
         self._transport = transport
         self._ledger = ledger
         self._standing = standing
@@ -288,7 +288,7 @@ class AuditedTransport:
 
     def audit(self, stream: Stream) -> AuditedStream:
         said = self._transport.reads(stream.remote)
-        reads = self._needs if said == growing.FIRST else said  # a peer behind a relay has named no release
+        reads = self._needs if said == growing.FIRST_RELEASE else said  # a peer behind a relay has named no release
         return AuditedStream(stream, self._ledger, self._standing, reads, self._throttle)
 
 

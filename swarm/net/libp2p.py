@@ -53,7 +53,7 @@ datastructures.base58 = SimpleNamespace(b58encode=lru_cache(wire.MAX_PEERS)(b58e
 
 _FIRST_PROTOCOL = "/tapestry/1"
 _RELEASES = {
-    _FIRST_PROTOCOL if release == growing.FIRST else f"/tapestry/{release}": release
+    _FIRST_PROTOCOL if release == growing.FIRST_RELEASE else f"/tapestry/{release}": release
     for release in reversed(growing.RELEASES)
 }
 """Releases by libp2p protocol, newest first. The first protocol that both ends know says which frames may be sent."""
@@ -178,7 +178,7 @@ class LibP2PTransport:
         return LibP2PStream(peer, reader, writer)
 
     def reads(self, peer: PeerId) -> str:
-        return self._reads.get(peer, growing.FIRST)
+        return self._reads.get(peer, growing.FIRST_RELEASE)
 
     def _heard(self, peer: PeerId, info: StreamInfo) -> None:
         """Notes which release a peer reads, by the protocol that libp2p has agreed on."""

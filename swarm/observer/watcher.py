@@ -219,7 +219,7 @@ class Watcher:
                         return []
                     self._remark(NO_PASSPORT, "")
                     self._heads[peer] = answer.head
-                    self._releases[peer] = answer.release or growing.FIRST
+                    self._releases[peer] = answer.release or growing.FIRST_RELEASE
                     if answer.summary is not None:
                         self.take(self._read_summary(peer, answer.summary))
                     for _ in range(MAX_RECORDS + 1):

@@ -25,8 +25,8 @@ from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.toml_lines import explained
-from swarm.written import NotTextError, as_text, is_encoding
+from swarm.toml_lines import describe_error
+from swarm.written import NotTextError, decode_document, is_encoding
 
 POLICY_NAME = "policy.toml"
 POLICY_VERSION = 2
@@ -184,7 +184,7 @@ def read_policy(path: Path) -> Policy:
 
 def _decode(data: bytes, path: Path) -> Policy:
     try:
-        text = _ODD_SPACE.sub(lambda found: found[1] or " ", as_text(data))
+        text = _ODD_SPACE.sub(lambda found: found[1] or " ", decode_document(data))
     except NotTextError as error:
         raise PolicyError(f"{path}, {error}: save it as UTF-8", Reason.NOT_TOML) from None
     try:
@@ -198,7 +198,7 @@ def _decode(data: bytes, path: Path) -> Policy:
             raise PolicyError(f"{cause}, so nothing in it is used", Reason.UNKNOWN_VERSION)
         parsed = msgspec.toml.decode(text, type=_PolicyFile)
     except msgspec.ValidationError as error:
-        cause = f"{path}, {explained(text, error)}"
+        cause = f"{path}, {describe_error(text, error)}"
         if "missing required field `label`" in cause:
             raise UnlabelledDataError(f"{cause}: data without a label is refused") from None
         at = re.search(r"Invalid enum value.*\b(label|uses|privacy|quoting|unit)(\[\d+\])?`$", cause)

@@ -39,7 +39,7 @@ def read_name(sealed: wire.Sealed, run_id: str) -> wire.Name:
     if stated.run_id != run_id or not is_jurisdiction(stated.country):
         raise ProtocolError("a name for another run, or without a country")
     # No refusal: a newer Python knows letters that this one takes for unprintable.
-    return msgspec.structs.replace(stated, name="") if names.fault_of(stated.name) else stated
+    return msgspec.structs.replace(stated, name="") if names.find_name_problem(stated.name) else stated
 
 
 def kept_names(folder: Path) -> list[wire.Sealed]:

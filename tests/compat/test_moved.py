@@ -34,4 +34,4 @@ def test_an_old_name_runs_as_a_program() -> None:
 
 
 def test_a_stored_type_keeps_its_release_when_its_module_moves() -> None:
-    assert growing.release_of(manifest.Corpus) != growing.THIS
+    assert growing.release_of(manifest.Corpus) != growing.CURRENT_RELEASE

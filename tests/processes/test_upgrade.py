@@ -104,7 +104,7 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
         wait_for("the old peers' record at the upgraded one", lambda: peers["cy"].round >= old)
         assert ids["cy"] not in peers["ada"].happened(events.RoundCommitted)[-1].peers
         words = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").words()]
-        observe(words, COMMAND, f"2 on {growing.FIRST}, 2 on {growing.THIS}", telling=3)
+        observe(words, COMMAND, f"2 on {growing.FIRST_RELEASE}, 2 on {growing.CURRENT_RELEASE}", telling=3)
         observe(words, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
 
         # The witness now makes a quorum with either side, and only one of them may get its vote in a round.
@@ -197,7 +197,10 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
                 return
             if name == SERVER:
                 observe(
-                    [entrance_of(peers[SERVER])["invite"]], COMMAND, f"1 on {release}, 2 on {growing.THIS}", telling=2
+                    [entrance_of(peers[SERVER])["invite"]],
+                    COMMAND,
+                    f"1 on {release}, 2 on {growing.CURRENT_RELEASE}",
+                    telling=2,
                 )
         check_one_chain(list(peers.values()))
     for peer in peers.values():

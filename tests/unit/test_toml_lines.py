@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from swarm.toml_lines import explained, line_of
+from swarm.toml_lines import describe_error, find_line
 
 TEXT = '''version = 2 # of the file
 note = """
@@ -39,7 +39,7 @@ x = 1
     ],
 )
 def test_the_line_of_a_place_is_that_of_its_key_or_of_what_it_lies_in(place: str, line: int | None) -> None:
-    assert line_of(TEXT, place) == line
+    assert find_line(TEXT, place) == line
 
 
 class _Table(msgspec.Struct, forbid_unknown_fields=True):
@@ -63,11 +63,11 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 def test_a_complaint_begins_with_its_line(text: str, said: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.toml.decode(text, type=_File)
-    assert explained(text, caught.value) == said
+    assert describe_error(text, caught.value) == said
 
 
 def test_a_part_that_was_decoded_alone_is_named_by_its_key() -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.convert([{"steps": 1}, {"steps": "x"}], list[_Table])
     text = "[[stage]]\nsteps = 1\n[[stage]]\nsteps = 'x'\n"
-    assert explained(text, caught.value, "stage") == "line 4: Expected `int`, got `str` - at `stage[1].steps`"
+    assert describe_error(text, caught.value, "stage") == "line 4: Expected `int`, got `str` - at `stage[1].steps`"

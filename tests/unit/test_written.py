@@ -4,7 +4,7 @@
 import pytest
 
 from swarm.code_pages import likely_encoding
-from swarm.written import NotTextError, decoded, is_encoding
+from swarm.written import NotTextError, decode_chunks, is_encoding
 
 SENTENCES = [
     ("cp1252", "Der Rat hat den Entwurf geprüft und zurückgegeben."),
@@ -38,9 +38,9 @@ def test_one_sentence_is_enough_to_tell_its_code_page(encoding: str, sentence: s
     likely = likely_encoding(data)
     assert likely and data.decode(likely) == sentence
     with pytest.raises(NotTextError, match=f"line 3: not UTF-8 text, but probably {likely}") as refusal:
-        list(decoded([b"one\ntwo\n" + data]))
+        list(decode_chunks([b"one\ntwo\n" + data]))
     assert refusal.value.likely == likely
-    assert "".join(decoded([data], likely)) == sentence
+    assert "".join(decode_chunks([data], likely)) == sentence
 
 
 @pytest.mark.parametrize("before", ["", "a"])
@@ -58,15 +58,15 @@ def test_noise_has_no_code_page() -> None:
 def test_a_character_that_a_chunk_cuts_is_whole(encoding: str, size: int) -> None:
     text = "Größe 三つ目 👩‍🔬\r\n" * 20
     data = text.encode(encoding)
-    assert "".join(decoded(data[start : start + size] for start in range(0, len(data), size))) == text
+    assert "".join(decode_chunks(data[start : start + size] for start in range(0, len(data), size))) == text
 
 
 @pytest.mark.parametrize("encoding", ["cp1250", "cp932", "gb18030", "utf-16-le", "utf-16"])
 def test_a_given_code_page_is_used_for_text_without_a_mark(encoding: str) -> None:
     text = "三つ目 テスト\n" * 5 if encoding in ("cp932", "gb18030") else "Zażółć gęślą jaźń\n" * 5
     data = text.encode("utf-16-le" if encoding == "utf-16" else encoding)
-    assert "".join(decoded((data[n : n + 1] for n in range(len(data))), encoding)) == text
-    assert "".join(decoded([text.encode("utf-8-sig")], encoding)) == text, "a mark is certain"
+    assert "".join(decode_chunks((data[n : n + 1] for n in range(len(data))), encoding)) == text
+    assert "".join(decode_chunks([text.encode("utf-8-sig")], encoding)) == text, "a mark is certain"
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_given_code_page_is_used_for_text_without_a_mark(encoding: str) -> Non
 )
 def test_what_is_not_certain_is_refused_with_its_cause(data: bytes, encoding: str, cause: str) -> None:
     with pytest.raises(NotTextError) as refusal:
-        list(decoded([data], encoding))
+        list(decode_chunks([data], encoding))
     assert cause in str(refusal.value)
 
 

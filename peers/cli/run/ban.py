@@ -16,7 +16,7 @@ from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.names import skeleton, tidied
+from swarm.names import normalise_name, skeleton
 
 SHORTEST = 4
 """Letters of a short id. Screens show the last eight."""
@@ -48,7 +48,7 @@ async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: boo
     steering = await steering_of(at)
     known, rules = await steering.peers(), steering.rules
     names, has_all = await steering.names()
-    named = list(dict.fromkeys(_named(tidied(text), known, names, has_all) for text in typed))
+    named = list(dict.fromkeys(_named(normalise_name(text), known, names, has_all) for text in typed))
     if not anyway and (server := next((peer for peer in at.servers if peer in named), None)):
         raise UsageError(
             f"{server} is a server of the run: with it go its checkpoints and the invites to it, for good. "

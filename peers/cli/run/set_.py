@@ -266,7 +266,7 @@ def _with_rate(charter: Charter, rate: float) -> Charter:
 
 def _readable(charter: Charter, option: str) -> Charter:
     """Raises CharterError if the oldest release that the run admits could not read the charter."""
-    admitted, needed = min_release(charter) or growing.FIRST, stated(charter).needs or growing.FIRST
+    admitted, needed = min_release(charter) or growing.FIRST_RELEASE, stated(charter).needs or growing.FIRST_RELEASE
     if growing.is_newer(needed, admitted):
         raise CharterError(
             f"{option} needs peers of release {needed}, and this run admits those of {admitted}: "

@@ -13,7 +13,7 @@ from peers.data.formats.compressed import DecompressionError, chunks
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError, TapestryError
 from swarm.sovereignty.files.formats import FileKind, Format
-from swarm.written import LFS_POINTER, pointed_bytes
+from swarm.written import LFS_POINTER, lfs_pointer_size
 
 _NO_TEXT = Remark("documents without text are skipped", "a scan needs OCR first, such as by ocrmypdf")
 
@@ -42,7 +42,7 @@ def extracted(file: BinaryIO, name: str, form: Format, encoding: str, remarks: R
 def _texts(file: BinaryIO, form: Format, encoding: str, counts: Counter[Remark]) -> Iterator[str]:
     from peers.data.documents import mail, markup, pdf  # pypdf and lxml load slowly
 
-    if pointed_bytes(file.read(200)) is not None:
+    if lfs_pointer_size(file.read(200)) is not None:
         raise RefusedError(f"no text, but {LFS_POINTER}")
     file.seek(0)
     if form.kind is FileKind.MAILBOX:

@@ -14,7 +14,7 @@ from lxml import etree  # pyright: ignore[reportAttributeAccessIssue]
 
 from peers.data.documents.limits import ENCRYPTED, Budget, RefusedError
 from peers.data.formats.remarks import Remark
-from swarm.written import is_encoding, mark_of, other_than_text
+from swarm.written import describe_binary_file, detect_byte_order_mark, is_encoding
 
 _GUESSED = Remark("texts in an unknown encoding are read as cp1252", "name the right `encoding` in the policy")
 _INSERTED = Remark("files that are embedded in a DOCX are left out", "save it again with Word")
@@ -97,7 +97,7 @@ class _Word(_Html):
 
 def decoded(data: bytes, declared: str, encoding: str, counts: Counter[Remark]) -> str:
     """UTF-8 goes before the declared encoding, which is often wrong, and that goes before the policy's."""
-    marked, skipped = mark_of(data)
+    marked, skipped = detect_byte_order_mark(data)
     first = marked if skipped else "" if data.isascii() else "utf-8"  # Japanese mail looks like ASCII
     for name in filter(is_encoding, (first, _WIDER.get(declared.lower(), declared), encoding, "ascii")):
         with suppress(UnicodeError):
@@ -118,7 +118,7 @@ def page_text(data: bytes, encoding: str, counts: Counter[Remark], unseen: froze
     declared = _DECLARED.search(data, 0, 4096)
     # A declaration that can be read as ASCII is not in UTF-16, whatever it says.
     html = decoded(data, declared[1].decode().lower().replace("utf-16", "utf-8") if declared else "", encoding, counts)
-    if (what := other_than_text(data)) or "\0" in html[:4096]:
+    if (what := describe_binary_file(data)) or "\0" in html[:4096]:
         raise RefusedError(f"no HTML, but {what or 'binary data'}")
     return html_text(html, unseen)
 

@@ -13,7 +13,7 @@ from peers.data.formats.lines import MAX_CHARACTERS
 from swarm.errors import DataError
 from swarm.installing import install_extra
 from swarm.sovereignty.files.formats import FileKind, Format, Packed
-from swarm.written import other_than_text
+from swarm.written import describe_binary_file
 
 _ROWS_AT_ONCE = 64
 _ARROW_FILE = b"ARROW1"
@@ -142,7 +142,7 @@ def _opened(file: BinaryIO, name: str, packed: Packed, kind: FileKind) -> Any:
             raise DataError(f"{name}: {error}") from None
         file.seek(0)
         return open_decompressed(file, packed)
-    what = other_than_text(file.read(64))
+    what = describe_binary_file(file.read(64))
     if what and kind not in what:
         raise DataError(f"{name}: no {kind} file, but {what}")
     file.seek(0)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, BinaryIO
 
 from swarm.sovereignty.files.formats import Packed
-from swarm.written import other_than_text
+from swarm.written import describe_binary_file
 
 _CHUNK_BYTES = 2**20
 _READ_BYTES = 2**16
@@ -106,7 +106,7 @@ def _require_mark(first: bytes, packed: Packed) -> None:
     lack = f"the file is not packed with {_TOOLS[packed]}, whatever its name says"
     if real := next((each for each, marks in _MARKS.items() if first.startswith(marks)), ""):
         raise DecompressionError(f"{lack}, but with {_TOOLS[real]}: let its name end in .{real}")
-    if what := other_than_text(first):
+    if what := describe_binary_file(first):
         raise DecompressionError(f"no text, but {what}")
     if first.lstrip().lower().startswith((b"<!doctype html", b"<html")):
         raise DecompressionError(f"{lack}, but a web page: download it again")

@@ -8,7 +8,7 @@ from typing import BinaryIO
 from peers.data.formats.compressed import DecompressionError, chunks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Packed
-from swarm.written import NotTextError, decoded, is_encoding
+from swarm.written import NotTextError, decode_chunks, is_encoding
 
 MAX_CHARACTERS = 2**26
 """Limit for one document or line, which must be in memory at once. The Bible has four million."""
@@ -24,7 +24,7 @@ def text_parts(file: BinaryIO, name: str, packed: Packed, encoding: str) -> Iter
         raise DataError(f"{name}: no encoding is called {encoding!r}; cp1250 is one")
     line = 1
     try:
-        for part in decoded(chunks(file, packed), encoding):
+        for part in decode_chunks(chunks(file, packed), encoding):
             line += part.count("\n")
             yield part
     except DecompressionError as error:

@@ -19,7 +19,7 @@ from peers.data.formats.tables import csv_rows
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, Format, format_of
 from swarm.sovereignty.policy import Quoting
-from swarm.written import LFS_POINTER, pointed_bytes
+from swarm.written import LFS_POINTER, lfs_pointer_size
 
 _OPENS = "<doc "
 _CLOSES = "</doc>"
@@ -132,7 +132,7 @@ def documents(
     if form.kind is FileKind.TOKENS:
         from peers.data.shards.text import shard_documents
 
-        if pointed_bytes(file.read(200)) is not None:
+        if lfs_pointer_size(file.read(200)) is not None:
             raise DataError(f"{name}: no text, but {LFS_POINTER}")
         yield from shard_documents(Path(name))
         return

@@ -23,8 +23,8 @@ import msgspec
 from peers.tools.build.manifest import Canaries, Limits, Method, Settings, StageName, TaskLimits
 from swarm.errors import DataError, UsageError
 from swarm.storage.disk import read_file
-from swarm.toml_lines import explained
-from swarm.written import NotTextError, as_text
+from swarm.toml_lines import describe_error
+from swarm.written import NotTextError, decode_document
 
 MAX_RECIPE_BYTES = 262_144
 _AT_LEAST_ONE = (
@@ -80,13 +80,13 @@ def read_recipe(path: Path) -> tuple[StageRequest, ...]:
     if len(data) > MAX_RECIPE_BYTES:
         raise DataError(f"recipe {path} is longer than {MAX_RECIPE_BYTES} bytes")
     try:
-        text = as_text(data)
+        text = decode_document(data)
     except NotTextError as error:
         raise DataError(f"recipe {path}, {error}: save it as UTF-8") from None
     try:
         file = msgspec.toml.decode(text, type=_RecipeFile)
     except msgspec.ValidationError as error:
-        raise DataError(f"recipe {path}, {explained(text, error)}") from None
+        raise DataError(f"recipe {path}, {describe_error(text, error)}") from None
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise DataError(f"recipe {path} is not TOML: {error}") from None
     if not file.stage:

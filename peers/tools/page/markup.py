@@ -25,7 +25,7 @@ from peers.terminal.figures import (
 )
 from peers.tools.page.figures import Country, Figures, Loss, Peer, Rollback
 from swarm.charter.rules import UNNAMED_JURISDICTION
-from swarm.names import SHORT_ID
+from swarm.names import SHORT_ID_LENGTH
 from swarm.printable import shell_word
 
 _LOG_FROM = 2.5
@@ -326,7 +326,7 @@ def _row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
     checked = f"{100 * peer.checked_tokens // max(1, peer.tokens)} % checked" if peer.checked_tokens else "unchecked"
     checked = f"<small>{'fails audits' if peer.has_failed else checked}</small>" * figures.is_audited
     return (
-        f"<tr><td>{rank}<th scope=row>{name}<small>{dot}<code>{escape(peer.peer[-SHORT_ID:])}</code>{place}</small>"
+        f"<tr><td>{rank}<th scope=row>{name}<small>{dot}<code>{escape(peer.peer[-SHORT_ID_LENGTH:])}</code>{place}</small>"
         f"<td>{format_short_number(peer.tokens)}{checked}<td class=share>{share}<td>{peer.rounds:,}"
     )
 

@@ -16,7 +16,7 @@ F = TypeVar("F")
 S = TypeVar("S", bound=Frame)
 
 
-def encode(frame: Frame, reader: str = growing.THIS) -> bytes:
+def encode(frame: Frame, reader: str = growing.CURRENT_RELEASE) -> bytes:
     """A frame as msgpack bytes, without the fields that release `reader` does not know."""
     return growing.to_msgpack(frame, reader)
 

@@ -56,7 +56,7 @@ class Naming:
         self._run = run
         self._me = identity.peer_id
         self._say = say
-        name = names.remembered(state)
+        name = names.read_stored_name(state)
         self._is_withdrawing = name == ""
         self._mine = wire.seal(identity, wire.Name(run.id, name or "", country, int(now_s)))
         self._book = NameBook(state)

@@ -50,7 +50,7 @@ class PeerStatus:
 
     def __init__(self, run: Run, identity: Identity) -> None:
         self._run_id = run.id
-        self._tells_held_out = not growing.is_newer(_TELLS_HELD_OUT, run.charter.needs or growing.FIRST)
+        self._tells_held_out = not growing.is_newer(_TELLS_HELD_OUT, run.charter.needs or growing.FIRST_RELEASE)
         """Whether every observer of this run can read held-out losses."""
         self._identity = identity
         self._facts = Facts()
@@ -156,7 +156,7 @@ class Observatory:
             sealed = self.portrait.sealed(
                 self.wall_clock(), may_tell_loss=self.gate.may_publish_loss, with_links=is_admitted
             )
-        await stream.send(wire.Observed(sealed, head, growing.THIS), permit)
+        await stream.send(wire.Observed(sealed, head, growing.CURRENT_RELEASE), permit)
         if request.first:
             for number in range(request.first, min(head, request.first + MAX_RECORDS - 1) + 1):
                 record = self.load_record(number)

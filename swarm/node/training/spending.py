@@ -120,7 +120,9 @@ class PrivateTraining:
             StateError: the spent privacy cannot be read.
             PolicyError: other peers of this run may be too old to read the policy's unit in a join.
         """
-        if self._rules.unit == "conversation" and growing.is_newer(_READS_CONVERSATION, charter.needs or growing.FIRST):
+        if self._rules.unit == "conversation" and growing.is_newer(
+            _READS_CONVERSATION, charter.needs or growing.FIRST_RELEASE
+        ):
             raise PolicyError(
                 'this run admits releases that do not know unit = "conversation": write unit = "document" in '
                 "the policy's [dp] table, which protects each row in the same way"

@@ -14,7 +14,7 @@ from pathlib import Path, PurePath
 
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.files.formats import PACKED_SUFFIXES, Format, format_of
-from swarm.written import LFS_POINTER, pointed_bytes
+from swarm.written import LFS_POINTER, lfs_pointer_size
 
 HIDDEN = "hidden"
 NO_DATA_FORMAT = "no known data format"
@@ -192,7 +192,7 @@ def _look_at(entry: os.DirEntry[str], path: Path, name: str, endings: Container[
     form = format_of(entry.name)
     if form is None and path.suffix.lower() not in endings:
         try:
-            pointed = pointed_bytes(path.read_bytes()) if status.st_size in _POINTER_BYTES else None
+            pointed = lfs_pointer_size(path.read_bytes()) if status.st_size in _POINTER_BYTES else None
         except OSError:
             pointed = None  # the file is left out anyway
         left_out = unknown_format(path, pointed or status.st_size)

@@ -56,4 +56,4 @@ def test_a_type_that_is_gone_is_named() -> None:
 
 
 def test_the_release_is_the_one_that_is_installed() -> None:
-    assert version.RELEASE.startswith(f"{growing.THIS}.")
+    assert version.RELEASE.startswith(f"{growing.CURRENT_RELEASE}.")

@@ -69,7 +69,10 @@ def test_a_field_more_changes_nothing_that_was_written_before(
     wider = grown(value)
     assert encode(wider) == encode(value)
     assert encode(grown(value, newer=1)) != encode(value)
-    assert growing.needed(wider) == growing.FIRST and growing.needed(grown(value, newer=1)) == growing.THIS
+    assert (
+        growing.required_release(wider) == growing.FIRST_RELEASE
+        and growing.required_release(grown(value, newer=1)) == growing.CURRENT_RELEASE
+    )
 
 
 @pytest.mark.parametrize("value", [value for value, _ in KINDS], ids=lambda each: type(each).__name__)
@@ -93,15 +96,15 @@ def test_a_field_deep_in_a_charter_leaves_its_run_id_alone() -> None:
 def test_a_charter_says_which_release_it_needs() -> None:
     assert stated(CHARTER) == CHARTER and CHARTER.needs == ""
     newer = msgspec.structs.replace(CHARTER, reduce=grown(CHARTER.reduce, newer=2))
-    assert stated(newer).needs == growing.THIS
-    with pytest.raises(CharterError, match=f'add needs = "{growing.THIS}"'):
+    assert stated(newer).needs == growing.CURRENT_RELEASE
+    with pytest.raises(CharterError, match=f'add needs = "{growing.CURRENT_RELEASE}"'):
         samples.signed_charter(newer, *samples.FOUNDERS)
 
 
 def test_a_released_word_needs_nothing_and_a_newer_one_its_release() -> None:
-    assert growing.needed(Reduce(codec="int4")) == growing.FIRST
-    assert growing.needed(Reduce(codec="int2")) == "0.7"
-    assert growing.needed(Reduce(codec="newer")) == growing.THIS  # type: ignore[arg-type]
+    assert growing.required_release(Reduce(codec="int4")) == growing.FIRST_RELEASE
+    assert growing.required_release(Reduce(codec="int2")) == "0.7"
+    assert growing.required_release(Reduce(codec="newer")) == growing.CURRENT_RELEASE  # type: ignore[arg-type]
 
 
 def test_a_value_comes_back_with_its_roster_in_the_bytes_it_was_made_of() -> None:
@@ -114,8 +117,10 @@ def test_a_value_comes_back_with_its_roster_in_the_bytes_it_was_made_of() -> Non
 
 
 def test_a_reader_of_an_older_release_gets_no_newer_field() -> None:
-    told = wire.Observed(None, 7, growing.THIS)
-    assert wire.encode(told, growing.FIRST) == msgspec.msgpack.encode({"t": "Observed", "summary": None, "head": 7})
+    told = wire.Observed(None, 7, growing.CURRENT_RELEASE)
+    assert wire.encode(told, growing.FIRST_RELEASE) == msgspec.msgpack.encode(
+        {"t": "Observed", "summary": None, "head": 7}
+    )
     assert wire.decode(wire.encode(told), wire.Observed) == told
 
 

@@ -54,7 +54,7 @@ class UpgradedSchedule(AnyRulesSchedule):
 
     def for_release(self, charter: Charter) -> Charter:
         """Without the fields that release 0.8 lacks."""
-        assert not growing.is_newer(charter.needs or growing.FIRST, "0.8")
+        assert not growing.is_newer(charter.needs or growing.FIRST_RELEASE, "0.8")
         return charter
 
     def draw_roles(self) -> None:

@@ -30,7 +30,7 @@ def _setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def started(charter: Charter, count: int, *, behind_nat: int = -1) -> Simulation:
-    sim = Simulation(replace(charter, needs=growing.THIS))  # the in-memory network names no releases
+    sim = Simulation(replace(charter, needs=growing.CURRENT_RELEASE))  # the in-memory network names no releases
     sim.training_s = lambda: 5.0
     engines = [(await sim.start(number, dialable=number != behind_nat)).engine for number in range(count)]
     await until(lambda: all(engine.keeping and engine.announced() for engine in engines))

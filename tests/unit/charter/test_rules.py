@@ -284,7 +284,7 @@ LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1
 )
 def test_corpora_have_names_and_digests_of_their_own_and_a_licence(corpora: tuple[Corpus, ...], cause: str) -> None:
     tokens = replace(charter().model, tokenizer_digest="e" * 64)
-    good = replace(charter(), model=tokens, data=Data(corpora=(LAWS,)), needs=growing.THIS)
+    good = replace(charter(), model=tokens, data=Data(corpora=(LAWS,)), needs=growing.CURRENT_RELEASE)
     check_charter(good)
     _refused(replace(good, data=Data(corpora=corpora)), cause)
     _refused(replace(good, model=charter().model), "does not say of which tokenizer")

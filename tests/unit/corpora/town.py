@@ -56,7 +56,9 @@ class Town:
         said = Corpus(name="laws", digest=corpus.digest, bytes=corpus.contents.bytes, tokens=9, licences=("CC0-1.0",))
         charter = make_charter(3)
         tokens = msgspec.structs.replace(charter.model, tokenizer_digest="e" * 64)
-        charter = msgspec.structs.replace(charter, model=tokens, data=Data(corpora=(said,)), needs=growing.THIS)
+        charter = msgspec.structs.replace(
+            charter, model=tokens, data=Data(corpora=(said,)), needs=growing.CURRENT_RELEASE
+        )
         self.run = Run(charter)
         self.network = MemoryNetwork(1, link or Link(bytes_per_s=20e6))
         self.reports: dict[PeerId, str] = {}

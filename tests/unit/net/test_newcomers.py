@@ -24,7 +24,7 @@ from tests.unit.net.test_server import GUEST, HOST, NOW_S, ROGUE, RUN, Door, at_
 def stranger(door: Door, identity: Identity = ROGUE) -> Caller:
     standing = Gate(region="", label=Label.PRIVATE, min_contributors=1).protocol_permit
     transport = AuditedTransport(
-        door.network.transport(identity.peer_id), Ledger(None, lambda: 0.0), standing, growing.THIS
+        door.network.transport(identity.peer_id), Ledger(None, lambda: 0.0), standing, growing.CURRENT_RELEASE
     )
     return Caller(transport, wire.Hello("", b""))
 

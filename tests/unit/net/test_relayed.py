@@ -58,7 +58,7 @@ class Below(MemoryTransport):
         return peer in self.connected
 
     def reads(self, peer: PeerId) -> str:
-        return growing.THIS
+        return growing.CURRENT_RELEASE
 
     def reuse_lane(self, peer: PeerId) -> None:
         return None

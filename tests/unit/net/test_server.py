@@ -41,7 +41,9 @@ class Door:
         self.served: list[wire.Request] = []
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         transport = self.network.transport(HOST.peer_id)
-        self.transport = AuditedTransport(transport, Ledger(None, lambda: 0.0), gate.protocol_permit, growing.THIS)
+        self.transport = AuditedTransport(
+            transport, Ledger(None, lambda: 0.0), gate.protocol_permit, growing.CURRENT_RELEASE
+        )
         self.server = Server(
             transport=self.transport,
             charter=RUN.charter,

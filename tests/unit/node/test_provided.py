@@ -23,7 +23,7 @@ LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1
 def providing(*corpora: Corpus) -> Charter:
     charter = samples.charter()
     tokens = replace(charter.model, tokenizer_digest="e" * 64)
-    return replace(charter, model=tokens, data=Data(corpora=corpora), needs=growing.THIS)
+    return replace(charter, model=tokens, data=Data(corpora=corpora), needs=growing.CURRENT_RELEASE)
 
 
 def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path) -> None:

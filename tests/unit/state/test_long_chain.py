@@ -65,7 +65,7 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
 
 def crowd_of(made: Sequence[MadeRound]) -> Crowd:
     crowd = Crowd(RUN, made)
-    crowd.network.releases.update({peer_identity(number).peer_id: growing.THIS for number in (50, 51, 52)})
+    crowd.network.releases.update({peer_identity(number).peer_id: growing.CURRENT_RELEASE for number in (50, 51, 52)})
     return crowd
 
 

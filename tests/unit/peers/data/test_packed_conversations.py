@@ -146,7 +146,10 @@ def test_show_and_verify_count_conversations(corpus: Path) -> None:
 
 def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None:
     entry = describe_for_charter(corpus, ())
-    assert growing.needed(entry) == "0.9" and growing.needed(msgspec.structs.replace(entry, conversations=0)) != "0.9"
+    assert (
+        growing.required_release(entry) == "0.9"
+        and growing.required_release(msgspec.structs.replace(entry, conversations=0)) != "0.9"
+    )
     assert (corpus / "corpus.json").read_text().count('"targets"') == 1, "older releases refuse unknown fields"
     with pytest.raises(DataError, match="holds packed conversations"):
         next(shard_documents(corpus / "shard-0-000001.tokens.bin"))
