@@ -5,5 +5,5 @@ from runpy import run_path
 
 from setuptools import setup
 
-run_path("swarm/no_windows.py")
+run_path("swarm/runtime/platform_check.py")
 setup(version=run_path("swarm/version.py")["source_version"](Path()))

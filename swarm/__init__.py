@@ -3,7 +3,6 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from swarm import no_windows as _no_windows  # noqa: F401 # pyright: ignore[reportUnusedImport] - must come first
 from swarm.diloco.handle import Swarm
 from swarm.diloco.library import join
 from swarm.errors import (
@@ -22,6 +21,7 @@ from swarm.errors import (
 )
 from swarm.moved import MOVED as _MOVED
 from swarm.moved import install_aliases as _keep_working
+from swarm.runtime import platform_check as _no_windows
 
 if TYPE_CHECKING:
     from peers.hugging_face import TapestryCallback, frozen_folder, lora_config

@@ -1,7 +1,7 @@
 """All tests, and the simulated swarm that they share."""
 
-from swarm.hub_code import forbid_hub_kernels
 from swarm.moved import install_aliases
+from swarm.runtime.hub_code import forbid_hub_kernels
 
 # Tests run the trainer's code in their own process, so they begin as the trainer does.
 forbid_hub_kernels()

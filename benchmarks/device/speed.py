@@ -33,7 +33,7 @@ from peers.training.memory_modes import MemoryModeSelector
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 MEASURED_S = 8.0
 """Steps are repeated until this time has passed."""

@@ -35,7 +35,7 @@ from peers.machine.device import Choice
 from peers.models.locate import resolve
 from swarm.charter.manifest import Charter
 from swarm.errors import UsageError
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 PEERS, SEEDS, LANGUAGE = (1, 8), (1,), "id"
 """By default. The recipe was chosen on German fortunes with seed 0, so it is judged on others."""

@@ -31,7 +31,7 @@ from peers.founding.presets import transfer_seconds
 from peers.machine.device import Choice, Device, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
 from swarm.errors import DataError, UsageError
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 DEFAULTS, RELEASE_0_9, RELEASE_0_8, CEILING = "defaults", "0.9", "0.8", "averaged in every step"
 PUBLIC, MISSING, UNEQUAL, NIGHTS = "public run's rounds", "a third missing", "speeds 1 to 10", "1 by day, 50 by night"

@@ -15,7 +15,7 @@ def main() -> None:
     if clash := describe_name_clash("swarm"):  # every command imports it
         sys.exit(f"tapestry: {clash}")
     # These are imported here, after the check and so that `import peers.cli` stays fast.
-    from swarm.hub_code import forbid_hub_kernels
+    from swarm.runtime.hub_code import forbid_hub_kernels
 
     forbid_hub_kernels()
     from peers.cli.app import app

@@ -14,11 +14,11 @@ from peers.cli.output import JsonFlag, print_result
 from peers.terminal.figures import format_count, in_bytes
 from swarm.charter.countries import TAKEN_FOR_CODES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
-from swarm.printable import printable
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy
+from swarm.text.escaping import printable
 
 if TYPE_CHECKING:
     from peers.data.chat_census import Census

@@ -49,12 +49,12 @@ from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
-from swarm.printable import shell_word
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.uses import Privacy, Use
+from swarm.text.escaping import shell_word
 
 _SHOWN_NAME = "offered.toml"
 _INVITED_TO_NAME = "invited-to"

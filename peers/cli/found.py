@@ -26,7 +26,7 @@ from swarm.charter.signing import run_id, sign_charter
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 _MEMBER = "founder"
 _members, _page = partial(option, "Several members"), partial(option, "Public page")

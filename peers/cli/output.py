@@ -22,7 +22,7 @@ from typer.exceptions import Abort, TyperException
 
 from peers.terminal.wrapping import wrap_for_terminal
 from swarm.errors import TapestryError, UsageError
-from swarm.printable import one_line, printable
+from swarm.text.escaping import one_line, printable
 
 _PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
 """A word that may be a part of an invite, also behind `--option=`."""

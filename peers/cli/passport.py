@@ -21,7 +21,7 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 app = typer.Typer(help="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
 

@@ -9,7 +9,7 @@ from peers.cli.output import print_result
 from peers.running.options import Options
 from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import outlasting_output
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
     from peers.running.screen import Screen

@@ -26,8 +26,8 @@ from peers.running.power import advice
 from peers.running.service_managers import RESTART_S, START_AGAIN, manager_here
 from swarm.clock import pause_s
 from swarm.errors import StateError, TapestryError, UsageError
-from swarm.printable import is_printable, printable
 from swarm.storage.disk import replace_file
+from swarm.text.escaping import is_printable, printable
 
 app = typer.Typer(help="Take part in the background, also after a logout or a reboot.")
 

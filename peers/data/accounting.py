@@ -10,9 +10,9 @@ from typing import Any
 from peers.data.chat.tally import ConversationTally
 from peers.data.formats.remarks import Remarks
 from peers.terminal.figures import in_bytes
-from swarm.printable import printable
 from swarm.sovereignty.files.data_folder import LeftOut, describe_left_out, format_file_count, group_by_cause
 from swarm.sovereignty.files.labelling import LabelledFile, Survey
+from swarm.text.escaping import printable
 
 _LISTED = 100
 """Files that a JSON document names for each cause."""

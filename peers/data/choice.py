@@ -11,12 +11,12 @@ from peers.data.shards.layout import INDEX_SUFFIX
 from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
 from peers.terminal.figures import in_bytes
 from swarm.errors import UnlabelledDataError, UsageError
-from swarm.printable import printable
 from swarm.sovereignty.files import labelling
 from swarm.sovereignty.files.data_folder import HIDDEN, LeftOut, format_file_count
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
+from swarm.text.escaping import printable
 
 _SPLIT = re.compile(r"(?<![a-z])(train|test|validation|valid|dev)(?![a-z])")
 

@@ -28,8 +28,8 @@ from swarm.errors import DataError
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset, Quoting
+from swarm.text.decoding import detect_byte_order_mark
 from swarm.version import RELEASE
-from swarm.written import detect_byte_order_mark
 
 IN_PLACE_BYTES = 2**26
 """The least size of a file that is read in place."""

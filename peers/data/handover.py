@@ -14,8 +14,8 @@ import msgspec
 from peers.data.gather import DataFile
 from swarm.clock import process_s
 from swarm.errors import DataError, disk_errors
-from swarm.printable import printable
 from swarm.sovereignty.policy import OPEN_ONLY, Policy
+from swarm.text.escaping import printable
 
 _NAME = "data.json"
 _READ_NAME = "read"

@@ -19,7 +19,7 @@ from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
 from swarm.sovereignty.files.patterns import normalise_name
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
 from swarm.sovereignty.reasons import Reason
-from swarm.written import NotTextError, decode_document
+from swarm.text.decoding import NotTextError, decode_document
 
 _COMMENTS = {
     "label": "  # open | controlled | sovereign | private",

@@ -24,7 +24,7 @@ from swarm import events
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import pause_s, process_s
 from swarm.errors import TapestryError
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 _LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 _POLL_S = 0.1

@@ -27,7 +27,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.compat.charters import for_model_files, without_older_peers
 from swarm.errors import CharterError, UsageError
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
     from peers.models.model import Say

@@ -24,7 +24,6 @@ from peers.data.shards.pieces import OnProgress, TextFile
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
 from swarm.errors import DataError, UsageError
-from swarm.printable import shell_word
 from swarm.sovereignty.files.data_folder import (
     ABOUT_DATA,
     HIDDEN,
@@ -36,6 +35,7 @@ from swarm.sovereignty.files.data_folder import (
 from swarm.sovereignty.files.formats import FileKind, format_of
 from swarm.sovereignty.files.patterns import Patterns
 from swarm.sovereignty.policy import Dataset
+from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

@@ -23,7 +23,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.model import SHARES_BIAS, text_config
 from swarm.corpora.model_files import digest_over
 from swarm.errors import UsageError
-from swarm.printable import printable, shell_word
+from swarm.text.escaping import printable, shell_word
 
 if TYPE_CHECKING:
     from torch import Tensor

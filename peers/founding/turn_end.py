@@ -13,7 +13,7 @@ from peers.data.tokenizer import copy_tokenizer, read_text_file
 from peers.data.tokens import read_tokenizer
 from peers.models import locate
 from swarm.errors import ModelError, UsageError
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 if TYPE_CHECKING:
     from torch import Tensor

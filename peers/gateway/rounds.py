@@ -26,7 +26,7 @@ from swarm.errors import NetworkError
 from swarm.node.training import messages
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.shared_vectors import SharedVectors
-from swarm.printable import printable
+from swarm.text.escaping import printable
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector
 

@@ -8,7 +8,7 @@ from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
 
-from swarm.installing import pip_command
+from swarm.runtime.install_commands import pip_command
 
 TORCH = "2.13.0"
 """The version in constraints.txt. Other versions come in other builds."""

@@ -14,7 +14,7 @@ from peers.models.hub import is_commit
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter.model import IMAGE_TEXT_TYPES, Model
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 CHARTER_COPY = "tapestry-charter.toml"
 """The signed charter in an export. Under its usual name, it would make the export a state folder."""

@@ -27,8 +27,8 @@ from peers.models.lora.nf4 import import_bitsandbytes
 from peers.models.tensor_files import Read, tensor_readers, write_shards
 from peers.models.weights import write_config
 from swarm.errors import ModelError, TapestryError, UsageError, disk_errors, first_line
-from swarm.hub_code import forbid_hub_kernels
-from swarm.printable import printable, shell_word
+from swarm.runtime.hub_code import forbid_hub_kernels
+from swarm.text.escaping import printable, shell_word
 
 _SETTINGS_KEY = "quantization_config"
 _AWQ_ORDER = [0, 4, 1, 5, 2, 6, 3, 7]

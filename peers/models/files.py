@@ -17,8 +17,8 @@ from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.errors import ModelError, NetworkError
-from swarm.printable import printable
 from swarm.sandbox.start import SCRATCH_NAME
+from swarm.text.escaping import printable
 
 if TYPE_CHECKING:
     from swarm.node.training.link import TrainerEnd

@@ -1,6 +1,6 @@
 """Loads configs, models and tokenizers with `transformers`, from local files and with its built-in code only.
 
-A model's files may come from a stranger. `swarm.hub_code` explains how they could make `transformers` run other code.
+A model's files may come from a stranger. `swarm.runtime.hub_code` explains how they could make `transformers` run other code.
 """
 
 from contextlib import suppress

@@ -22,8 +22,8 @@ from swarm.corpora import frozen
 from swarm.corpora.contents import CONTENTS_NAME, Count, File, describe_file, ignore_count, pieces_of
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError, TapestryError
-from swarm.printable import printable
 from swarm.storage.disk import disk_errors, write_at
+from swarm.text.escaping import printable
 
 MISSING = "is missing"
 _FICLONE = 0x40049409

@@ -17,7 +17,7 @@ from swarm.charter.model import Dtype, Model
 from swarm.corpora.model_files import MAX_BYTES, digest_over
 from swarm.diloco.layout import Entry, Float, Layout, decoded, encoded, key_of
 from swarm.errors import ModelError, first_line
-from swarm.printable import printable
+from swarm.text.escaping import printable
 from swarm.vector.grid import Readable
 
 _FLOATS: dict[torch.dtype, Float] = {getattr(torch, name): name for name in get_args(Float)}

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 from swarm import growing
 from swarm.errors import PolicyError, StateError, UsageError
-from swarm.installing import install_extra
+from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.policy import Unit
 from swarm.storage.disk import disk_errors, read_file, remove_half_written, replace_file
 

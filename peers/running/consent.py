@@ -14,10 +14,10 @@ from peers.running.options import Options, typed_name
 from peers.running.screen import Screen
 from peers.terminal.figures import in_bytes
 from peers.terminal.wrapping import clip_to_width
-from swarm import names
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.storage.disk import replace_file
+from swarm.text import display_names
 
 
 def tell(charter: Charter, planned: Planned, screen: Screen) -> None:
@@ -52,11 +52,11 @@ def ask(options: Options, charter: Charter, planned: Planned, screen: Screen, *,
 def remember_name(state: Path, text: str | None) -> None:
     """Keeps the name of `join --name` for this start and all later ones. Raises StateError."""
     if (name := typed_name(text)) is not None:
-        replace_file(state / names.NAME_FILE, [name.encode()])
+        replace_file(state / display_names.NAME_FILE, [name.encode()])
 
 
 def public_line(options: Options, me: str, country: str) -> str:
-    name = names.read_stored_name(options.folder) if options.name is None else typed_name(options.name)
-    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {me[-names.SHORT_ID_LENGTH :]}"
+    name = display_names.read_stored_name(options.folder) if options.name is None else typed_name(options.name)
+    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {me[-display_names.SHORT_ID_LENGTH :]}"
     country = "none" if country == UNNAMED_JURISDICTION else country
     return f"Public: your IP address, country{country and f' ({country})'}, work done and {who}."

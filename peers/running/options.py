@@ -12,12 +12,12 @@ import typer
 
 from peers.machine.trainer_options import TrainerOptions
 from peers.running.state_folders import place_of
-from swarm import names
 from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import DEFAULT_DISK_GB, IDENTITY_NAME, default_state
 from swarm.sandbox import levels
 from swarm.sovereignty.policy import POLICY_NAME
+from swarm.text import display_names
 
 if TYPE_CHECKING:
     from swarm.net.invite import Invite
@@ -198,7 +198,7 @@ def monthly_bytes(typed_gb: float | None) -> int:
 
 def typed_name(text: str | None) -> str | None:
     """The name that --name gives; empty to withdraw one. Raises UsageError."""
-    name = None if text is None else names.normalise_name(text)
-    if name is not None and (fault := names.find_name_problem(name)) is not None:
+    name = None if text is None else display_names.normalise_name(text)
+    if name is not None and (fault := display_names.find_name_problem(name)) is not None:
         raise UsageError(f"--name {fault}: type another name")
     return name

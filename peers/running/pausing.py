@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 
 from swarm.errors import StateError, UsageError
-from swarm.printable import shell_word
 from swarm.storage.disk import replace_file
+from swarm.text.escaping import shell_word
 
 _TIME = r"(\d{1,2})(?:[:.h]?(\d\d))?\s*(?:([ap])\.?m\.?|h)?"
 _SPAN = re.compile(rf"{_TIME}\s*(?:[-\u2010-\u2015\u2212~\u301c]|to)\s*{_TIME}")

@@ -25,9 +25,9 @@ from peers.terminal.figures import in_bytes
 from peers.terminal.wrapping import print_line
 from swarm import events
 from swarm.net.invite import Invite, encode
-from swarm.printable import printable
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import warnings
+from swarm.text.escaping import printable
 
 _STATUS_EVERY_S = 60.0
 _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)

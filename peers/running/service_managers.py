@@ -18,7 +18,7 @@ from platformdirs.unix import Unix
 from peers.running.power.advice import is_wsl
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 RESTART_S = 10
 START_AGAIN = os.EX_TEMPFAIL

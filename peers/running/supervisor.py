@@ -39,7 +39,7 @@ from swarm.node.lifecycle.paths import CORPORA_NAME
 from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import HOLD_KEYS
-from swarm.output_log import trim
+from swarm.runtime.output_log import trim
 from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sandbox.places import program_paths
 from swarm.sandbox.start import Scratch, start_sandboxed

@@ -9,9 +9,9 @@ import msgspec
 from peers.terminal.figures import format_count
 from swarm import events
 from swarm.errors import StateError
-from swarm.printable import shell_word
 from swarm.storage.disk import replace_file
 from swarm.storage.store import snapshot_rounds
+from swarm.text.escaping import shell_word
 
 _NAME = "given.json"
 

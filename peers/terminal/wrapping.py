@@ -7,7 +7,7 @@ from typing import IO, TYPE_CHECKING
 
 from rich.cells import cell_len, set_cell_size
 
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 if TYPE_CHECKING:
     from rich.console import Console

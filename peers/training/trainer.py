@@ -25,9 +25,9 @@ from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
 from swarm.errors import DeviceError, NetworkError, TapestryError
-from swarm.hub_code import forbid_hub_kernels
 from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.node.lifecycle.spawn import write_cause
+from swarm.runtime.hub_code import forbid_hub_kernels
 
 if TYPE_CHECKING:
     from peers.machine.accelerator import Device

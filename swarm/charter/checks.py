@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from swarm.errors import CharterError
 from swarm.identity.peer_id import parse_peer_id
-from swarm.printable import SPELLING, is_printable
+from swarm.text.escaping import SPELLING, is_printable
 
 MAX_NAME_CHARACTERS = 64
 HEX_DIGEST = re.compile(r"[0-9a-f]{64}")

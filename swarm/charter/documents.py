@@ -1,4 +1,4 @@
-"""Reads and writes one small document: size-limited, in any text encoding that `swarm.written` reads, atomic.
+"""Reads and writes one small document: size-limited, in any text encoding that `swarm.text.decoding` reads, atomic.
 
 `decode_as_written` holds signed documents that travel as bytes to one spelling. This file does not know their meaning.
 """
@@ -13,7 +13,7 @@ import msgspec
 import rfc8785
 
 from swarm.errors import CharterError, TapestryError, UsageError
-from swarm.written import NotTextError, decode_document
+from swarm.text.decoding import NotTextError, decode_document
 
 D = TypeVar("D")
 DocumentError = type[TapestryError]

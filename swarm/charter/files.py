@@ -18,7 +18,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.needs import check_readable
 from swarm.charter.signing import SignedCharter
 from swarm.errors import CharterError
-from swarm.toml_lines import describe_error
+from swarm.text.toml_errors import describe_error
 
 MAX_CHARTER_BYTES = 1_048_576
 MAX_DOTS = 4_096

@@ -11,7 +11,7 @@ import msgspec
 from swarm import growing
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import CharterError
-from swarm.printable import SPELLING
+from swarm.text.escaping import SPELLING
 
 _RELEASE = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}")
 _READS_ALL_SCRIPTS = "0.9"

@@ -16,7 +16,7 @@ from swarm.charter.model import Model
 from swarm.diloco.layout import Layout, decoded, encoded, is_statistic, key_of
 from swarm.diloco.parameters import saved_name, shared_parameters, unwrapped, vector_in
 from swarm.errors import ModelError
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 _log = logging.getLogger("tapestry")
 _ROUTER_BIASES = ("e_score_correction_bias", "expert_bias")

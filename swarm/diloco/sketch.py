@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from swarm.diloco.parameters import plain_name
 from swarm.errors import ModelError
-from swarm.printable import printable
+from swarm.text.escaping import printable
 from swarm.vector.flatten import named_parameters
 
 SKETCH_NAME = "frozen.sketch"

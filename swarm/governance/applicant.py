@@ -27,9 +27,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.invite import Invitation
 from swarm.net.server import ASK_EVERY_S
-from swarm.printable import shell_word
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
+from swarm.text.escaping import shell_word
 
 Ask = Callable[[wire.Frame, UnionType], Awaitable[Any]]
 """Asks a node of the invitation until it answers."""

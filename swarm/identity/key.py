@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from swarm.errors import IdentityError, UsageError
 from swarm.identity.peer_id import PeerId, peer_id_of, pre_authentication, signed_bytes
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 _PREFIX = bytes((0x08, 0x01, 0x12, 0x40))
 _SEED_BYTES = 32

@@ -22,7 +22,7 @@ from swarm.net.lifeline import tie_to_parent
 from swarm.net.private_folder import PrivateFolder
 from swarm.net.tasks import cancel_all
 from swarm.net.wire import MAX_PEERS
-from swarm.output_log import trim
+from swarm.runtime.output_log import trim
 
 START_LIMIT_S = 60.0
 _ATTEMPT_LIMIT_S = 20.0

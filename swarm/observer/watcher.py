@@ -32,11 +32,11 @@ from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting.observatory import EVERY_S, MAX_RECORDS, MAX_SUMMARY_BYTES, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import remarker, run_seen
-from swarm.printable import printable
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
 from swarm.telemetry import seen, warnings
+from swarm.text.escaping import printable
 
 LOOK_EVERY_S = 2.0
 DOCUMENTS_EVERY = 15

@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import IO
 
-from swarm.hub_code import NO_HUB_KERNELS
+from swarm.runtime.hub_code import NO_HUB_KERNELS
 from swarm.sandbox import places
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.sandbox.spec import Spec

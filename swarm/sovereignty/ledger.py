@@ -23,12 +23,12 @@ import blake3
 
 from swarm.clock import WallClock
 from swarm.errors import StateError, disk_errors
-from swarm.printable import shell_word
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, truncate_to_ms
 from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.receipts import Buffer, FrameInbox
 from swarm.sovereignty.statements import ends_inside_a_line
+from swarm.text.escaping import shell_word
 
 _FLUSH_BYTES = 64 * 1024
 LEDGER_NAME = "ledger.jsonl"

@@ -25,8 +25,8 @@ from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.toml_lines import describe_error
-from swarm.written import NotTextError, decode_document, is_encoding
+from swarm.text.decoding import NotTextError, decode_document, is_encoding
+from swarm.text.toml_errors import describe_error
 
 POLICY_NAME = "policy.toml"
 POLICY_VERSION = 2

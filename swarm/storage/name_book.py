@@ -10,12 +10,13 @@ from pathlib import Path
 import blake3
 import msgspec
 
-from swarm import growing, names
+from swarm import growing
 from swarm.charter.rules import is_jurisdiction
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.disk import read_file, write_file
+from swarm.text import display_names
 
 NAMES_FILE = "names"
 MAX_NAMES = 16_384
@@ -39,7 +40,7 @@ def read_name(sealed: wire.Sealed, run_id: str) -> wire.Name:
     if stated.run_id != run_id or not is_jurisdiction(stated.country):
         raise ProtocolError("a name for another run, or without a country")
     # No refusal: a newer Python knows letters that this one takes for unprintable.
-    return msgspec.structs.replace(stated, name="") if names.find_name_problem(stated.name) else stated
+    return msgspec.structs.replace(stated, name="") if display_names.find_name_problem(stated.name) else stated
 
 
 def kept_names(folder: Path) -> list[wire.Sealed]:

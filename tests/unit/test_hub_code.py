@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from swarm.errors import ModelError
-from swarm.hub_code import NO_HUB_KERNELS, disable_hub_kernels_by_default
+from swarm.runtime.hub_code import NO_HUB_KERNELS, disable_hub_kernels_by_default
 from swarm.sandbox.start import Scratch, start_sandboxed
 from tests.unit.test_guard import ROOT, SHIPPED, name_of
 

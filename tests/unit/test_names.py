@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from peers.running import consent
 from peers.running.options import Options
-from swarm import names
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, Names, kept_names, read_name
+from swarm.text import display_names
 from tests.processes.processes import in_process
 from tests.simulation import peer_identity
 from tests.unit.peers.page.made_up import HOSTILE
@@ -37,7 +37,7 @@ def stated(number: int, name: str = "pc", at: int = 1) -> wire.Sealed:
 @pytest.mark.parametrize("name", [*SCRIPTS, *HOSTILE])
 def test_a_name_in_any_script_fits_into_a_statement(name: str) -> None:
     typed = consent.typed_name(name)
-    assert typed and read_name(stated(0, typed, 2**40), RUN).name == typed == names.normalise_name(name)
+    assert typed and read_name(stated(0, typed, 2**40), RUN).name == typed == display_names.normalise_name(name)
 
 
 def test_a_typed_name_is_composed_and_gets_single_spaces() -> None:
@@ -62,10 +62,10 @@ def test_join_refuses_a_bad_name_before_it_makes_a_folder(tmp_path: Path) -> Non
 
 
 def test_a_name_is_remembered_changed_and_withdrawn(tmp_path: Path) -> None:
-    found = [names.read_stored_name(tmp_path)]
+    found = [display_names.read_stored_name(tmp_path)]
     for typed in ("attic", None, "cellar", "", None):
         consent.remember_name(tmp_path, typed)
-        found.append(names.read_stored_name(tmp_path))
+        found.append(display_names.read_stored_name(tmp_path))
     assert found == [None, "attic", "attic", "cellar", "", ""]
 
 

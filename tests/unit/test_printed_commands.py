@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.terminal.wrapping import print_line
 from swarm.identity.key import Identity
-from swarm.printable import one_line, shell_word
+from swarm.text.escaping import one_line, shell_word
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = "tapestry|chmod|chown|rm|mv|cp|ln|mkdir|sudo|systemctl|ssh|scp|rsync|iconv|unzip|ocrmypdf|pip install"

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from swarm.toml_lines import describe_error, find_line
+from swarm.text.toml_errors import describe_error, find_line
 
 TEXT = '''version = 2 # of the file
 note = """

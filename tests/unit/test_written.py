@@ -3,8 +3,8 @@
 # ruff: noqa: RUF001 - letters of many scripts look alike
 import pytest
 
-from swarm.code_pages import likely_encoding
-from swarm.written import NotTextError, decode_chunks, is_encoding
+from swarm.text.code_pages import likely_encoding
+from swarm.text.decoding import NotTextError, decode_chunks, is_encoding
 
 SENTENCES = [
     ("cp1252", "Der Rat hat den Entwurf geprüft und zurückgegeben."),

@@ -26,8 +26,8 @@ from swarm.identity.key import Identity
 from swarm.node.lifecycle import paths
 from swarm.node.lifecycle.signals import outlasting_output
 from swarm.node.lifecycle.state_lock import StateLock
-from swarm.printable import shell_word
 from swarm.storage.disk import replace_file
+from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
     from swarm.corpora.folder import CorpusFolder

@@ -13,8 +13,8 @@ from swarm.charter.manifest import DECAY_SHARE, RateDecay
 from swarm.clock import monotonic_s
 from swarm.net.tasks import first_of
 from swarm.node.engine import Engine
-from swarm.printable import printable
 from swarm.storage.tokens import TokensOnRecord
+from swarm.text.escaping import printable
 
 _LOOK_EVERY_S = 10.0
 _PAUSED_ROUNDS, _MIN_PAUSE_S = 3, 600.0

@@ -15,7 +15,7 @@ from swarm.charter.epochs import Rules, amendment_signers
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 app = typer.Typer(help="Change the rules of a run that goes on: members admit members, move its end, change limits.")
 

@@ -15,7 +15,7 @@ from peers.founding.pacing import explain_pacing
 from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.errors import UsageError
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 
 def new(

@@ -24,7 +24,7 @@ from swarm.compat.charters import rollback_fields
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
     from swarm.chain.position import ChainPosition

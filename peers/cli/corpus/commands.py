@@ -13,7 +13,7 @@ from peers.cli.output import JsonFlag, print_message, print_result
 from peers.terminal.figures import format_count
 from swarm.charter.rules import MAX_RUN_TOKENS
 from swarm.errors import UsageError
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 if TYPE_CHECKING:
     from peers.cli.corpus.source import Source

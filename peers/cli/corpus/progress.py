@@ -8,7 +8,7 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from peers.cli.long_work import ProgressReporter
 from peers.data.shards.pack import PackReporter
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 LINE_EVERY_S = 5.0
 

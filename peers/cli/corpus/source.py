@@ -30,11 +30,11 @@ from swarm.charter.checks import MAX_NAME_CHARACTERS
 from swarm.charter.countries import all_codes
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import StateError, UnlabelledDataError, UsageError
-from swarm.printable import is_printable
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
 from swarm.storage.disk import replace_file
+from swarm.text.escaping import is_printable
 
 if TYPE_CHECKING:
     from peers.founding.hub_text import HubText

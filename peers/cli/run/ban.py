@@ -16,7 +16,7 @@ from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.names import normalise_name, skeleton
+from swarm.text.display_names import normalise_name, skeleton
 
 SHORTEST = 4
 """Letters of a short id. Screens show the last eight."""

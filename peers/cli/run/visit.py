@@ -26,7 +26,7 @@ from swarm.clock import WallClock, unix_s
 from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.printable import printable, shell_word
+from swarm.text.escaping import printable, shell_word
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run

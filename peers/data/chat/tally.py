@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 
 from peers.data.formats.remarks import format_counts_by_file
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 
 class Cause(StrEnum):

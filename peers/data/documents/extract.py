@@ -13,7 +13,7 @@ from peers.data.formats.compressed import DecompressionError, chunks
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError, TapestryError
 from swarm.sovereignty.files.formats import FileKind, Format
-from swarm.written import LFS_POINTER, lfs_pointer_size
+from swarm.text.decoding import LFS_POINTER, lfs_pointer_size
 
 _NO_TEXT = Remark("documents without text are skipped", "a scan needs OCR first, such as by ocrmypdf")
 

@@ -14,7 +14,7 @@ from lxml import etree  # pyright: ignore[reportAttributeAccessIssue]
 
 from peers.data.documents.limits import ENCRYPTED, Budget, RefusedError
 from peers.data.formats.remarks import Remark
-from swarm.written import describe_binary_file, detect_byte_order_mark, is_encoding
+from swarm.text.decoding import describe_binary_file, detect_byte_order_mark, is_encoding
 
 _GUESSED = Remark("texts in an unknown encoding are read as cp1252", "name the right `encoding` in the policy")
 _INSERTED = Remark("files that are embedded in a DOCX are left out", "save it again with Word")

@@ -11,9 +11,9 @@ from peers.data.formats.compressed import ALWAYS_ALLOWED_BYTES, MAX_RATIO, Decom
 from peers.data.formats.fields import Row
 from peers.data.formats.lines import MAX_CHARACTERS
 from swarm.errors import DataError
-from swarm.installing import install_extra
+from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.files.formats import FileKind, Format, Packed
-from swarm.written import describe_binary_file
+from swarm.text.decoding import describe_binary_file
 
 _ROWS_AT_ONCE = 64
 _ARROW_FILE = b"ARROW1"

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, BinaryIO
 
 from swarm.sovereignty.files.formats import Packed
-from swarm.written import describe_binary_file
+from swarm.text.decoding import describe_binary_file
 
 _CHUNK_BYTES = 2**20
 _READ_BYTES = 2**16

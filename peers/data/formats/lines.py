@@ -8,7 +8,7 @@ from typing import BinaryIO
 from peers.data.formats.compressed import DecompressionError, chunks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Packed
-from swarm.written import NotTextError, decode_chunks, is_encoding
+from swarm.text.decoding import NotTextError, decode_chunks, is_encoding
 
 MAX_CHARACTERS = 2**26
 """Limit for one document or line, which must be in memory at once. The Bible has four million."""

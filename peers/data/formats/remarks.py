@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
-from swarm.printable import printable
 from swarm.sovereignty.files.data_folder import format_file_count
+from swarm.text.escaping import printable
 
 _MAX_NAMED = 20
 """Files that one sentence names."""

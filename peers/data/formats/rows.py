@@ -19,7 +19,7 @@ from peers.data.formats.tables import csv_rows
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, Format, format_of
 from swarm.sovereignty.policy import Quoting
-from swarm.written import LFS_POINTER, lfs_pointer_size
+from swarm.text.decoding import LFS_POINTER, lfs_pointer_size
 
 _OPENS = "<doc "
 _CLOSES = "</doc>"

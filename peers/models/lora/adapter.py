@@ -15,7 +15,7 @@ from transformers.pytorch_utils import Conv1D
 from peers.models.lora.nf4 import import_bitsandbytes
 from swarm.charter.model import Adapter
 from swarm.errors import ModelError
-from swarm.printable import printable
+from swarm.text.escaping import printable
 from swarm.vector.flatten import trained_parameters
 
 if TYPE_CHECKING:

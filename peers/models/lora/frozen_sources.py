@@ -32,9 +32,9 @@ from swarm.corpora.contents import Count, contents_of, digest_of, encode, ignore
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, UsageError
 from swarm.node.lifecycle.data_cap import DataCap
-from swarm.printable import printable, shell_word
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.disk import disk_errors, replace_file
+from swarm.text.escaping import printable, shell_word
 
 _LOOK_EVERY_S = 0.1
 _PAUSES_S = (30.0, 900.0)

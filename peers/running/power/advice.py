@@ -4,7 +4,7 @@ import platform
 import sys
 
 from peers.running.pausing import Hours
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 
 def is_wsl() -> bool:

@@ -37,9 +37,9 @@ from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sources import accounting_for
 from peers.tools.build.stages import run_stage
 from swarm.errors import UsageError
-from swarm.installing import install_extra
-from swarm.printable import printable
+from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.policy import read_policy
+from swarm.text.escaping import printable
 
 
 def score_table(scores: Sequence[LanguageScore], columns: Mapping[str, str]) -> Table:

@@ -21,9 +21,9 @@ import msgspec
 from peers.provenance.mark import RECORD_NAME
 from swarm import growing
 from swarm.errors import StateError, UsageError
-from swarm.printable import shell_word
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
+from swarm.text.escaping import shell_word
 
 DECISIONS_NAME = "decisions.jsonl"
 WORK_FOLDER = "work"

@@ -23,8 +23,8 @@ import msgspec
 from peers.tools.build.manifest import Canaries, Limits, Method, Settings, StageName, TaskLimits
 from swarm.errors import DataError, UsageError
 from swarm.storage.disk import read_file
-from swarm.toml_lines import describe_error
-from swarm.written import NotTextError, decode_document
+from swarm.text.decoding import NotTextError, decode_document
+from swarm.text.toml_errors import describe_error
 
 MAX_RECIPE_BYTES = 262_144
 _AT_LEAST_ONE = (

@@ -16,8 +16,8 @@ from peers.terminal.option_names import name_options_in_errors
 from swarm.charter import countries
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
-from swarm.printable import shell_word
 from swarm.sovereignty.policy import find_policy, read_policy
+from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
     from peers.tools.build.manifest import StageName

@@ -19,7 +19,7 @@ from peers.machine.scratch import hidden_beside, temporary_folder
 from peers.terminal.figures import in_bytes
 from swarm import events
 from swarm.errors import StateError, UsageError
-from swarm.printable import printable, shell_word
+from swarm.text.escaping import printable, shell_word
 
 SourceOrModel = Annotated[
     str,

@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from swarm.errors import DataError, UsageError
-from swarm.installing import install_extra
+from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import Quoting
 from swarm.storage.disk import read_file

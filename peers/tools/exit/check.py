@@ -38,7 +38,6 @@ from swarm.charter.admission import Admitted, Refused, admit
 from swarm.charter.manifest import Charter
 from swarm.errors import LineageError, PassportError, PolicyError, ProtocolError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.printable import printable
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.audit import audit, read_heads
 from swarm.sovereignty.ledger import LEDGER_NAME, try_decode_line
@@ -49,6 +48,7 @@ from swarm.storage.past_rounds import read_trail
 from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.shared_base import EXPORT
 from swarm.sync.folder import VerifiedRound, end_of, verify_folder
+from swarm.text.escaping import printable
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,6 @@ from peers.tools.exit.manifest import BUILDS_FOLDER, STATE_FOLDER
 from swarm.charter.model import Model
 from swarm.errors import LineageError
 from swarm.node.training.spending import WATERMARK_FILE
-from swarm.printable import shell_word
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.notary import NOTARY_FOLDER
@@ -38,6 +37,7 @@ from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.sessions import TRAINED_NAME
 from swarm.storage.disk import disk_errors, read_file
 from swarm.storage.policies import POLICIES_NAME
+from swarm.text.escaping import shell_word
 
 _REPLACED = ("charter.toml", "acceptor", "restarts", "spent", WATERMARK_FILE, f"trainer/{ACCOUNT}")
 _WRITTEN_ONCE = ("snapshots", "records", "results")

@@ -12,7 +12,7 @@ import msgspec
 from peers.provenance.statement import Base, Code, InToto
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
-from swarm.printable import is_printable
+from swarm.text.escaping import is_printable
 
 MANIFEST_NAME = "manifest.dsse.json"
 GUIDE_NAME = "HOW_TO_RESTORE.md"

@@ -14,7 +14,6 @@ from peers.data.gather import DataFile, documents_in
 from peers.tools.eval_tasks.task_files import OwnTask, is_path, require_harness, tasks_at
 from swarm.charter.countries import code_of, named
 from swarm.errors import DataError, PolicyError, UsageError
-from swarm.printable import printable
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.files.data_folder import (
     ABOUT_DATA,
@@ -31,6 +30,7 @@ from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, Quoting, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
+from swarm.text.escaping import printable
 
 if TYPE_CHECKING:
     from peers.tools.eval_tasks.loading import LoadedTasks

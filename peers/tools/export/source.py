@@ -33,9 +33,9 @@ from swarm.net.invite import Invite, decode
 from swarm.node.discovery.network import fresh_identity
 from swarm.node.lifecycle.paths import CHARTER_NAME, IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
-from swarm.printable import shell_word
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sync.folder import last_record
+from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
     from swarm.observer.entrance import Visitor

@@ -19,9 +19,9 @@ from swarm.chain.run import Run
 from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.printable import shell_word
 from swarm.storage.disk import free_bytes, sync_folder
 from swarm.storage.shared_base import set_aside
+from swarm.text.escaping import shell_word
 
 _NO_ROOM = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
 _NAME_CHARACTERS = 48

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from peers.provenance.statement import DataSource, Lineage, Measure, Parent, Span, Stage, Statement
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.installing import install_extra
-from swarm.printable import printable
+from swarm.runtime.install_commands import install_extra
+from swarm.text.escaping import printable
 
 NOT_KNOWN = "not known"
 _SHOWN_DIGITS = 16

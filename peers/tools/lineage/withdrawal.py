@@ -19,11 +19,11 @@ from swarm.errors import StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.state_lock import StateLock
-from swarm.printable import shell_word
 from swarm.sovereignty.auditing.withdrawal import Base, Impact, Round, Trail, assess_impact
 from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.past_rounds import as_round, copies, read_trail, record_reader, restorable
 from swarm.sync.folder import last_record
+from swarm.text.escaping import shell_word
 
 RESTART_FILE = "restart.json"
 

@@ -17,7 +17,7 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.lifecycle.paths import DEFAULT_DISK_GB
-from swarm.printable import printable
+from swarm.text.escaping import printable
 
 MAX_POINTS = 400
 MAX_ROLLBACKS = 20

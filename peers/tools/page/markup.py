@@ -25,8 +25,8 @@ from peers.terminal.figures import (
 )
 from peers.tools.page.figures import Country, Figures, Loss, Peer, Rollback
 from swarm.charter.rules import UNNAMED_JURISDICTION
-from swarm.names import SHORT_ID_LENGTH
-from swarm.printable import shell_word
+from swarm.text.display_names import SHORT_ID_LENGTH
+from swarm.text.escaping import shell_word
 
 _LOG_FROM = 2.5
 """Losses further apart than this factor get a logarithmic axis, on which their long tail can still be read."""

@@ -19,9 +19,9 @@ from peers.tools.watch.overview import Overview
 from peers.tools.watch.source import Source
 from swarm.charter import countries
 from swarm.errors import TapestryError
-from swarm.printable import printable
 from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow
 from swarm.telemetry.warnings import ALARM
+from swarm.text.escaping import printable
 
 DRAWN_EVERY_S = 5.0
 """Longest time between two drawings: the view shows how long ago each peer was heard."""

@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from swarm import names
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.passport import Passport
@@ -24,6 +23,7 @@ from swarm.net.transport import StreamLostError
 from swarm.node.discovery.announcements import rest_s
 from swarm.round.context import Context
 from swarm.storage.name_book import NameBook, read_name
+from swarm.text import display_names
 
 _FIRST_PEERS, _KEEPERS = 2, 4
 _MIN_REST_S = 0.5
@@ -56,7 +56,7 @@ class Naming:
         self._run = run
         self._me = identity.peer_id
         self._say = say
-        name = names.read_stored_name(state)
+        name = display_names.read_stored_name(state)
         self._is_withdrawing = name == ""
         self._mine = wire.seal(identity, wire.Name(run.id, name or "", country, int(now_s)))
         self._book = NameBook(state)

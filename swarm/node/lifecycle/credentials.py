@@ -29,7 +29,6 @@ from swarm.net.calls import Caller
 from swarm.node.discovery.charters import ask_charter, verified
 from swarm.node.lifecycle.config import NO_PASSPORT, NodeConfig
 from swarm.node.lifecycle.paths import BROUGHT_NAME
-from swarm.printable import shell_word
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
 from swarm.sovereignty.gate import ActivePolicy
@@ -37,6 +36,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.storage.store import Store
+from swarm.text.escaping import shell_word
 
 _SLOW_ELEMENTS = 10**8
 """From this size on, taking state 0 in lasts seconds."""

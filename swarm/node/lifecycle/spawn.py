@@ -24,10 +24,10 @@ from swarm.clock import process_s
 from swarm.errors import NetworkError, PolicyError, TapestryError
 from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.printable import one_line
 from swarm.sandbox import kernel, landlock, levels
 from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
+from swarm.text.escaping import one_line
 
 STOP_LIMIT_S = 8.0
 _TICK_S = 0.2

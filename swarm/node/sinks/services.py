@@ -22,11 +22,11 @@ from swarm.node.sinks.keys import take_keys
 from swarm.node.sinks.messages import MAX_LINE_BYTES, Answer, Ask, End, FromNode, FromSinks, Say, Settings, Tell
 from swarm.node.sinks.reporter import END_LIMIT_S, Author
 from swarm.node.training.control import ControlSocket
-from swarm.printable import printable
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Denied, Kind, Permit
 from swarm.telemetry.figures import Figures, Tally
+from swarm.text.escaping import printable
 
 _CLOSE_LIMIT_S = END_LIMIT_S + 0.5
 _FROM_SINKS = msgspec.json.Decoder(FromSinks)

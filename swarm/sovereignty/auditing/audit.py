@@ -14,7 +14,6 @@ from pathlib import Path
 
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId, parse_peer_id
-from swarm.printable import printable
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
 from swarm.sovereignty.entry import Entry, event_of, has_valid_check
@@ -24,6 +23,7 @@ from swarm.sovereignty.merkle import Frontier
 from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
+from swarm.text.escaping import printable
 
 _FRAMING_BYTES = 4 + 16
 _SEGMENT_BYTES = 1448

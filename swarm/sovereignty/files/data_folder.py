@@ -14,7 +14,7 @@ from pathlib import Path, PurePath
 
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.files.formats import PACKED_SUFFIXES, Format, format_of
-from swarm.written import LFS_POINTER, lfs_pointer_size
+from swarm.text.decoding import LFS_POINTER, lfs_pointer_size
 
 HIDDEN = "hidden"
 NO_DATA_FORMAT = "no known data format"

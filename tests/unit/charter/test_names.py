@@ -8,7 +8,7 @@ from swarm.charter.checks import check_name, folded
 from swarm.charter.needs import stated
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
-from swarm.printable import printable
+from swarm.text.escaping import printable
 from tests.unit.charter import samples
 
 SPELLED = {

@@ -99,7 +99,11 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "swarm.node.provided.labelled": ("bootstrap",),
 }
 """Definitions whose advice these commands reach by name, but never print."""
-_OF_PIP = ("swarm.installing.pip_command", "peers.machine.torch_builds.command", "peers.tools.page.markup._INSTALL")
+_OF_PIP = (
+    "swarm.runtime.install_commands.pip_command",
+    "peers.machine.torch_builds.command",
+    "peers.tools.page.markup._INSTALL",
+)
 """They put a command line of pip or uv together."""
 
 _OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")

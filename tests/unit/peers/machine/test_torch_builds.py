@@ -262,7 +262,7 @@ def test_an_accelerator_that_does_not_start_stands_in_the_way(monkeypatch: pytes
 
 
 def test_an_environment_without_pip_gets_a_command_of_uv(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.installing.find_spec", lambda name: None)
+    monkeypatch.setattr("swarm.runtime.install_commands.find_spec", lambda name: None)
     monkeypatch.setattr("sys.executable", "/my env/python")
     assert torch_builds.command("cpu").startswith("uv pip install --python '/my env/python' torch==2.13.0+cpu ")
 

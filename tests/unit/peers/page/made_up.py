@@ -34,7 +34,7 @@ HOSTILE = (
     "מחשב 7 (בית)",
     "حاسوب المنزل",
 )
-"""Names that pass `swarm.names.find_name_problem`."""
+"""Names that pass `swarm.text.display_names.find_name_problem`."""
 
 
 def peer_id(number: int) -> PeerId:

@@ -4,7 +4,7 @@ import re
 import unicodedata
 from pathlib import Path
 
-from swarm.printable import is_printable
+from swarm.text.escaping import is_printable
 
 NAME_FILE = "name"
 """The file is missing if the peer never had a name, and empty if the name was withdrawn."""

@@ -187,7 +187,7 @@ def _is_utf8(data: bytes, min_characters: int) -> bool:
 
 def _decoding_error(line: int, before: bytes, after: bytes, encoding: str) -> NotTextError:
     """Return the error for an invalid byte, given the valid bytes before it and the bytes from it onwards."""
-    from swarm.code_pages import likely_encoding
+    from swarm.text.code_pages import likely_encoding
 
     if not encoding and _is_utf8(before + after[1:], 1):
         return NotTextError(line, "a damaged character in UTF-8 text", "")

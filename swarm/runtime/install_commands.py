@@ -3,7 +3,7 @@
 import sys
 from importlib.util import find_spec
 
-from swarm.printable import shell_word
+from swarm.text.escaping import shell_word
 
 
 def pip_command(action: str) -> str:
