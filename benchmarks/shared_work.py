@@ -12,7 +12,6 @@ from functools import lru_cache
 from typing import Any
 from unittest.mock import patch
 
-from swarm import growing
 from swarm.chain import committee, records, roster
 from swarm.chain.committee import useful_contributors
 from swarm.chain.lengths import MeanLimits
@@ -29,6 +28,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.round import deadlines
 from swarm.vector.grid import Buffer
 from swarm.vector.topped import ToppedCodec
+from swarm.versioning import serialization
 
 _SMALL_BYTES = 4096
 _LONG_BYTES = 16 * 1024
@@ -80,7 +80,7 @@ def shared_work(run: Run) -> Generator[None]:
     encode_value, decode_long = lru_cache(8)(encode), lru_cache(64)(decode)
     kept: dict[tuple[int, str], tuple[wire.Frame, bytes]] = {}
 
-    def encode_once(frame: wire.Frame, reader: str = growing.CURRENT_RELEASE) -> bytes:
+    def encode_once(frame: wire.Frame, reader: str = serialization.CURRENT_RELEASE) -> bytes:
         """A leader tells every guest the same frame."""
         if type(frame) is Value or type(frame) is Record:
             return encode_value(frame, reader)

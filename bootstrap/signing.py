@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from swarm import growing
 from swarm.clock import unix_s
 from swarm.errors import ProtocolError, StateError
 from swarm.governance.draft import Draft
@@ -13,6 +12,7 @@ from swarm.net.server import HELLO_LIMIT_S
 from swarm.net.transport import Stream, StreamLostError, Transport
 from swarm.node.discovery.network import strangers_door
 from swarm.sovereignty.ledger import Ledger
+from swarm.versioning import serialization
 
 _NOT_BEGUN = wire.Refusal("draft", "the run begins when all invited members have signed its charter")
 
@@ -20,7 +20,7 @@ _NOT_BEGUN = wire.Refusal("draft", "the run begins when all invited members have
 async def collect_signatures(draft: Draft, transport: Transport, report: Callable[[], None]) -> None:
     """Calls `report` once it serves, and after each change. Raises StateError if the disk refuses."""
     door, news = (
-        strangers_door(transport, Ledger(None, unix_s), growing.CURRENT_RELEASE),
+        strangers_door(transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE),
         asyncio.Queue[StateError | None](),
     )
 

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable
 from contextlib import closing
 from dataclasses import dataclass
 
-from swarm import growing
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import Signal
 from swarm.net.transport import StreamHandler, StreamLostError
+from swarm.versioning import serialization
 
 _TICK_S = 1e-7
 _GREETINGS = 2
@@ -204,7 +204,7 @@ class MemoryTransport:
         return await self.open(peer, is_bulk=True)
 
     def reads(self, peer: PeerId) -> str:
-        return self._network.releases.get(peer, growing.FIRST_RELEASE)
+        return self._network.releases.get(peer, serialization.FIRST_RELEASE)
 
     @property
     def rates_bps(self) -> tuple[int, int]:

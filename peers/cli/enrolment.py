@@ -27,7 +27,6 @@ from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
 from peers.running.options import Options
-from swarm import growing
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.countries import name_of
@@ -55,6 +54,7 @@ from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.text.escaping import shell_word
+from swarm.versioning import serialization
 
 _SHOWN_NAME = "offered.toml"
 _INVITED_TO_NAME = "invited-to"
@@ -221,7 +221,7 @@ class _Enrolment:
         addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
 
         async def ask(network: Network, request: wire.Frame, expected: UnionType) -> Any:
-            caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), growing.CURRENT_RELEASE))
+            caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE))
             tries = count()
             while True:
                 for address in await reach(network.transport, by_peer(addresses)):

@@ -25,11 +25,11 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from swarm import growing
 from swarm.errors import PolicyError, StateError, UsageError
 from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.policy import Unit
 from swarm.storage.disk import disk_errors, read_file, remove_half_written, replace_file
+from swarm.versioning import serialization
 
 ORDERS = (*(1 + tenth / 10 for tenth in range(1, 100)), *map(float, range(11, 64)), 128.0, 256.0, 512.0, 1024.0)
 """Renyi orders that are tried: those of dp-accounting, so that both libraries agree even if a high order is best."""
@@ -154,5 +154,7 @@ class Account:
     def charge(self, noise_multiplier: float, sample_rate: float) -> None:
         """Charges one step and writes it to the disk. Raises StateError; the caller must not make the step then."""
         charges = self.with_step(noise_multiplier, sample_rate)
-        replace_file(self._path, [growing.to_json(_AccountFile(charges=charges, unit_of_text=self._unit_of_text))])
+        replace_file(
+            self._path, [serialization.to_json(_AccountFile(charges=charges, unit_of_text=self._unit_of_text))]
+        )
         self.charges = charges

@@ -6,7 +6,6 @@ import tomli_w
 from msgspec.structs import replace
 
 from peers.data.choice import DataSelection
-from swarm import growing
 from swarm.charter import manifest
 from swarm.errors import PolicyError
 from swarm.sovereignty.dispatch import protections_of
@@ -14,6 +13,7 @@ from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.uses import Privacy
 from swarm.storage.disk import replace_file
+from swarm.versioning import serialization
 
 BATCH_RECORDS = 64
 """A smaller batch would drown in noise."""
@@ -39,6 +39,6 @@ def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -
             raise PolicyError(f"{rules.origin} demands {each.privacy} for {each.name}, which this run does not give")
     datasets = [replace(each, privacy=Privacy.DP, votes=False) if each in trained else each for each in rules.datasets]
     tables = {"version": rules.version, "isolation": rules.isolation, "figures_to": rules.figures_to}
-    text = tomli_w.dumps(growing.to_builtins(tables | {"dp": dp, "dataset": datasets}))
+    text = tomli_w.dumps(serialization.to_builtins(tables | {"dp": dp, "dataset": datasets}))
     replace_file(path, [text.encode()], mode=0o600)
     return dp

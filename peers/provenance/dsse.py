@@ -11,11 +11,11 @@ import msgspec
 
 from peers.provenance import statement
 from peers.provenance.statement import Statement
-from swarm import growing
 from swarm.charter.documents import read_limited
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId, verify_dsse
+from swarm.versioning import serialization
 
 PAYLOAD_TYPE = "application/vnd.in-toto+json"
 MAX_ENVELOPE_BYTES = 64 * 1024 * 1024
@@ -71,7 +71,7 @@ def read_envelope(path: Path) -> tuple[PeerId, bytes]:
 
 
 def _encode(envelope: Envelope) -> bytes:
-    return growing.to_json(envelope) + b"\n"
+    return serialization.to_json(envelope) + b"\n"
 
 
 def read_statement(file: Path) -> tuple[PeerId, Statement]:

@@ -16,7 +16,6 @@ from blake3 import blake3
 
 import swarm
 from peers.provenance.subjects import Subject
-from swarm import growing
 from swarm.chain.run import Run
 from swarm.charter.manifest import SecureSum
 from swarm.errors import LineageError
@@ -26,6 +25,7 @@ from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Use
 from swarm.version import running_version
+from swarm.versioning import serialization
 
 STATEMENT_TYPE = "https://in-toto.io/Statement/v1"
 PREDICATE_TYPE = "urn:tapestry-swarm:lineage:v1"
@@ -197,7 +197,7 @@ class Statement(InToto, frozen=True, kw_only=True):
 
 def encode(statement: Statement) -> bytes:
     """The payload that is signed."""
-    return growing.to_json(statement)
+    return serialization.to_json(statement)
 
 
 def decode(payload: bytes, what: str) -> Statement:

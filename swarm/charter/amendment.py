@@ -21,7 +21,6 @@ from typing import Any, cast
 
 import msgspec
 
-from swarm import growing
 from swarm.charter.cosigning import Signature
 from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, Corpus
@@ -30,6 +29,7 @@ from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
 from swarm.compat.charters import min_release
 from swarm.errors import CharterError
+from swarm.versioning import serialization
 
 AMENDMENT_DOMAIN = "amendment"
 MAX_EPOCH = 10_000
@@ -86,7 +86,7 @@ def amendment_bytes(amendment: Amendment) -> bytes:
 
 def content_of_amendment(amendment: Amendment) -> dict[str, Any]:
     """The payload as dicts and lists, as it is signed and written."""
-    return growing.to_builtins(amendment) | {"charter": content_of(amendment.charter)}
+    return serialization.to_builtins(amendment) | {"charter": content_of(amendment.charter)}
 
 
 def amendment_digest(amendment: Amendment) -> str:

@@ -19,7 +19,6 @@ from typing import Any
 
 import msgspec
 
-from swarm import growing
 from swarm.charter.admission import Admitted, Refused, admit
 from swarm.charter.amendment import (
     AMENDMENT_DOMAIN,
@@ -48,6 +47,7 @@ from swarm.charter.rules import MAX_MEMBERS
 from swarm.charter.signing import run_id
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
+from swarm.versioning import serialization
 
 MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
 """Room for a whole charter and a signature of every possible member."""
@@ -147,7 +147,7 @@ class Rules:
 
 def encode(document: SignedDocument) -> bytes:
     """One line of canonical JSON (RFC 8785). Raises CharterError for a number that JSON cannot hold exactly."""
-    content: dict[str, Any] = growing.to_builtins(document)
+    content: dict[str, Any] = serialization.to_builtins(document)
     if isinstance(document, SignedAmendment):
         content["amendment"] = content_of_amendment(document.amendment)
     return canonical(content, "document") + b"\n"

@@ -11,7 +11,6 @@ from typing import Any, cast
 import msgspec
 import tomli_w
 
-from swarm import growing
 from swarm.charter.cosigning import Signature
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.manifest import Charter
@@ -19,6 +18,7 @@ from swarm.charter.needs import check_readable
 from swarm.charter.signing import SignedCharter
 from swarm.errors import CharterError
 from swarm.text.toml_errors import describe_error
+from swarm.versioning import serialization
 
 MAX_CHARTER_BYTES = 1_048_576
 MAX_DOTS = 4_096
@@ -29,9 +29,9 @@ _SIGNATURES = re.compile(r"^[ \t]*\[\[[ \t]*signatures[ \t]*\]\]", re.MULTILINE)
 
 def encode_toml(signed: SignedCharter) -> str:
     """The charter's tables, then its signatures."""
-    tables = cast(dict[str, Any], growing.to_builtins(signed.charter))
+    tables = cast(dict[str, Any], serialization.to_builtins(signed.charter))
     if signed.signatures:
-        tables["signatures"] = growing.to_builtins(signed.signatures)
+        tables["signatures"] = serialization.to_builtins(signed.signatures)
     return tomli_w.dumps(tables)
 
 
@@ -106,7 +106,7 @@ def write_signatures(path: Path, signed: SignedCharter) -> None:
     """
     data, _ = load(path)
     head, *_ = _SIGNATURES.split(data.decode(), maxsplit=1)
-    text = f"{head.rstrip()}\n\n{tomli_w.dumps({'signatures': growing.to_builtins(signed.signatures)})}"
+    text = f"{head.rstrip()}\n\n{tomli_w.dumps({'signatures': serialization.to_builtins(signed.signatures)})}"
     try:
         is_whole = decode_toml(text) == signed
     except CharterError:

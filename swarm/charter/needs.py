@@ -8,10 +8,10 @@ import re
 
 import msgspec
 
-from swarm import growing
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import CharterError
 from swarm.text.escaping import SPELLING
+from swarm.versioning import serialization
 
 _RELEASE = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}")
 _READS_ALL_SCRIPTS = "0.9"
@@ -22,17 +22,17 @@ _TAKES_CLUSTERS, EARLIER_MAX_PARAMETERS = "0.10", 10**12
 
 def stated(charter: Charter) -> Charter:
     """The charter, with the oldest release that reads all of it in `needs`; empty for the first release."""
-    release = growing.required_release(msgspec.structs.replace(charter, needs=""))
+    release = serialization.required_release(msgspec.structs.replace(charter, needs=""))
     names = [charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences]
     names += (each.name for each in (*charter.members, *charter.regions, *charter.data.corpora))
     names += (licence for corpus in charter.data.corpora for licence in corpus.licences)
-    if growing.is_newer(_READS_ALL_SCRIPTS, release) and any(map(SPELLING.search, names)):
+    if serialization.is_newer(_READS_ALL_SCRIPTS, release) and any(map(SPELLING.search, names)):
         release = _READS_ALL_SCRIPTS
     has_masked_fragments = charter.training.fragments > 1 and isinstance(charter.aggregation, SecureSum)
     is_refused = has_masked_fragments or charter.model.parameters > EARLIER_MAX_PARAMETERS
-    if is_refused and growing.is_newer(_TAKES_CLUSTERS, release):
+    if is_refused and serialization.is_newer(_TAKES_CLUSTERS, release):
         release = _TAKES_CLUSTERS
-    return msgspec.structs.replace(charter, needs="" if release == growing.FIRST_RELEASE else release)
+    return msgspec.structs.replace(charter, needs="" if release == serialization.FIRST_RELEASE else release)
 
 
 def check_needs(charter: Charter) -> None:
@@ -43,7 +43,7 @@ def check_needs(charter: Charter) -> None:
     """
     check_readable(charter.needs)
     release = stated(charter).needs
-    if release and growing.is_newer(release, charter.needs or growing.FIRST_RELEASE):
+    if release and serialization.is_newer(release, charter.needs or serialization.FIRST_RELEASE):
         raise CharterError(f'the charter sets what releases before {release} cannot read: add needs = "{release}"')
 
 
@@ -53,9 +53,9 @@ def check_readable(needs: object) -> None:
         return
     if not isinstance(needs, str) or _RELEASE.fullmatch(needs) is None:
         raise CharterError('the charter\'s needs must be a release, such as "0.2"')
-    if growing.is_newer(needs, growing.CURRENT_RELEASE):
+    if serialization.is_newer(needs, serialization.CURRENT_RELEASE):
         raise CharterError(
-            f"the charter needs Tapestry {needs}, and this is {growing.CURRENT_RELEASE}: upgrade this machine"
+            f"the charter needs Tapestry {needs}, and this is {serialization.CURRENT_RELEASE}: upgrade this machine"
         )
 
 

@@ -11,7 +11,6 @@ from typing import Literal
 
 import msgspec
 
-from swarm import growing
 from swarm.charter import countries
 from swarm.charter.cosigning import holds, is_plain
 from swarm.charter.documents import canonical, decode_as_written, read_document
@@ -21,6 +20,7 @@ from swarm.charter.signing import run_id
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId, parse_peer_id
+from swarm.versioning import serialization
 
 PASSPORT_DOMAIN = "passport"
 MAX_PASSPORT_BYTES = 4_096
@@ -115,12 +115,12 @@ def encode_payload(payload: Passport) -> bytes:
     Raises:
         PassportError: a number that JSON cannot hold exactly.
     """
-    return canonical(growing.to_builtins(payload), "passport", PassportError)
+    return canonical(serialization.to_builtins(payload), "passport", PassportError)
 
 
 def encode(signed: SignedPassport) -> bytes:
     """One line of canonical JSON (RFC 8785)."""
-    return canonical(growing.to_builtins(signed), "passport", PassportError) + b"\n"
+    return canonical(serialization.to_builtins(signed), "passport", PassportError) + b"\n"
 
 
 @lru_cache(_REMEMBERED)

@@ -10,7 +10,6 @@ from functools import lru_cache
 
 import msgspec
 
-from swarm import growing
 from swarm.charter.amendment import MAX_EPOCH
 from swarm.charter.checks import HEX_DIGEST, check_peer_id
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
@@ -21,6 +20,7 @@ from swarm.charter.signing import run_id
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.versioning import serialization
 
 RESTART_DOMAIN = "restart"
 MAX_RESTART_BYTES = 1_048_576
@@ -168,4 +168,4 @@ def restart_digest(restart: Restart) -> bytes:
 
 
 def canonical_bytes(document: Restart | SignedRestart) -> bytes:
-    return canonical(growing.to_builtins(document), "restart")
+    return canonical(serialization.to_builtins(document), "restart")

@@ -14,7 +14,6 @@ from functools import cached_property
 
 import msgspec
 
-from swarm import growing
 from swarm.charter.amendment import check_reason
 from swarm.charter.checks import check_digest, check_peer_id
 from swarm.charter.cosigning import Signature
@@ -23,6 +22,7 @@ from swarm.charter.passport import SignedPassport
 from swarm.charter.passport import digest as passport_digest
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
+from swarm.versioning import serialization
 
 REVOCATION_DOMAIN = "revocation"
 MAX_REVOCATIONS = 4_096
@@ -56,7 +56,7 @@ class SignedRevocation(
 
 def revocation_bytes(revocation: Revocation) -> bytes:
     """The bytes that are signed: canonical JSON (RFC 8785). Raises CharterError for text that has none."""
-    return canonical(growing.to_builtins(revocation), "revocation")
+    return canonical(serialization.to_builtins(revocation), "revocation")
 
 
 def revocation_digest(revocation: Revocation) -> str:

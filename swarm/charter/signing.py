@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from swarm import growing
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
 from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, Data
@@ -18,6 +17,7 @@ from swarm.charter.rules import MAX_FOUNDERS, check_charter
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.versioning import serialization
 
 CHARTER_DOMAIN = "charter"
 
@@ -37,7 +37,7 @@ def canonical_bytes(charter: Charter) -> bytes:
 def content_of(charter: Charter) -> dict[str, Any]:
     """The payload as dicts and lists, as it is signed and hashed. An empty table `data` is left out, so that charters
     from before it was added keep their run id."""
-    content: dict[str, Any] = growing.to_builtins(charter)
+    content: dict[str, Any] = serialization.to_builtins(charter)
     if charter.data == Data():
         del content["data"]
     return content

@@ -10,9 +10,9 @@ import math
 
 import msgspec
 
-from swarm import growing
 from swarm.charter.manifest import Charter, Training
 from swarm.identity.peer_id import PeerId
+from swarm.versioning import serialization
 
 ONE_PROTOCOL = "0.10"
 """The first release that runs every charter on the same protocol."""
@@ -22,14 +22,16 @@ _EARLIER_MAX_FILES_BYTES = 512 * 10**6
 
 def _is_old(charter: Charter) -> bool:
     """Whether earlier releases can read this charter, and would run it on their second protocol."""
-    return not charter.training.round_seconds and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST_RELEASE)
+    return not charter.training.round_seconds and serialization.is_newer(
+        ONE_PROTOCOL, charter.needs or serialization.FIRST_RELEASE
+    )
 
 
 def without_older_peers(charter: Charter) -> Charter:
     """A new charter, with a `needs` that keeps out the releases that would run it differently, or refuse it."""
     is_refused = charter.training.round_seconds and (charter.training.waits or charter.quorum.kind == "available")
     is_kept_out = _is_old(charter) or (
-        is_refused and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST_RELEASE)
+        is_refused and serialization.is_newer(ONE_PROTOCOL, charter.needs or serialization.FIRST_RELEASE)
     )
     return msgspec.structs.replace(charter, needs=ONE_PROTOCOL) if is_kept_out else charter
 
@@ -41,7 +43,7 @@ def for_model_files(charter: Charter, files_bytes: int) -> Charter:
     """
     model_type = json.loads(charter.model.config_json or "{}").get("model_type")
     is_refused = model_type == "mistral3" or files_bytes > _EARLIER_MAX_FILES_BYTES
-    if is_refused and growing.is_newer(_KEEPS_TOWERS, charter.needs or growing.FIRST_RELEASE):
+    if is_refused and serialization.is_newer(_KEEPS_TOWERS, charter.needs or serialization.FIRST_RELEASE):
         return msgspec.structs.replace(charter, needs=_KEEPS_TOWERS)
     return charter
 
@@ -68,7 +70,7 @@ def min_release(charter: Charter) -> str:
 
 def scoring_rounds(charter: Charter) -> int:
     """Rounds that a finish adds to score the final model: none if a peer may be unable to read `scoring_seconds`."""
-    return 0 if growing.is_newer(ONE_PROTOCOL, min_release(charter) or growing.FIRST_RELEASE) else 1
+    return 0 if serialization.is_newer(ONE_PROTOCOL, min_release(charter) or serialization.FIRST_RELEASE) else 1
 
 
 def restart_ranks(charter: Charter) -> int:

@@ -16,9 +16,9 @@ from typing import Literal
 import blake3
 import msgspec
 
-from swarm import growing
 from swarm.charter.checks import HEX_DIGEST
 from swarm.errors import DataError
+from swarm.versioning import serialization
 
 PIECE_BYTES = 2**20
 DIGEST_BYTES = 32
@@ -67,7 +67,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 def encode(contents: Contents) -> bytes:
     """The bytes that are hashed, sent and kept. Received contents are passed on as they are, never encoded again."""
-    return growing.to_json(contents)
+    return serialization.to_json(contents)
 
 
 def digest_of(encoded: bytes) -> str:

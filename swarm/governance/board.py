@@ -15,7 +15,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarm import growing
 from swarm.charter import proposal
 from swarm.charter.checks import check_name, folded
 from swarm.charter.cosigning import Signature, is_plain
@@ -31,6 +30,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.storage.disk import read_file, replace_file
+from swarm.versioning import serialization
 
 BOARD_NAME = "proposals"
 MAX_OPEN_A_MEMBER = 16
@@ -74,7 +74,7 @@ class Board:
                     self._held[name] = entry
         if self._path is not None and self._held.keys() != before.keys():
             with suppress(StateError):  # the rounds report a full disk
-                replace_file(self._path, [growing.to_msgpack(self._beyond(()))])
+                replace_file(self._path, [serialization.to_msgpack(self._beyond(()))])
 
     def answer(self, request: wire.ShareProposals, documents: int) -> wire.ProposalsAre:
         self.take(request.statements)

@@ -8,7 +8,6 @@ from collections.abc import Collection, Sequence
 from types import UnionType
 from typing import Any, TypeVar, overload
 
-from swarm import growing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -16,6 +15,7 @@ from swarm.net.transport import DHT, AnnouncementSample, Stream, StreamHandler, 
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.turns import compute
+from swarm.versioning import serialization
 
 _MIN_THROTTLED_BYTES = 16 * 1024
 _BURST_S = 0.5
@@ -164,7 +164,7 @@ class AuditedStream:
         stream: Stream,
         ledger: Ledger,
         standing: Permit,
-        reads: str = growing.FIRST_RELEASE,
+        reads: str = serialization.FIRST_RELEASE,
         throttle: Throttle | None = None,
     ) -> None:
         self._reads = reads
@@ -209,7 +209,7 @@ class AuditedStream:
             raise StreamLostError(
                 f"{self.remote} is reached through a relay outside region {permit.region}, which {permit.id} stays in"
             )
-        if growing.is_newer(growing.release_of(type(frame)), self._reads):
+        if serialization.is_newer(serialization.release_of(type(frame)), self._reads):
             raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
         payload, digest = await compute(len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0, self._encode, frame)
         if self._throttle is not None:
@@ -259,7 +259,7 @@ class AuditedTransport:
         `throttle` limits the sending rate of all streams together.
         """
         self._throttle = throttle
-        self._needs = needs or growing.FIRST_RELEASE
+        self._needs = needs or serialization.FIRST_RELEASE
         self._transport = transport
         self._ledger = ledger
         self._standing = standing
@@ -288,7 +288,9 @@ class AuditedTransport:
 
     def audit(self, stream: Stream) -> AuditedStream:
         said = self._transport.reads(stream.remote)
-        reads = self._needs if said == growing.FIRST_RELEASE else said  # a peer behind a relay has named no release
+        reads = (
+            self._needs if said == serialization.FIRST_RELEASE else said
+        )  # a peer behind a relay has named no release
         return AuditedStream(stream, self._ledger, self._standing, reads, self._throttle)
 
 

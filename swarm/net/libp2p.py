@@ -16,7 +16,6 @@ from typing import Any
 from base58 import b58decode, b58encode
 from multiaddr import Multiaddr
 
-from swarm import growing
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -34,6 +33,7 @@ from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
 from swarm.net.tunnels import Tunnels
 from swarm.vector.turns import busy_s
+from swarm.versioning import serialization
 
 _CALLS = ("identify", "connect", "list_peers", "disconnect", "stream_open", "stream_handler", "remove_stream_handler")
 _opened: ContextVar[list[asyncio.StreamWriter]] = ContextVar("opened")
@@ -53,8 +53,8 @@ datastructures.base58 = SimpleNamespace(b58encode=lru_cache(wire.MAX_PEERS)(b58e
 
 _FIRST_PROTOCOL = "/tapestry/1"
 _RELEASES = {
-    _FIRST_PROTOCOL if release == growing.FIRST_RELEASE else f"/tapestry/{release}": release
-    for release in reversed(growing.RELEASES)
+    _FIRST_PROTOCOL if release == serialization.FIRST_RELEASE else f"/tapestry/{release}": release
+    for release in reversed(serialization.RELEASES)
 }
 """Releases by libp2p protocol, newest first. The first protocol that both ends know says which frames may be sent."""
 TICKET_PROTOCOL = "/tapestry/lane/1"
@@ -178,7 +178,7 @@ class LibP2PTransport:
         return LibP2PStream(peer, reader, writer)
 
     def reads(self, peer: PeerId) -> str:
-        return self._reads.get(peer, growing.FIRST_RELEASE)
+        return self._reads.get(peer, serialization.FIRST_RELEASE)
 
     def _heard(self, peer: PeerId, info: StreamInfo) -> None:
         """Notes which release a peer reads, by the protocol that libp2p has agreed on."""
@@ -239,7 +239,7 @@ class LibP2PTransport:
         with _accepted(info, reader, writer) as stream, suppress(StreamLostError):
             outside = [(str(address).split("/")[2], port_of([address])) for address in self.outside]
             ticket = self.lanes.ticket_for(stream.remote, (*outside, *self.port.addresses()))
-            await stream.send(growing.to_msgpack(ticket))
+            await stream.send(serialization.to_msgpack(ticket))
 
     async def is_connected(self, peer: PeerId) -> bool:
         """Whether the daemon has a connection to a peer, so that streams need no dialling."""
@@ -275,7 +275,7 @@ class LibP2PTransport:
         try:
             async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
                 with await self._call(peer, DIAL_BACK_PROTOCOL) as stream:
-                    await stream.send(growing.to_msgpack(question))
+                    await stream.send(serialization.to_msgpack(question))
                     answer = wire.decode(await stream.receive(MAX_QUESTION_BYTES), DialledBack)
                     answer.check()
                     return answer
@@ -300,7 +300,7 @@ class LibP2PTransport:
                         self.lanes.answers(stream.remote, asked.lane, host),
                         *(answers_libp2p(host, port) for port in asked.ports),
                     )
-                    await stream.send(growing.to_msgpack(DialledBack(host, any(libp2p), lane)))
+                    await stream.send(serialization.to_msgpack(DialledBack(host, any(libp2p), lane)))
             finally:
                 self._dialling_back -= 1
 

@@ -15,7 +15,6 @@ from itertools import count
 from msgspec import convert
 from msgspec.structs import replace
 
-from swarm import growing
 from swarm.chain.committee import barred_owners
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
@@ -37,6 +36,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
 from swarm.telemetry import seen, warnings
 from swarm.text.escaping import printable
+from swarm.versioning import serialization
 
 LOOK_EVERY_S = 2.0
 DOCUMENTS_EVERY = 15
@@ -219,7 +219,7 @@ class Watcher:
                         return []
                     self._remark(NO_PASSPORT, "")
                     self._heads[peer] = answer.head
-                    self._releases[peer] = answer.release or growing.FIRST_RELEASE
+                    self._releases[peer] = answer.release or serialization.FIRST_RELEASE
                     if answer.summary is not None:
                         self.take(self._read_summary(peer, answer.summary))
                     for _ in range(MAX_RECORDS + 1):

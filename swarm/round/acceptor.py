@@ -20,12 +20,12 @@ from collections.abc import Callable, Mapping, Set
 import msgspec
 from msgspec.structs import replace
 
-from swarm import growing
 from swarm.chain.voter_set import VoterSet
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot, decode
 from swarm.storage.store import Store
+from swarm.versioning import serialization
 
 
 class AcceptorState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -149,6 +149,6 @@ class Acceptor:
             if state is None:
                 return False
             if state != self.state:
-                await self._store.save_acceptor(growing.to_msgpack(state))
+                await self._store.save_acceptor(serialization.to_msgpack(state))
                 self.state = state
             return True

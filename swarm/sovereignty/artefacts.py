@@ -13,12 +13,12 @@ from typing import Literal
 
 import msgspec
 
-from swarm import growing
 from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import Dataset
 from swarm.sovereignty.uses import Privacy, Use
+from swarm.versioning import serialization
 
 NOT_ASSESSED = "not assessed"
 
@@ -128,5 +128,5 @@ def has_valid_id(artefact: Artefact) -> bool:
 def visible_fields(artefact: Artefact, tier: Tier) -> dict[str, object]:
     """The fields that a tier may see, in their order."""
     hidden = {Tier.PUBLIC: (*_CONSORTIUM, *_PRIVATE), Tier.CONSORTIUM: _PRIVATE, Tier.PRIVATE: ()}[tier]
-    fields: dict[str, object] = growing.to_builtins(artefact)
+    fields: dict[str, object] = serialization.to_builtins(artefact)
     return {name: value for name, value in fields.items() if name not in hidden}

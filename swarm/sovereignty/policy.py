@@ -18,7 +18,6 @@ from typing import Literal, get_args
 import msgspec
 import rfc8785
 
-from swarm import growing
 from swarm.charter.rules import is_jurisdiction
 from swarm.errors import PolicyError, UnlabelledDataError, UsageError
 from swarm.sandbox.levels import LEVELS, NONE
@@ -27,6 +26,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.text.decoding import NotTextError, decode_document, is_encoding
 from swarm.text.toml_errors import describe_error
+from swarm.versioning import serialization
 
 POLICY_NAME = "policy.toml"
 POLICY_VERSION = 2
@@ -106,7 +106,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def digest(self) -> str:
         """Hex SHA-256 of the policy in canonical JSON (RFC 8785). Decisions name their policy by it."""
-        content = growing.to_builtins(msgspec.structs.replace(self, origin=""))
+        content = serialization.to_builtins(msgspec.structs.replace(self, origin=""))
         if not self.figures_to:
             del content["figures_to"]  # left out if empty, so that policies without this key keep their digest
         for dataset in content["datasets"]:

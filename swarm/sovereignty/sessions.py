@@ -17,13 +17,13 @@ from pathlib import Path
 import blake3
 import msgspec
 
-from swarm import growing
 from swarm.errors import StateError, disk_errors
 from swarm.sovereignty.artefacts import Artefact, DataUsed, make_artefact, visible_fields
 from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.statements import ends_inside_a_line
+from swarm.versioning import serialization
 
 TRAINED_NAME = "trained.jsonl"
 POLICY_ENTRY = "policy/"
@@ -66,7 +66,7 @@ def begin_session(
         salt = known.get((each.name, each.digest)) or os.urandom(SALT_BYTES)
         artefacts.append(make_artefact(each, restrictions_of(each, isolation), owner=owner, salt=salt))
     session = Session(at=at, entry=ledger.size, policy=policy, data=tuple(artefacts))
-    line = growing.to_json(session)
+    line = serialization.to_json(session)
     path = folder / TRAINED_NAME
     try:
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY), "ab+") as file:

@@ -9,12 +9,12 @@ from typing import Self
 
 import msgspec
 
-from swarm import growing
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId, verify
 from swarm.sovereignty.entry import Octets
 from swarm.sovereignty.merkle import HASH_BYTES
+from swarm.versioning import serialization
 
 MAX_HEAD_BYTES = 1024
 MAX_RECEIPT_FRAMES = 8192
@@ -36,7 +36,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def sign(self, identity: Identity) -> Signed:
         """This statement under the author's signature."""
-        payload = growing.to_msgpack(self)
+        payload = serialization.to_msgpack(self)
         return Signed(identity.peer_id, payload, identity.sign(type(self).__name__, payload))
 
     @classmethod
@@ -104,7 +104,7 @@ class Receipt(Statement, frozen=True):
 
 def encode_line(signed: Signed) -> bytes:
     """One line of a file of statements, newline included."""
-    return growing.to_json(signed) + b"\n"
+    return serialization.to_json(signed) + b"\n"
 
 
 def decode_line(line: bytes) -> Signed:

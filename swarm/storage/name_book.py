@@ -10,13 +10,13 @@ from pathlib import Path
 import blake3
 import msgspec
 
-from swarm import growing
 from swarm.charter.rules import is_jurisdiction
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.disk import read_file, write_file
 from swarm.text import display_names
+from swarm.versioning import serialization
 
 NAMES_FILE = "names"
 MAX_NAMES = 16_384
@@ -108,7 +108,7 @@ class NameBook:
         """Writes the file if a statement has changed. Raises StateError."""
         now = self._statements()
         if now != self._saved:
-            await write_file(self._folder / NAMES_FILE, [growing.to_msgpack(tuple(self._entries.values()))])
+            await write_file(self._folder / NAMES_FILE, [serialization.to_msgpack(tuple(self._entries.values()))])
             self._saved = now
             self.digest = self._digest()
 

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from swarm import growing
 from swarm.chain.participant import Standing, claims_in, standings
 from swarm.chain.records import LoadRecord, Record, Value, value_digest
 from swarm.charter.manifest import Charter
@@ -16,6 +15,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.disk import read_file, replace_file
+from swarm.versioning import serialization
 
 _MAX_ROUNDS, _MAX_MEDIANS = 16, 4
 """Nobody can check a claim. So an update counts for at most so many usual updates, and so many medians of its round."""
@@ -104,5 +104,5 @@ class TokensOnRecord:
             self._sums |= {record: total - later for record, later in after.items()}
             if self._path is not None:
                 with suppress(StateError):
-                    replace_file(self._path, [growing.to_msgpack(self._sums)])
+                    replace_file(self._path, [serialization.to_msgpack(self._sums)])
         return total

@@ -8,8 +8,8 @@ from importlib.util import find_spec
 import pytest
 
 from peers.data.shards import manifest
-from swarm import growing
 from swarm.moved import MOVED
+from swarm.versioning import serialization
 from tests.long import LONG
 
 
@@ -34,4 +34,4 @@ def test_an_old_name_runs_as_a_program() -> None:
 
 
 def test_a_stored_type_keeps_its_release_when_its_module_moves() -> None:
-    assert growing.release_of(manifest.Corpus) != growing.CURRENT_RELEASE
+    assert serialization.release_of(manifest.Corpus) != serialization.CURRENT_RELEASE

@@ -11,12 +11,12 @@ import pytest
 from benchmarks.wan import lab, namespace
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.topology import Host, Topology, host_outer
-from swarm import growing
 from swarm.identity.peer_id import PeerId
 from swarm.net.nat import punch
 from swarm.net.nat.punch import Punch, give_lane, open_lane
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import Stream, StreamLostError
+from swarm.versioning import serialization
 from tests.processes.test_wan import refusal_expected_where_impossible
 from tests.unit.net.test_stripes import lossy  # noqa: F401
 
@@ -169,7 +169,7 @@ def test_an_end_that_does_not_dial_is_given_up(monkeypatch: pytest.MonkeyPatch) 
     async def answerer(lanes: Lanes, arranging: Stream) -> None:
         await punch._receive_address(arranging)
         here = Punch(str(host_outer(ANSWERER)), 40_000, lanes.ticket_for(NAMES[OPENER], ()))
-        await arranging.send(growing.to_msgpack(here))
+        await arranging.send(serialization.to_msgpack(here))
 
     with (
         refusal_expected_where_impossible(nat=True),

@@ -18,11 +18,12 @@ from pathlib import Path
 
 import pytest
 
-from swarm import events, growing
+from swarm import events
 from swarm.chain.records import Record
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.net import wire
 from swarm.telemetry.warnings import not_upgraded
+from swarm.versioning import serialization
 from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
 from tests.extensions import CAN_COMPILE, compile_into
@@ -104,7 +105,7 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
         wait_for("the old peers' record at the upgraded one", lambda: peers["cy"].round >= old)
         assert ids["cy"] not in peers["ada"].happened(events.RoundCommitted)[-1].peers
         words = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").words()]
-        observe(words, COMMAND, f"2 on {growing.FIRST_RELEASE}, 2 on {growing.CURRENT_RELEASE}", telling=3)
+        observe(words, COMMAND, f"2 on {serialization.FIRST_RELEASE}, 2 on {serialization.CURRENT_RELEASE}", telling=3)
         observe(words, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
 
         # The witness now makes a quorum with either side, and only one of them may get its vote in a round.
@@ -199,7 +200,7 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
                 observe(
                     [entrance_of(peers[SERVER])["invite"]],
                     COMMAND,
-                    f"1 on {release}, 2 on {growing.CURRENT_RELEASE}",
+                    f"1 on {release}, 2 on {serialization.CURRENT_RELEASE}",
                     telling=2,
                 )
         check_one_chain(list(peers.values()))

@@ -15,7 +15,6 @@ from peers.cli.run.enacting import described, enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
 from peers.founding.corpora import parse_corpus_option
 from peers.terminal.figures import format_count, in_bytes
-from swarm import growing
 from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, as_reason, changes
 from swarm.charter.epochs import Rules
@@ -24,6 +23,7 @@ from swarm.charter.needs import stated
 from swarm.clock import unix_s
 from swarm.compat.charters import min_release, passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
+from swarm.versioning import serialization
 
 if TYPE_CHECKING:
     from swarm.corpora.folder import CorpusFolder
@@ -266,8 +266,11 @@ def _with_rate(charter: Charter, rate: float) -> Charter:
 
 def _readable(charter: Charter, option: str) -> Charter:
     """Raises CharterError if the oldest release that the run admits could not read the charter."""
-    admitted, needed = min_release(charter) or growing.FIRST_RELEASE, stated(charter).needs or growing.FIRST_RELEASE
-    if growing.is_newer(needed, admitted):
+    admitted, needed = (
+        min_release(charter) or serialization.FIRST_RELEASE,
+        stated(charter).needs or serialization.FIRST_RELEASE,
+    )
+    if serialization.is_newer(needed, admitted):
         raise CharterError(
             f"{option} needs peers of release {needed}, and this run admits those of {admitted}: "
             "`tapestry export` the model, and go on with `tapestry found --adopt`"

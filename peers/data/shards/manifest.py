@@ -12,9 +12,9 @@ import msgspec
 from peers.data.masks import ids_of
 from peers.data.shards.layout import Shard, TokenType, files_of
 from peers.data.tokenizer import tokenizer_digest_of
-from swarm import growing
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.labels import Label
+from swarm.versioning import serialization
 
 MANIFEST_NAME = "corpus.json"
 TOKENIZER_FOLDER = "tokenizer"
@@ -77,7 +77,7 @@ class Corpus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def digest(self) -> str:
         """Hex BLAKE3 of the canonical manifest. Every byte of the corpus can be checked with it."""
-        return blake3.blake3(growing.to_canonical(self)).hexdigest()
+        return blake3.blake3(serialization.to_canonical(self)).hexdigest()
 
 
 def shard_digest(folder: Path, name: str) -> str:
@@ -92,7 +92,7 @@ def shard_digest(folder: Path, name: str) -> str:
 
 def encode_manifest(corpus: Corpus) -> bytes:
     """The bytes of `corpus.json`."""
-    return msgspec.json.format(growing.to_json(corpus)) + b"\n"
+    return msgspec.json.format(serialization.to_json(corpus)) + b"\n"
 
 
 def read_manifest(folder: Path) -> Corpus:

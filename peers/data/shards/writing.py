@@ -33,11 +33,11 @@ from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenTyp
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encode_manifest, shard_digest
 from peers.data.shards.pieces import DocumentPart, OnProgress, TextFile, pieces_of
 from peers.data.shards.position import PackPosition, PackTally
-from swarm import growing
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
 from swarm.storage.disk import sync_folder
+from swarm.versioning import serialization
 
 SHARD_TOKENS = 2**25
 """Tokens of a full shard: 64 MiB if a token takes two bytes."""
@@ -392,10 +392,12 @@ def _policy(rules: Policy, sources: Sequence[Dataset]) -> str:
     if rules.figures_to:
         tables["figures_to"] = list(rules.figures_to)
     if rules.dp is not None:
-        tables["dp"] = growing.to_builtins(rules.dp)
+        tables["dp"] = serialization.to_builtins(rules.dp)
     of_shards = {"encoding": "", "field": "text", "drop_duplicates": False}
     tables["dataset"] = [
-        growing.to_builtins(msgspec.structs.replace(dataset, files=(f"shard-{source}-*{TOKENS_SUFFIX}",), **of_shards))
+        serialization.to_builtins(
+            msgspec.structs.replace(dataset, files=(f"shard-{source}-*{TOKENS_SUFFIX}",), **of_shards)
+        )
         for source, dataset in enumerate(sources)
     ]
     return tomli_w.dumps(tables)

@@ -22,7 +22,6 @@ from peers.tools.lineage.history import base_at, check_parents, find_round, read
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.sign import SignedStatement, write_statement
 from peers.tools.lineage.weights import frozen_relation, holds_base
-from swarm import growing
 from swarm.chain.run import Run
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -34,6 +33,7 @@ from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.disk import read_file, replace_file
 from swarm.sync.folder import VerifiedRound, end_of, last_record, verify_folder
+from swarm.versioning import serialization
 
 ARTEFACTS_NAME = "artefacts.json"
 _OWNER_ONLY = 0o600
@@ -198,5 +198,5 @@ def _artefacts(build: Path, record: BuildManifest) -> dict[str, Artefact]:
         salt = os.urandom(SALT_BYTES) if before is None else before.salt
         made = make_artefact(used, restrictions_of(used, NONE), owner=record.member, salt=salt)
         known[used.name, used.digest] = found[made.artifact_id] = made
-    replace_file(path, [growing.to_json(tuple(found.values()))], mode=_OWNER_ONLY)
+    replace_file(path, [serialization.to_json(tuple(found.values()))], mode=_OWNER_ONLY)
     return found

@@ -19,11 +19,11 @@ from typing import Literal
 import msgspec
 
 from peers.provenance.mark import RECORD_NAME
-from swarm import growing
 from swarm.errors import StateError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
 from swarm.text.escaping import shell_word
+from swarm.versioning import serialization
 
 DECISIONS_NAME = "decisions.jsonl"
 WORK_FOLDER = "work"
@@ -306,4 +306,4 @@ def write_manifest(build: Path, record: BuildManifest) -> None:
         folders = [path for path in build.iterdir() if path.is_dir() and path.name != WORK_FOLDER]
     for folder in folders:
         sync_folder(folder)
-    replace_file(build / RECORD_NAME, [msgspec.json.format(growing.to_json(record)) + b"\n"])
+    replace_file(build / RECORD_NAME, [msgspec.json.format(serialization.to_json(record)) + b"\n"])

@@ -26,7 +26,6 @@ from peers.tools.lineage.describe import NOT_KNOWN
 from peers.tools.lineage.history import base_at, read_run
 from peers.tools.lineage.sign import sign_state
 from peers.tools.lineage.verify import verify
-from swarm import growing
 from swarm.chain.run import Run
 from swarm.charter.documents import read_document
 from swarm.charter.model import Model
@@ -40,6 +39,7 @@ from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
 from swarm.sync.folder import end_of, verify_folder
 from swarm.version import DISTRIBUTION
+from swarm.versioning import serialization
 
 _TEXT = """# How to use this bundle
 
@@ -209,7 +209,7 @@ def _written(
     )
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
     say(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
-    keys = growing.to_json(keys_of(run, steps, identity.peer_id))
+    keys = serialization.to_json(keys_of(run, steps, identity.peer_id))
     pieces.append(contents.Piece.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
     leaving = Leaving(
         made_at=at,
@@ -223,7 +223,7 @@ def _written(
     pieces.sort(key=lambda piece: piece.name)
     leaving = msgspec.structs.replace(leaving, sizes_bytes=tuple(piece.size_bytes for piece in pieces))
     subjects = tuple(Subject(piece.name, piece.digest()) for piece in pieces)
-    envelope = seal(growing.to_json(Manifest(subject=subjects, predicate=leaving)), identity)
+    envelope = seal(serialization.to_json(Manifest(subject=subjects, predicate=leaving)), identity)
     with bundle.open("wb") as file:
         bundle.chmod(0o600)
         tarball.write_member(file, manifests.MANIFEST_NAME, len(envelope), [envelope])

@@ -26,11 +26,11 @@ from peers.training.state.files import (
 )
 from peers.training.state.forms import is_lean_state
 from peers.training.state.whole import StateKeeper, encode_state, load_whole
-from swarm import growing
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
+from swarm.versioning import serialization
 
 
 class InnerState(StateKeeper):
@@ -90,6 +90,6 @@ class InnerState(StateKeeper):
 
 def setup_digest(charter: Charter, files: Sequence[bytes], states: States) -> str:
     """A digest of the model, the recipe, the data files and the kind of states that the float32 mode has."""
-    recipe = growing.to_canonical(charter.training.recipe)
+    recipe = serialization.to_canonical(charter.training.recipe)
     parts = (charter.model.schema_digest.encode(), charter.model.state_digest.encode(), recipe, states.encode())
     return sha256(b"\0".join((*parts, *sorted(files)))).hexdigest()

@@ -15,13 +15,13 @@ from ipaddress import ip_address
 
 import msgspec
 
-from swarm import growing
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.tcp.lane import Lane
 from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, StreamPair, Ticket
 from swarm.net.transport import Stream, StreamLostError, closed_on_error
+from swarm.versioning import serialization
 
 PUNCH_LIMIT_S = 3.0
 _TRY_LIMIT_S = 1.0
@@ -57,7 +57,7 @@ async def _connect(arranging: Stream, host: str) -> tuple[socket.socket, Ticket]
     try:
         taken = reserve_port(host)
         with closed_on_error(taken.close):
-            await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], None)))
+            await arranging.send(serialization.to_msgpack(Punch(host, taken.getsockname()[1], None)))
             there = await _receive_address(arranging)
             if there.ticket is None:
                 raise ProtocolError("an answer without a ticket")
@@ -75,7 +75,7 @@ async def give_lane(lanes: Lanes, arranging: Stream, host: str) -> None:
         taken = reserve_port(host)
         with closed_on_error(taken.close):
             ticket = lanes.ticket_for(arranging.remote, ())
-            await arranging.send(growing.to_msgpack(Punch(host, taken.getsockname()[1], ticket)))
+            await arranging.send(serialization.to_msgpack(Punch(host, taken.getsockname()[1], ticket)))
         lanes.accept(*await asyncio.open_connection(sock=await punch(taken, there)))
     except (OSError, ProtocolError) as error:
         raise StreamLostError(f"no direct connection to {arranging.remote}: {error}") from None

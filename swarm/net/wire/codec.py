@@ -5,20 +5,20 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
-from swarm import growing
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import verify
 from swarm.net.transport import Buffer
 from swarm.net.wire.frame import Frame, Sealed
+from swarm.versioning import serialization
 
 F = TypeVar("F")
 S = TypeVar("S", bound=Frame)
 
 
-def encode(frame: Frame, reader: str = growing.CURRENT_RELEASE) -> bytes:
+def encode(frame: Frame, reader: str = serialization.CURRENT_RELEASE) -> bytes:
     """A frame as msgpack bytes, without the fields that release `reader` does not know."""
-    return growing.to_msgpack(frame, reader)
+    return serialization.to_msgpack(frame, reader)
 
 
 @overload
@@ -47,12 +47,12 @@ def with_fields(data: bytes, **fields: object) -> bytes:
         ProtocolError: the bytes are no frame.
     """
     held: dict[str, Any] = decode(data, dict[str, msgspec.Raw])
-    return growing.to_msgpack(held | fields)
+    return serialization.to_msgpack(held | fields)
 
 
 def encode_sealed(sealed: Sealed) -> bytes:
     """A sealed statement as bytes that stand alone, as in the DHT; `decode(data, Sealed)` reads them."""
-    return growing.to_msgpack(sealed)
+    return serialization.to_msgpack(sealed)
 
 
 def seal(identity: Identity, statement: Frame) -> Sealed:

@@ -12,7 +12,6 @@ from pathlib import Path
 import msgspec
 from multiaddr import Multiaddr
 
-from swarm import growing
 from swarm.chain.run import Run
 from swarm.errors import StateError, UsageError
 from swarm.identity.peer_id import PeerId
@@ -20,6 +19,7 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.node.discovery.announcements import read_announcement, read_old_announcement
 from swarm.storage.disk import read_file, write_file
+from swarm.versioning import serialization
 
 MAX_REMEMBERED = 64
 _LONG_GONE_S = 60.0
@@ -91,7 +91,7 @@ class AddressBook:
         if self._is_changed:
             self._is_changed = False
             page = _Page(self._page.port, tuple(data for _, data in self._entries.values()))
-            await write_file(self._path, [growing.to_msgpack(page)])
+            await write_file(self._path, [serialization.to_msgpack(page)])
 
 
 def addresses_of(entry: wire.Announcement) -> Sequence[Multiaddr]:

@@ -15,7 +15,7 @@ from statistics import median
 
 from multiaddr import Multiaddr
 
-from swarm import events, growing
+from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Reason, Refused
@@ -49,6 +49,7 @@ from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found
 from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.store import DiskStore
+from swarm.versioning import serialization
 
 _ASK_LIMIT_S = 5.0
 _MAX_TRIED = 2
@@ -143,7 +144,9 @@ class Preflight:
         run = await governed(genesis, (), DiskStore(self._state))
         clocks = ClockCheck(unix_s, lambda event: None)  # the first look has reported the clock
         await clocks.check(caller, peers)  # peers that answer also tell what they can read
-        if all(growing.is_newer(growing.release_of(wire.AskPassport), transport.reads(peer)) for peer in peers):
+        if all(
+            serialization.is_newer(serialization.release_of(wire.AskPassport), transport.reads(peer)) for peer in peers
+        ):
             raise NetworkError(
                 f"{' and '.join(self._config.join)} run a release that hands no passports over: ask a member for a "
                 "passport file, and start `tapestry peer` with it"

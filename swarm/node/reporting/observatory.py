@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from swarm import events, growing
+from swarm import events
 from swarm.chain.records import LoadRecord
 from swarm.chain.run import Run
 from swarm.clock import WallClock, monotonic_s
@@ -25,6 +25,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.telemetry.facts import Facts, PeerFacts, apply, value_of
 from swarm.telemetry.seen import Logged, Recipient
+from swarm.versioning import serialization
 
 EVERY_S = 0.5
 """An observer that asks more often is told to wait."""
@@ -50,7 +51,9 @@ class PeerStatus:
 
     def __init__(self, run: Run, identity: Identity) -> None:
         self._run_id = run.id
-        self._tells_held_out = not growing.is_newer(_TELLS_HELD_OUT, run.charter.needs or growing.FIRST_RELEASE)
+        self._tells_held_out = not serialization.is_newer(
+            _TELLS_HELD_OUT, run.charter.needs or serialization.FIRST_RELEASE
+        )
         """Whether every observer of this run can read held-out losses."""
         self._identity = identity
         self._facts = Facts()
@@ -156,7 +159,7 @@ class Observatory:
             sealed = self.portrait.sealed(
                 self.wall_clock(), may_tell_loss=self.gate.may_publish_loss, with_links=is_admitted
             )
-        await stream.send(wire.Observed(sealed, head, growing.CURRENT_RELEASE), permit)
+        await stream.send(wire.Observed(sealed, head, serialization.CURRENT_RELEASE), permit)
         if request.first:
             for number in range(request.first, min(head, request.first + MAX_RECORDS - 1) + 1):
                 record = self.load_record(number)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarm import events, growing
+from swarm import events
 from swarm.chain.records import LoadRecord, value_in
 from swarm.charter.manifest import Charter
 from swarm.errors import PolicyError, ProtocolError, StateError
@@ -27,6 +27,7 @@ from swarm.node.training.messages import UpdateMade
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Budget, Receipt, Spent, budget_of
 from swarm.storage.disk import read_file, replace_file
+from swarm.versioning import serialization
 
 WATERMARK_FILE = "privacy-spent.json"
 """In the state folder, which the trainer cannot write."""
@@ -86,7 +87,7 @@ class Spending:
         return None
 
     async def _keep(self, mark: SpentMark) -> None:
-        await asyncio.to_thread(replace_file, self._path, [growing.to_json(mark)])
+        await asyncio.to_thread(replace_file, self._path, [serialization.to_json(mark)])
         self._most = mark
 
 
@@ -120,8 +121,8 @@ class PrivateTraining:
             StateError: the spent privacy cannot be read.
             PolicyError: other peers of this run may be too old to read the policy's unit in a join.
         """
-        if self._rules.unit == "conversation" and growing.is_newer(
-            _READS_CONVERSATION, charter.needs or growing.FIRST_RELEASE
+        if self._rules.unit == "conversation" and serialization.is_newer(
+            _READS_CONVERSATION, charter.needs or serialization.FIRST_RELEASE
         ):
             raise PolicyError(
                 'this run admits releases that do not know unit = "conversation": write unit = "document" in '

@@ -6,16 +6,16 @@ python -m tests.compat.growing
 import json
 from pathlib import Path
 
-from swarm import growing
+from swarm.versioning import serialization
 from tests.compat.growing.catalogue import catalogue
 
-_FILE = Path(growing.__file__).with_name("releases.json")
+_FILE = Path(serialization.__file__).with_name("releases.json")
 
 
 def main() -> None:
     """Writes the fields that no earlier release has, one type a line."""
     releases = json.loads(_FILE.read_bytes())
-    before = [types for release, types in releases.items() if release != growing.CURRENT_RELEASE]
+    before = [types for release, types in releases.items() if release != serialization.CURRENT_RELEASE]
     found = {}
     for name, fields in catalogue().items():
         more = {
@@ -23,9 +23,9 @@ def main() -> None:
         }
         if more or not any(name in types for types in before):
             found[name] = more
-    releases[growing.CURRENT_RELEASE] = found
+    releases[serialization.CURRENT_RELEASE] = found
     _FILE.write_text(formatted(releases))
-    print(f"release {growing.CURRENT_RELEASE}: {len(found)} types have new fields")
+    print(f"release {serialization.CURRENT_RELEASE}: {len(found)} types have new fields")
 
 
 def formatted(releases: dict[str, dict[str, object]]) -> str:

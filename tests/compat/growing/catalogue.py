@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from swarm import growing
+from swarm.versioning import serialization
 
 PACKAGES = (
     "swarm.charter",
@@ -74,7 +74,7 @@ def _described(field: msgspec.inspect.Field) -> Field:
 
 
 def _as_json(value: object) -> Any:
-    return json.loads(growing.to_json(value))
+    return json.loads(serialization.to_json(value))
 
 
 def _told(kind: msgspec.inspect.Type) -> str:

@@ -4,11 +4,12 @@ from typing import Any
 
 import pytest
 
-from swarm import growing, version
+from swarm import version
+from swarm.versioning import serialization
 from tests.compat.growing.catalogue import catalogue
 from tests.compat.growing.guard import Types, broken
 
-RELEASES: dict[str, Any] = growing._RELEASES
+RELEASES: dict[str, Any] = serialization._RELEASES
 
 
 def test_every_released_type_has_only_grown() -> None:
@@ -56,4 +57,4 @@ def test_a_type_that_is_gone_is_named() -> None:
 
 
 def test_the_release_is_the_one_that_is_installed() -> None:
-    assert version.RELEASE.startswith(f"{growing.CURRENT_RELEASE}.")
+    assert version.RELEASE.startswith(f"{serialization.CURRENT_RELEASE}.")

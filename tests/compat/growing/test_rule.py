@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from peers.provenance.subjects import Subject
-from swarm import growing
 from swarm.chain.records import Record, Value, with_roster, without_roster
 from swarm.chain.run import Run
 from swarm.charter import passport
@@ -20,6 +19,7 @@ from swarm.charter.signing import SignedCharter, canonical_bytes, run_id
 from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
 from swarm.sovereignty.signed import TreeHead
+from swarm.versioning import serialization
 from tests.unit.charter import samples
 from tests.unit.charter.test_restart import GOOD as RESTART
 from tests.unit.state.samples import make_chain, small_charter
@@ -43,13 +43,13 @@ KINDS: list[tuple[msgspec.Struct, Callable[[Any], bytes]]] = [
     (PASSPORT, passport.encode_payload),
     (AMENDMENT, amendment_bytes),
     (REVOCATION, revocation_bytes),
-    (RESTART, growing.to_canonical),
+    (RESTART, serialization.to_canonical),
     (msgspec.structs.replace(JOIN, release=""), wire.encode),
     (ROSTER, wire.encode),
     (Value(**{field.name: getattr(VALUE, field.name) for field in REQUIRED}), wire.encode),
     (RECORD, wire.encode),
-    (HEAD, growing.to_msgpack),
-    (Subject("model.safetensors", {"sha256": "a" * 64}), growing.to_json),
+    (HEAD, serialization.to_msgpack),
+    (Subject("model.safetensors", {"sha256": "a" * 64}), serialization.to_json),
 ]
 
 
@@ -70,16 +70,16 @@ def test_a_field_more_changes_nothing_that_was_written_before(
     assert encode(wider) == encode(value)
     assert encode(grown(value, newer=1)) != encode(value)
     assert (
-        growing.required_release(wider) == growing.FIRST_RELEASE
-        and growing.required_release(grown(value, newer=1)) == growing.CURRENT_RELEASE
+        serialization.required_release(wider) == serialization.FIRST_RELEASE
+        and serialization.required_release(grown(value, newer=1)) == serialization.CURRENT_RELEASE
     )
 
 
 @pytest.mark.parametrize("value", [value for value, _ in KINDS], ids=lambda each: type(each).__name__)
 def test_an_older_reader_refuses_a_rule_that_it_does_not_know(value: msgspec.Struct) -> None:
     with pytest.raises(msgspec.ValidationError, match="newer"):
-        msgspec.json.decode(growing.to_json(grown(value, newer=1)), type=type(value))
-    assert msgspec.json.decode(growing.to_json(grown(value)), type=type(value)) == value
+        msgspec.json.decode(serialization.to_json(grown(value, newer=1)), type=type(value))
+    assert msgspec.json.decode(serialization.to_json(grown(value)), type=type(value)) == value
 
 
 def test_figures_of_a_newer_release_are_passed_over() -> None:
@@ -96,15 +96,15 @@ def test_a_field_deep_in_a_charter_leaves_its_run_id_alone() -> None:
 def test_a_charter_says_which_release_it_needs() -> None:
     assert stated(CHARTER) == CHARTER and CHARTER.needs == ""
     newer = msgspec.structs.replace(CHARTER, reduce=grown(CHARTER.reduce, newer=2))
-    assert stated(newer).needs == growing.CURRENT_RELEASE
-    with pytest.raises(CharterError, match=f'add needs = "{growing.CURRENT_RELEASE}"'):
+    assert stated(newer).needs == serialization.CURRENT_RELEASE
+    with pytest.raises(CharterError, match=f'add needs = "{serialization.CURRENT_RELEASE}"'):
         samples.signed_charter(newer, *samples.FOUNDERS)
 
 
 def test_a_released_word_needs_nothing_and_a_newer_one_its_release() -> None:
-    assert growing.required_release(Reduce(codec="int4")) == growing.FIRST_RELEASE
-    assert growing.required_release(Reduce(codec="int2")) == "0.7"
-    assert growing.required_release(Reduce(codec="newer")) == growing.CURRENT_RELEASE  # type: ignore[arg-type]
+    assert serialization.required_release(Reduce(codec="int4")) == serialization.FIRST_RELEASE
+    assert serialization.required_release(Reduce(codec="int2")) == "0.7"
+    assert serialization.required_release(Reduce(codec="newer")) == serialization.CURRENT_RELEASE  # type: ignore[arg-type]
 
 
 def test_a_value_comes_back_with_its_roster_in_the_bytes_it_was_made_of() -> None:
@@ -117,8 +117,8 @@ def test_a_value_comes_back_with_its_roster_in_the_bytes_it_was_made_of() -> Non
 
 
 def test_a_reader_of_an_older_release_gets_no_newer_field() -> None:
-    told = wire.Observed(None, 7, growing.CURRENT_RELEASE)
-    assert wire.encode(told, growing.FIRST_RELEASE) == msgspec.msgpack.encode(
+    told = wire.Observed(None, 7, serialization.CURRENT_RELEASE)
+    assert wire.encode(told, serialization.FIRST_RELEASE) == msgspec.msgpack.encode(
         {"t": "Observed", "summary": None, "head": 7}
     )
     assert wire.decode(wire.encode(told), wire.Observed) == told
@@ -136,4 +136,4 @@ def test_a_charter_of_a_later_release_is_refused_by_name() -> None:
 
 def test_a_charter_passes_through_types_of_all_its_parts() -> None:
     """`Charter` itself has grown. Its content is written field by field, and reads back the same."""
-    assert msgspec.convert(growing.to_builtins(CHARTER), Charter) == CHARTER
+    assert msgspec.convert(serialization.to_builtins(CHARTER), Charter) == CHARTER

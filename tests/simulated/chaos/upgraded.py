@@ -19,9 +19,9 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from swarm import growing
 from swarm.charter.manifest import Charter
 from swarm.round.acceptor import AcceptorState
+from swarm.versioning import serialization
 from tests.extensions import CAN_COMPILE, compile_into
 from tests.simulated.chaos.any_rules import AnyRulesSchedule
 from tests.simulated.chaos.faults import WITNESS
@@ -54,7 +54,7 @@ class UpgradedSchedule(AnyRulesSchedule):
 
     def for_release(self, charter: Charter) -> Charter:
         """Without the fields that release 0.8 lacks."""
-        assert not growing.is_newer(charter.needs or growing.FIRST_RELEASE, "0.8")
+        assert not serialization.is_newer(charter.needs or serialization.FIRST_RELEASE, "0.8")
         return charter
 
     def draw_roles(self) -> None:
@@ -67,7 +67,7 @@ class UpgradedSchedule(AnyRulesSchedule):
     async def begin(self) -> None:
         release, numbers = RELEASES[self.seed % 2], [*range(self.genesis), *([WITNESS] * self.has_witness)]
         order = {
-            "charter": growing.to_builtins(self.sim.charter),
+            "charter": serialization.to_builtins(self.sim.charter),
             "seed": self.seed,
             "peers": [(n, n not in self.undialable, JURISDICTIONS[n % self.shape.regions]) for n in numbers],
             "witness": WITNESS,

@@ -11,12 +11,13 @@ from benchmarks.memory_network import run_virtual
 from peers.cli.run import members, restart, sign
 from peers.cli.run.set_ import SetOptions, set_values
 from peers.cli.run.visit import Outcome, Visit, check_founder
-from swarm import events, growing
+from swarm import events
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Founders, SecureSum
 from swarm.charter.restart import SignedRestart
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.node import proposals
+from swarm.versioning import serialization
 from tests.long import LAB, LONG
 from tests.simulated.home import context, counted, end, more_rounds, until
 from tests.simulated.steering import command
@@ -30,7 +31,7 @@ def _setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def started(charter: Charter, count: int, *, behind_nat: int = -1) -> Simulation:
-    sim = Simulation(replace(charter, needs=growing.CURRENT_RELEASE))  # the in-memory network names no releases
+    sim = Simulation(replace(charter, needs=serialization.CURRENT_RELEASE))  # the in-memory network names no releases
     sim.training_s = lambda: 5.0
     engines = [(await sim.start(number, dialable=number != behind_nat)).engine for number in range(count)]
     await until(lambda: all(engine.keeping and engine.announced() for engine in engines))

@@ -5,7 +5,6 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from swarm import growing
 from swarm.charter.data_rules import MAX_CORPORA, MAX_LICENCES
 from swarm.charter.manifest import (
     AdamW,
@@ -27,6 +26,7 @@ from swarm.charter.manifest import (
 from swarm.charter.rules import MAX_CONFIG_BYTES, check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
+from swarm.versioning import serialization
 from tests.unit.charter.samples import ADA, BO, PEERS, STRANGER, charter
 
 
@@ -284,7 +284,7 @@ LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1
 )
 def test_corpora_have_names_and_digests_of_their_own_and_a_licence(corpora: tuple[Corpus, ...], cause: str) -> None:
     tokens = replace(charter().model, tokenizer_digest="e" * 64)
-    good = replace(charter(), model=tokens, data=Data(corpora=(LAWS,)), needs=growing.CURRENT_RELEASE)
+    good = replace(charter(), model=tokens, data=Data(corpora=(LAWS,)), needs=serialization.CURRENT_RELEASE)
     check_charter(good)
     _refused(replace(good, data=Data(corpora=corpora)), cause)
     _refused(replace(good, model=charter().model), "does not say of which tokenizer")

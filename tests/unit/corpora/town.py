@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 
 from benchmarks.memory_network import Link, MemoryNetwork
-from swarm import events, growing
+from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Corpus, Data
@@ -26,6 +26,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Permit
 from swarm.sync.upload import unlimited_upload
+from swarm.versioning import serialization
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 NOW_S = CREATED_S + 1000.0
@@ -57,7 +58,7 @@ class Town:
         charter = make_charter(3)
         tokens = msgspec.structs.replace(charter.model, tokenizer_digest="e" * 64)
         charter = msgspec.structs.replace(
-            charter, model=tokens, data=Data(corpora=(said,)), needs=growing.CURRENT_RELEASE
+            charter, model=tokens, data=Data(corpora=(said,)), needs=serialization.CURRENT_RELEASE
         )
         self.run = Run(charter)
         self.network = MemoryNetwork(1, link or Link(bytes_per_s=20e6))

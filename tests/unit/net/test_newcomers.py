@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from benchmarks.memory_network import Link, run_virtual
-from swarm import growing
 from swarm.charter import passport as passports
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -17,6 +16,7 @@ from swarm.net.transport import StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
+from swarm.versioning import serialization
 from tests.simulation import CREATED_S, MEMBER_KEYS
 from tests.unit.net.test_server import GUEST, HOST, NOW_S, ROGUE, RUN, Door, at_the_door, ended
 
@@ -24,7 +24,7 @@ from tests.unit.net.test_server import GUEST, HOST, NOW_S, ROGUE, RUN, Door, at_
 def stranger(door: Door, identity: Identity = ROGUE) -> Caller:
     standing = Gate(region="", label=Label.PRIVATE, min_contributors=1).protocol_permit
     transport = AuditedTransport(
-        door.network.transport(identity.peer_id), Ledger(None, lambda: 0.0), standing, growing.CURRENT_RELEASE
+        door.network.transport(identity.peer_id), Ledger(None, lambda: 0.0), standing, serialization.CURRENT_RELEASE
     )
     return Caller(transport, wire.Hello("", b""))
 

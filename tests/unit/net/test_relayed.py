@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from benchmarks.memory_network import MemoryNetwork, MemoryTransport, run_virtual
-from swarm import growing
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, issue
@@ -30,6 +29,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
+from swarm.versioning import serialization
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(4))
@@ -58,7 +58,7 @@ class Below(MemoryTransport):
         return peer in self.connected
 
     def reads(self, peer: PeerId) -> str:
-        return growing.CURRENT_RELEASE
+        return serialization.CURRENT_RELEASE
 
     def reuse_lane(self, peer: PeerId) -> None:
         return None

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
-from swarm import events, growing
+from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, issue
@@ -22,6 +22,7 @@ from swarm.net.transport import Stream, StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
+from swarm.versioning import serialization
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))
@@ -42,7 +43,7 @@ class Door:
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         transport = self.network.transport(HOST.peer_id)
         self.transport = AuditedTransport(
-            transport, Ledger(None, lambda: 0.0), gate.protocol_permit, growing.CURRENT_RELEASE
+            transport, Ledger(None, lambda: 0.0), gate.protocol_permit, serialization.CURRENT_RELEASE
         )
         self.server = Server(
             transport=self.transport,

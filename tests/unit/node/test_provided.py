@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarm import growing
 from swarm.charter.manifest import Charter, Corpus, Data
 from swarm.errors import UnlabelledDataError
 from swarm.node.lifecycle.config import NodeConfig
@@ -15,6 +14,7 @@ from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Use
 from swarm.storage.policies import kept_policies
+from swarm.versioning import serialization
 from tests.unit.charter import samples
 
 LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1.0", "MIT"))
@@ -23,7 +23,7 @@ LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1
 def providing(*corpora: Corpus) -> Charter:
     charter = samples.charter()
     tokens = replace(charter.model, tokenizer_digest="e" * 64)
-    return replace(charter, model=tokens, data=Data(corpora=corpora), needs=growing.CURRENT_RELEASE)
+    return replace(charter, model=tokens, data=Data(corpora=corpora), needs=serialization.CURRENT_RELEASE)
 
 
 def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path) -> None:

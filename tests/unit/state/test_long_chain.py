@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm import events, growing
+from swarm import events
 from swarm.chain import roster
 from swarm.chain.position import ChainPosition, check_batch, stored_position
 from swarm.chain.records import Record
@@ -31,6 +31,7 @@ from swarm.storage.stored_chain import StoredChain, load_restarts
 from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.client import ChainClient, survey
 from swarm.sync.records import RECENT
+from swarm.versioning import serialization
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.crowd import Answer, Crowd, assert_is
@@ -65,7 +66,9 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
 
 def crowd_of(made: Sequence[MadeRound]) -> Crowd:
     crowd = Crowd(RUN, made)
-    crowd.network.releases.update({peer_identity(number).peer_id: growing.CURRENT_RELEASE for number in (50, 51, 52)})
+    crowd.network.releases.update(
+        {peer_identity(number).peer_id: serialization.CURRENT_RELEASE for number in (50, 51, 52)}
+    )
     return crowd
 
 

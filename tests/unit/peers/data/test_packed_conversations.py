@@ -26,10 +26,10 @@ from peers.data.shards.sampler import PackedSampler
 from peers.data.shards.sharing import describe_for_charter
 from peers.data.shards.text import shard_documents
 from peers.data.tokens import read_tokenizer
-from swarm import growing
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.errors import DataError
+from swarm.versioning import serialization
 from tests.unit.peers.data.packing import contents, pack, run
 from tests.unit.peers.models.chat import chat_tokenizer
 
@@ -147,8 +147,8 @@ def test_show_and_verify_count_conversations(corpus: Path) -> None:
 def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None:
     entry = describe_for_charter(corpus, ())
     assert (
-        growing.required_release(entry) == "0.9"
-        and growing.required_release(msgspec.structs.replace(entry, conversations=0)) != "0.9"
+        serialization.required_release(entry) == "0.9"
+        and serialization.required_release(msgspec.structs.replace(entry, conversations=0)) != "0.9"
     )
     assert (corpus / "corpus.json").read_text().count('"targets"') == 1, "older releases refuse unknown fields"
     with pytest.raises(DataError, match="holds packed conversations"):

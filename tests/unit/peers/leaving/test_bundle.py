@@ -29,7 +29,6 @@ from peers.tools.exit.check import check_bundle
 from peers.tools.exit.contents import state_pieces
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.sign import sign_state
-from swarm import growing
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
@@ -42,6 +41,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
+from swarm.versioning import serialization
 from tests.long import LONG, example_count
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.peers.lineage.folders import ME, SECRET_NAME, write_policy
@@ -184,7 +184,7 @@ def test_a_signed_manifest_can_name_no_place_outside(name: str, left: Path, tmp_
     whole = manifests.decode(unseal(envelope, "here")[1], "here")
     (first, *others) = whole.subject
     lying = replace(whole, subject=(replace(first, name=name), *others))
-    sealed = seal(growing.to_json(lying), ME)
+    sealed = seal(serialization.to_json(lying), ME)
     bundle = tmp_path / "bundle.tar"
     with bundle.open("wb") as file:
         tarball.write_member(file, manifests.MANIFEST_NAME, len(sealed), [sealed])
