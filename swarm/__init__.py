@@ -3,6 +3,10 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+# This import must come first, because the others would fail on an unsupported platform.
+from swarm.runtime import platform_check as _platform_check  # noqa: F401 # pyright: ignore[reportUnusedImport]
+
+# isort: split
 from swarm.diloco.handle import Swarm
 from swarm.diloco.library import join
 from swarm.errors import (
@@ -20,8 +24,7 @@ from swarm.errors import (
     UsageError,
 )
 from swarm.moved import MOVED as _MOVED
-from swarm.moved import install_aliases as _keep_working
-from swarm.runtime import platform_check as _no_windows
+from swarm.moved import install_aliases as _install_aliases
 
 if TYPE_CHECKING:
     from peers.hugging_face import TapestryCallback, frozen_folder, lora_config
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
     from peers.training.learning_rate import set_rate
     from swarm.diloco.optimizer import SwarmOptimizer
 
-_keep_working(_MOVED)
+_install_aliases(_MOVED)
 
 _LAZY_MODULES = {
     "SwarmOptimizer": "swarm.diloco.optimizer",

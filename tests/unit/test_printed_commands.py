@@ -91,7 +91,7 @@ def test_every_path_and_name_in_a_command_is_quoted() -> None:
         f"{path.relative_to(ROOT)}:{line}: {expression}"
         for path in paths
         for line, expression in unquoted(path.read_text())
-        if PLAIN.isdisjoint((expression, f"{path.name}:{expression}")) and path.name != "printable.py"
+        if PLAIN.isdisjoint((expression, f"{path.name}:{expression}")) and path.name != "escaping.py"
     }
     assert not found, "pass these through `shell_word`:\n" + "\n".join(sorted(found))
 

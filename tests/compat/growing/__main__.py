@@ -1,4 +1,4 @@
-"""Adds the fields of this release to swarm/releases.json: `make released` calls it.
+"""Adds the fields of this release to swarm/versioning/releases.json: `make released` calls it.
 
 python -m tests.compat.growing
 """

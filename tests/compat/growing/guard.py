@@ -12,7 +12,7 @@ def broken(released: Types, now: Types) -> list[str]:
     found: list[str] = []
     for name, fields in released.items():
         if name not in now:
-            found.append(f"{name} is gone: if it has moved, give it its new name in swarm/releases.json")
+            found.append(f"{name} is gone: if it has moved, give it its new name in swarm/versioning/releases.json")
             continue
         for field, before in fields.items():
             found += _changed(f"{name}.{field}", before, now[name].get(field))
