@@ -1,11 +1,13 @@
-"""The record of a data set (an artefact), and the fields of it that each visibility tier may see. No I/O.
+"""Describes a data set as an *artefact*, whose fields are disclosed to readers in three visibility tiers.
+
+A peer saves an artefact for each data set that it trains on (see `sessions.py`). Each tier adds these fields:
 
     public       id, type, label, permitted uses, and whether its quality was assessed
     consortium   owner, licences, residency, protections, language, and the artefacts that it was made from
     private      name, size, the digest of its content, and the salt
 
-The id is a salted commitment to the name and the digest. So an artefact can be named, also as an ancestor of others,
-without saying what it is. Its owner can reveal the salt later.
+The id is a salted commitment to the name and the digest. It can therefore refer to an artefact, also as an ancestor of
+others, without revealing what the data is. The owner can prove that later by revealing the salt.
 """
 
 import hashlib
@@ -24,7 +26,7 @@ NOT_ASSESSED = "not assessed"
 
 
 class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One data set that a peer trains on, as the command that started the peer found it. No peer is ever sent one."""
+    """A data set that a peer trains on, as the command that started the peer found it. It is never sent to peers."""
 
     name: str
     label: Label
@@ -34,18 +36,18 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     privacy: Privacy
     language: str = ""
     digest: str = ""
-    """Hex BLAKE3 over names and contents of its files; empty where a script or a cluster's job reads them."""
+    """The BLAKE3 of its files' names and contents, in hex. It is empty if a script or a cluster's job reads them."""
     files: int = 0
     bytes: int = 0
 
     @property
     def votes(self) -> bool:
-        """False, since candidate bases are not scored on training data."""
+        """Always False, because candidate bases are not scored on training data."""
         return False
 
     @classmethod
     def of(cls, dataset: Dataset, *, digest: str = "", files: int = 0, bytes: int = 0) -> "DataUsed":
-        """A data set of a policy. Without a digest it is known by its name only."""
+        """Describe one of a policy's data sets. Without a digest, it is identified only by its name."""
         return cls(
             name=dataset.name,
             label=dataset.label,
@@ -61,7 +63,7 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class Artefact(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One record, with the fields of all tiers."""
+    """The description of one data set, with the fields of the public, consortium and private tiers in that order."""
 
     artifact_id: str
     artifact_type: Literal["dataset"]
@@ -72,37 +74,53 @@ class Artefact(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     owner: str
     """The member that owns the data."""
     rights: tuple[str, ...]
-    """Licences, all of which hold."""
+    """The licences, all of which apply."""
     residency: tuple[str, ...] | None
-    """Jurisdictions it may be used in; None for everywhere."""
+    """The jurisdictions in which it may be used, or None for everywhere."""
     privacy: tuple[str, ...] = ()
-    """Protections without which nothing derived from it leaves."""
+    """The protections that anything derived from it needs before it leaves."""
     language: str = ""
     lineage: tuple[str, ...] = ()
-    """Ids of the artefacts that it was made from."""
+    """The ids of the artefacts that it was made from."""
 
     source: str
-    """The owner's name for it."""
+    """The owner's name for the data set."""
     provenance: str
     version: str
-    """Hex digest of its content; empty where that is not known."""
+    """The digest of its content in hex, or empty if that is unknown."""
     salt: bytes
 
 
-_CONSORTIUM = ("owner", "rights", "residency", "privacy", "language", "lineage")
-_PRIVATE = ("source", "provenance", "version", "salt")
+_CONSORTIUM_FIELDS = ("owner", "rights", "residency", "privacy", "language", "lineage")
+_PRIVATE_FIELDS = ("source", "provenance", "version", "salt")
+_HIDDEN_FIELDS = {
+    Tier.PUBLIC: (*_CONSORTIUM_FIELDS, *_PRIVATE_FIELDS),
+    Tier.CONSORTIUM: _PRIVATE_FIELDS,
+    Tier.PRIVATE: (),
+}
 
 
 def compute_id(salt: bytes, source: str, version: str) -> str:
-    """The commitment by which an artefact is known."""
+    """Return an artefact's id, which is a salted commitment to its name and the digest of its content."""
     return hashlib.sha256(salt + msgspec.json.encode([source, version])).hexdigest()
 
 
 def make_artefact(data: DataUsed, restrictions: Restrictions, *, owner: str, salt: bytes) -> Artefact:
-    """The record of a data set, under a salt of 32 bytes from the system's generator, drawn once for each content."""
+    """Return the artefact that describes a data set.
+
+    Args:
+        salt: 32 bytes from the system's random generator, drawn once for each version of the content.
+    """
     assert len(salt) == SALT_BYTES, len(salt)
-    residency = restrictions.residency
-    measured = f"{data.files} files, {data.bytes} bytes, on the owner's machine"
+    residency = None
+    if restrictions.residency is not None:
+        residency = tuple(sorted(restrictions.residency))
+
+    if data.digest:
+        provenance = f"{data.files} files, {data.bytes} bytes, on the owner's machine"
+    else:
+        provenance = "named by the owner's policy; this peer has not read it"
+
     return Artefact(
         artifact_id=compute_id(salt, data.name, data.digest),
         artifact_type="dataset",
@@ -110,23 +128,23 @@ def make_artefact(data: DataUsed, restrictions: Restrictions, *, owner: str, sal
         use_constraints=tuple(sorted(restrictions.uses)),
         owner=owner,
         rights=tuple(sorted(restrictions.licences)),
-        residency=None if residency is None else tuple(sorted(residency)),
+        residency=residency,
         privacy=tuple(sorted(restrictions.privacy)),
         language=data.language,
         source=data.name,
-        provenance=measured if data.digest else "named by the owner's policy; this peer has not read it",
+        provenance=provenance,
         version=data.digest,
         salt=salt,
     )
 
 
 def has_valid_id(artefact: Artefact) -> bool:
-    """Whether the id is the commitment to the artefact's name and digest."""
+    """Return whether the artefact's id is the commitment to its name and digest."""
     return artefact.artifact_id == compute_id(artefact.salt, artefact.source, artefact.version)
 
 
 def visible_fields(artefact: Artefact, tier: Tier) -> dict[str, object]:
-    """The fields that a tier may see, in their order."""
-    hidden = {Tier.PUBLIC: (*_CONSORTIUM, *_PRIVATE), Tier.CONSORTIUM: _PRIVATE, Tier.PRIVATE: ()}[tier]
+    """Return the fields that a tier may see, in the order of their declaration."""
+    hidden = _HIDDEN_FIELDS[tier]
     fields: dict[str, object] = serialization.to_builtins(artefact)
     return {name: value for name, value in fields.items() if name not in hidden}

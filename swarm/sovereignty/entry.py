@@ -1,13 +1,15 @@
-"""One entry of the ledger: its line, its leaf in the Merkle log, and the fields that each visibility tier may see.
+"""The format of a ledger entry: its line in the file, its leaf in the Merkle tree, and its three visibility tiers.
 
-The leaf holds the canonical event (RFC 8785): the public fields, and one salted commitment per tier above them. So an
-export can reveal a tier of some entries without changing history, and says nothing about the other entries.
+    public       the time, the kind and the number of bytes
+    consortium   the recipient and the gate's permit
+    private      the payload's digest, with which a reader can tell whether a given payload was this one
 
-    public       time, kind, number of bytes
-    consortium   recipient, permit of the gate
-    private      digest of the payload: a reader that has a payload can tell whether it was this one
+A leaf is the hash of canonical JSON (RFC 8785) that has the public fields in the clear, and only a commitment to each
+of the other two tiers. An export can therefore reveal one tier of some entries under the same signed root, and
+discloses nothing about the other entries.
 
-A commitment is SHA-256(salt || canonical JSON of the tier); salts are 32 bytes, independent for each entry and tier.
+A commitment is SHA-256(salt || canonical JSON of the tier). Each entry and tier has its own random salt of 32 bytes, so
+that a reader cannot confirm a guess of the hidden fields.
 """
 
 import hashlib
@@ -21,11 +23,11 @@ from swarm.sovereignty.permit import Kind
 
 SALT_BYTES = 32
 Octets = bytes
-"""`bytes`, for classes that have a field of that name."""
+"""Another name for `bytes`, for use in classes that have a field called `bytes`."""
 
 
 class Tier(StrEnum):
-    """Groups of readers. Each tier also sees the fields of the tiers before it."""
+    """A group of readers. Each tier also sees the fields of the tiers before it."""
 
     PUBLIC = "public"
     CONSORTIUM = "consortium"
@@ -33,41 +35,44 @@ class Tier(StrEnum):
 
 
 class ForConsortium(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Fields in the order of canonical JSON."""
+    """The consortium tier of an entry. The fields are in alphabetical order, as canonical JSON requires."""
 
     peer: str
     """The recipient's peer id, "directory" for announcements, or the address of a metrics service."""
     permit: str
-    """Id of the permit the gate gave."""
+    """The id of the permit that the gate gave."""
 
 
 class ForOwner(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The private tier of an entry."""
+
     digest: str
-    """Hex BLAKE3 of the payload."""
+    """The payload's BLAKE3, in hex."""
 
 
 class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of a leaf. Fields in the order of canonical JSON."""
+    """The content of a Merkle leaf. The fields are in alphabetical order, as canonical JSON requires."""
 
     at: float
     """Unix seconds, to the millisecond."""
     bytes: int
     consortium: str
-    """Hex commitment to `ForConsortium`."""
+    """The commitment to `ForConsortium`, in hex."""
     kind: Kind
     private: str
-    """Hex commitment to `ForOwner`."""
+    """The commitment to `ForOwner`, in hex."""
 
     def leaf(self) -> "Octets":
-        """The leaf hash of this event."""
-        return leaf_hash(_encode(msgspec.structs.replace(self, at=_canonical(self.at))))
+        """Return the leaf hash of this event."""
+        canonical_event = msgspec.structs.replace(self, at=_canonical_number(self.at))
+        return leaf_hash(_encode(canonical_event))
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One line of `ledger.jsonl`, with the fields of all tiers."""
 
     n: int
-    """Number of the entry, from 0; its place in the Merkle log."""
+    """The number of the entry, counted from 0, which is also its index in the Merkle tree."""
     at: float
     """Unix seconds, to the millisecond."""
     peer: str
@@ -79,31 +84,33 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     permit: str
     """Id of the permit the gate gave."""
     salts: "Octets"
-    """The consortium tier's 32 bytes, then the private tier's."""
+    """The consortium tier's salt, followed by the private tier's, 32 bytes each."""
     check: int
-    """CRC-32 of this line up to here, begun with the check of the entry before. It shows which line was edited
-    carelessly. If an editor recomputes the checks, the signed tree heads still show the change."""
+    """The CRC-32 of this line up to here, starting from the previous entry's check.
+
+    It locates a careless edit. Anyone can recompute the checks, so only the signed tree heads reveal a careful one.
+    """
 
 
 def event_of(entry: Entry) -> Event:
-    """The content of an entry's leaf, made from its line."""
+    """Return the content of an entry's Merkle leaf."""
     return Event(
-        entry.at,
-        entry.bytes,
-        commitment(entry.salts[:SALT_BYTES], ForConsortium(entry.peer, entry.permit)),
-        entry.kind,
-        commitment(entry.salts[SALT_BYTES:], ForOwner(entry.digest)),
+        at=entry.at,
+        bytes=entry.bytes,
+        consortium=commitment(entry.salts[:SALT_BYTES], ForConsortium(entry.peer, entry.permit)),
+        kind=entry.kind,
+        private=commitment(entry.salts[SALT_BYTES:], ForOwner(entry.digest)),
     )
 
 
 def commitment(salt: bytes, revealed: ForConsortium | ForOwner) -> str:
-    """The hex commitment to one tier's fields."""
+    """Return the commitment to one tier's fields, in hex."""
     return hashlib.sha256(salt + _encode(revealed)).hexdigest()
 
 
 def truncate_to_ms(unix_s: float) -> float:
-    """A time as the ledger keeps it."""
-    return _canonical(int(unix_s * 1000) / 1000)
+    """Truncate a time in seconds to whole milliseconds, as the ledger stores it."""
+    return _canonical_number(int(unix_s * 1000) / 1000)
 
 
 class Line(msgspec.Struct, frozen=True):
@@ -119,18 +126,18 @@ class Line(msgspec.Struct, frozen=True):
     salts: "Octets"
 
 
-def encode_line(line: Line, check_before: int) -> tuple[bytes, int]:
-    """One line of the file, newline included, and its check."""
-    body = _encode(line)[:-1]
-    check = crc32(body, check_before)
+def encode_line(line: Line, previous_check: int) -> tuple[bytes, int]:
+    """Return a line as it is written to the file, including the newline, and its check."""
+    body = _encode(line)[:-1]  # The closing brace is dropped, so that the check can follow as the last field.
+    check = crc32(body, previous_check)
     return b"".join((body, b',"check":', str(check).encode(), b"}\n")), check
 
 
 def decode_line(line: bytes) -> Entry:
-    """The entry in a line, exactly as `encode_line` writes one.
+    """Return the entry in a line.
 
     Raises:
-        ValueError: `encode_line` does not write such a line.
+        ValueError: The line is not byte for byte what `encode_line` would write for that entry.
     """
     try:
         entry = _DECODER.decode(line)
@@ -138,21 +145,24 @@ def decode_line(line: bytes) -> Entry:
         raise ValueError(str(error)) from None
     if len(entry.salts) != 2 * SALT_BYTES:
         raise ValueError("not salted as a ledger salts its entries")
-    entry = msgspec.structs.replace(entry, at=_canonical(entry.at))
+
+    # Each entry has exactly one valid spelling, so a line cannot contain anything that its leaf does not cover.
+    entry = msgspec.structs.replace(entry, at=_canonical_number(entry.at))
     if _encode(entry) != line.removesuffix(b"\n"):
         raise ValueError("not written as a ledger writes its lines")
     return entry
 
 
-def has_valid_check(line: bytes, entry: Entry, check_before: int) -> bool:
-    """Whether an entry's check fits its line and the check of the entry before."""
-    return crc32(line[: line.rindex(b',"check":')], check_before) == entry.check
+def has_valid_check(line: bytes, entry: Entry, previous_check: int) -> bool:
+    """Return whether an entry's check matches its line and the check of the previous entry."""
+    body = line[: line.rindex(b',"check":')]
+    return crc32(body, previous_check) == entry.check
 
 
-def _canonical(at: float) -> float:
-    """Canonical JSON writes a whole number as an integer."""
-    whole = int(at)
-    return whole if whole == at else at
+def _canonical_number(number: float) -> float:
+    """Convert a whole number to `int`, because canonical JSON writes it without a decimal point."""
+    integer = int(number)
+    return integer if integer == number else number
 
 
 _encode = msgspec.json.Encoder().encode

@@ -1,26 +1,32 @@
-"""Decides what may leave a peer, before a byte of it goes: by the data's label, the recipients and the numbers.
+"""The policy gate, which decides what may leave a peer before any byte of it is sent.
 
-Only the gate can make a `Permit`. It does not know how frames are sent: the audited transport (swarm.net.audited) sends
-them and records their bytes.
+A caller describes what it wants to send and to whom, and gets either a `Permit` or a `Denied`. The gate itself sends
+nothing. Three invariants make its decisions binding:
 
-Rules, in order:
-  0. Nothing leaves if the data's `uses` do not name the Shared Base, or if the charter does not accept its licence. The
-     same holds if the data demands an isolation or a protection that is not in force.
+  - Only the gate can construct a `Permit`, and the audited transport (`swarm.net.audited`) sends no frame without a
+    permit that covers the frame's kind and recipient.
+  - A decision on an update, a vote or a metrics service is recorded before its permit is returned. If recording fails,
+    the exception propagates, and the caller never gets the permit.
+  - The gate fails closed. The trainer counts as not isolated, and no protection as active, until it is told otherwise.
+
+The rules, in order:
+  0. No update leaves if the data's `uses` do not include the Shared Base, or if the charter does not accept its
+     licence. The same applies if the data demands an isolation level or a protection that is not in force.
   1. Nothing derived from `private` data leaves, unless its policy names a protection.
-  2. An update with a NaN or an infinity in it, or with a chunk above the charter's norm bound, does not leave.
-  3. A single update crosses a border only if the charter's `min_contributors` is 1 and its data is `open`. Then a sum
-     may hold a single update, so other data goes into no sum that may cross. An update that is masked among enough
-     members (swarm.reduce.secure) is no single update to its recipients.
-  4. An aggregate crosses a border only if it holds at least `min_contributors` members, or none: then it is zeros. An
-     aggregate that may not cross goes through no relay abroad either, though a relay could not read it.
-  5. A vote on a candidate base (`quality`) goes to peers that take part. It stays here if the held-out data is not for
-     evaluation, is under a protection, or is `private` and its owner lets no votes out. A vote is one bit; only for
-     `open` data it also tells the change of the loss, in per cent.
-  6. Observers get records and published figures; in members' runs they need a passport. The figures have no loss if the
-     data is `private` or trained on with differential privacy.
-  7. A metrics service outside the run gets this peer's own figures if the policy names its address. They have the loss
-     only for `open` data that is under no protection.
-  8. The only data that leaves is text of a corpus that the charter names. It goes to peers that take part.
+  2. An update does not leave if it contains a NaN or an infinity, or if a chunk exceeds the charter's norm bound.
+  3. A single update crosses a border only if the charter's `min_contributors` is 1 and its data is `open`. Under that
+     setting a sum may consist of one update, so data with another label may not enter any sum that could cross. An
+     update that is masked among enough members (`swarm.reduce.secure`) is exempt, because no recipient can read it.
+  4. An aggregate crosses a border only if it includes at least `min_contributors` members, or none, in which case it is
+     all zeros. An aggregate that may not cross also avoids relays abroad, although a relay could not read it.
+  5. A quality vote on a candidate base goes to the run's participants. It is withheld if the held-out data is not meant
+     for evaluation, requires a protection, or is `private` and its owner allows no votes. A vote is one bit. Only for
+     `open` data does it also report the change in loss, in per cent.
+  6. Observers get commit records and published figures, and need a passport in members' runs. The figures omit the loss
+     if the data is `private` or is trained on with differential privacy.
+  7. A metrics service outside the run gets this peer's own figures if the policy lists its address. They include the
+     loss only for `open` data that requires no protection.
+  8. The only raw data that leaves is the text of a corpus that the charter names. It goes to the run's participants.
 """
 
 import math
@@ -44,28 +50,28 @@ from swarm.vector.turns import largest_rms, rms_by_turns
 
 @dataclass(frozen=True)
 class ActivePolicy:
-    """The part of a policy that binds this peer's training data."""
+    """The part of a policy that applies to the data that this peer trains on."""
 
     digest: str
-    """Hex SHA-256 (`Policy.digest`)."""
+    """The policy's SHA-256 in hex (`Policy.digest`)."""
     restrictions: Restrictions
-    """Restrictions of all the data together."""
+    """The combined restrictions of all the training data."""
     figures_to: frozenset[str] = frozenset()
-    """Addresses of metrics services outside the run."""
+    """The addresses of the metrics services outside the run that may receive this peer's figures."""
 
 
 @dataclass(frozen=True)
 class BorderRules:
-    """Rules of the charter in force for everything that leaves a region or a peer."""
+    """The current charter's rules for whatever leaves a region or a peer."""
 
     min_contributors: int
-    """Members that an aggregate must hold to go to every region."""
+    """The number of members that an aggregate must include before it may leave its region."""
     licences: Collection[str] = ()
-    """Accepted licences; all are, if none is named."""
+    """The accepted licences. If this is empty, all licences are accepted."""
 
 
 class Gate:
-    """One peer's gate, under its policy's strictest label and the charter's border rule."""
+    """One peer's policy gate, which applies the restrictions on its data and the charter's border rules."""
 
     def __init__(
         self,
@@ -78,59 +84,74 @@ class Gate:
         on_decision: Callable[[Decision], None] | None = None,
         held_out: Restrictions | None = None,
     ) -> None:
-        """Without a `policy` the label alone decides, as it must before there is any data.
+        """Create the gate of a peer in `region`, whose strictest data has the given `label`.
 
         Args:
-            budget: for differential privacy; every update then needs a receipt within it.
-            decided: is called with each decision before it is acted on.
-            held_out: binds the data that candidate bases are scored on, if that is not the training data.
+            min_contributors: The charter's border rule, which applies until `follow_charter` is called.
+            policy: The restrictions on the training data. A peer that has no data yet omits it, and then the label
+                alone decides.
+            budget: The differential privacy budget. If there is one, every update needs a receipt within it.
+            on_decision: Called with each recorded decision, before anything is sent because of it.
+            held_out: The restrictions on the data that candidate bases are scored on, if that is not the training data.
         """
+        if policy is None:
+            policy = ActivePolicy("", Restrictions(label=label, votes=label is not Label.PRIVATE))
+        assert policy.restrictions.label is label, "the label must match the policy's"
+
         self._region = region
         self._label = label
-        self._charters = partial(BorderRules, min_contributors)
-        self._policy = policy or ActivePolicy("", Restrictions(label=label, votes=label is not Label.PRIVATE))
-        assert self._policy.restrictions.label is label, "one label, said twice"
+        self._border_rules = partial(BorderRules, min_contributors)
+        self._policy = policy
         self._budget = budget
-        self._decided = on_decision
+        self._on_decision = on_decision
         self._held_out = held_out
         self._protections = frozenset[Privacy]()
         self._isolation = NONE
-        self._weighed: tuple[Readable, float] | None = None
-        self._last_denied: Decision | None = None
-        """The last denied aggregate, which is recorded once a round and not for every chunk."""
-        self.protocol_permit = self._permit("protocol", PROTOCOL_KINDS, None)
-        """For frames that carry neither an update nor a fresh aggregate."""
+        self._measurement: tuple[Readable, float] | None = None
+        """The update that `weigh` has just measured, and the largest root mean square of its chunks."""
+        self._last_denied_aggregate: Decision | None = None
+        """Remembered so that a denied aggregate is recorded once a round, and not once for every chunk."""
+        self.protocol_permit = self._make_permit("protocol", PROTOCOL_KINDS, None)
+        """The permanent permit for frames that carry neither an update nor a fresh aggregate."""
 
     def protect(self, by: Privacy) -> None:
-        """Puts a protection in force for everything that leaves from now on.
+        """Declare that a protection covers everything that leaves from now on.
 
-        The caller must know that the protection is given, as by the charter's aggregation.
+        The gate cannot verify this, so the caller must know it to be true, for example from the charter's aggregation.
         """
         self._protections |= {by}
 
     def set_policy(self, policy: ActivePolicy) -> None:
-        """Judges by another policy of the same label: the run has given this peer more of its own text."""
+        """Switch to another policy with the same label, after the run has given this peer more of the shared text."""
         assert policy.restrictions.label is self._label, "the run's text is always open"
         self._policy = policy
 
     def follow_charter(self, border: Callable[[], BorderRules]) -> None:
-        """Asks `border` for the charter's rules at each judgement from now on. The member's own policy stays."""
-        self._charters = border
+        """Read the charter's rules from `border` at each later decision, so that amendments take effect.
+
+        The member's own policy is not affected.
+        """
+        self._border_rules = border
 
     @property
     def _min_contributors(self) -> int:
-        return self._charters().min_contributors
+        return self._border_rules().min_contributors
 
     def set_isolation(self, level: str) -> None:
-        """Notes the trainer's isolation, as its launcher reported it. Until then it counts as not isolated."""
+        """Set the trainer's isolation level, as its launcher reported it. Until then it counts as not isolated."""
         self._isolation = level
 
     async def weigh(self, update_N: Readable, grid: Grid, rms: float | None = None) -> None:
-        """Measures an update for the judgement that follows at once, and lets the event loop go on meanwhile.
+        """Measure an update's norm for the check that follows immediately, without blocking the event loop.
 
-        An update that was not weighed is measured when it is judged. `rms` is from the node's own last pass over it.
+        This is optional, because the check measures the update itself if necessary.
+
+        Args:
+            rms: The largest root mean square of any chunk, if the node already knows it from its last pass.
         """
-        self._weighed = update_N, await rms_by_turns(update_N, grid) if rms is None else rms
+        if rms is None:
+            rms = await rms_by_turns(update_N, grid)
+        self._measurement = (update_N, rms)
 
     def check_update(
         self,
@@ -145,105 +166,157 @@ class Gate:
         receipt: Receipt | None = None,
         masked_among: int = 0,
     ) -> Permit | Denied:
-        """Whether this peer's own update may go to `recipients` (peer id -> region).
+        """Decide whether this peer's own update may go to `recipients`, and record the decision (rules 0 to 3).
 
         Args:
-            update_N: float32 [N], residual included: exactly the numbers that will be encoded.
-            max_rms: bounds the root mean square of each chunk.
-            regions: those of the whole round, since sums go to them.
-            basis: the attempt that the update is for (`permit.basis_of`), for the record of this decision.
-            masked_among: distinct members that sum it under masks, this one included; 0 if its owners read it.
+            update_N: Exactly the float32 numbers that will be encoded, including the residual.
+            max_rms: The limit on the root mean square of each chunk.
+            recipients: The region of each peer that would receive a chunk.
+            regions: All regions of the round, because sums that contain the update go to them.
+            basis: The attempt that the update is for (`permit.basis_of`), which is recorded with the decision.
+            receipt: The trainer's privacy accounting, if it trains with differential privacy.
+            masked_among: The number of distinct members, including this one, whose updates are summed under masks. It
+                is 0 if the owners can read the update.
         """
-        denied = self._refusal(update_N, grid, max_rms, receipt)
+        denied = self._check_content(update_N, grid, max_rms, receipt)
+        # Masking lifts the border rule only if enough members hide the update. With two, either could subtract its own
+        # update from the sum, and the sum must also have as many members as the charter demands of any aggregate.
         if denied is None and masked_among < max(SECURE_MEMBERS, self._min_contributors):
-            denied = self._border(recipients, regions)
+            denied = self._check_border(recipients, regions)
+
         self._record("update", round_number, denied, basis)
         if denied is not None:
             return denied
+
+        # A region in the permit also keeps the frames away from relays abroad.
         stays_in = self._region if self._min_contributors > 1 else ""
-        return self._permit(f"update/{round_number}", frozenset({Kind.UPDATE}), frozenset(recipients), stays_in)
+        return self._make_permit(f"update/{round_number}", frozenset({Kind.UPDATE}), frozenset(recipients), stays_in)
 
     def precheck_update(
         self, *, round_number: int, update_N: Readable, grid: Grid, max_rms: float, receipt: Receipt | None
     ) -> Denied | None:
-        """Why this peer's own update may go to no peer at all; None if that depends on the recipients.
+        """Return the denial if this peer's update may go to no peer at all, or None if that depends on the recipients.
 
-        For callers that say in advance what this peer gives to a round. A refusal is recorded. The arguments are those
-        of `check_update`.
+        A peer has to announce whether it contributes to a round before it knows the roster. Only a denial is recorded,
+        and an update that passes still needs a permit from `check_update`, which describes the arguments.
         """
-        denied = self._refusal(update_N, grid, max_rms, receipt)
+        denied = self._check_content(update_N, grid, max_rms, receipt)
         if denied is not None:
             self._record("update", round_number, denied)
         return denied
 
-    def _unpaid(self, receipt: Receipt | None) -> Denied | None:
-        """The refusal if a receipt for differential privacy is needed, and this one is missing or not good."""
-        wrong = None if self._budget is None else check_receipt(receipt, self._budget)
-        return None if wrong is None else self._deny(*wrong)
+    def _check_content(self, update_N: Readable, grid: Grid, max_rms: float, receipt: Receipt | None) -> Denied | None:
+        """Apply the rules that do not depend on the recipients (0 to 2), and return the first denial."""
+        # A measurement serves one check only, because the same memory may hold another update later.
+        measurement = self._measurement
+        self._measurement = None
 
-    def _refusal(self, update_N: Readable, grid: Grid, max_rms: float, receipt: Receipt | None) -> Denied | None:
-        weighed, self._weighed = self._weighed, None  # for one judgement: the memory may hold another update later
-        if unpaid := self._unpaid(receipt):
-            return unpaid
-        bound = self._policy.restrictions
-        if Use.SHARED_BASE not in bound.uses:
-            return self._deny(
-                Reason.PURPOSE_MISMATCH,
-                f"the policy allows {', '.join(sorted(bound.uses)) or 'nothing'}, not {Use.SHARED_BASE}",
-            )
-        refused = find_licence_fault(bound, self._charters().licences)
-        if refused is not None:
-            return self._deny(Reason.LICENCE_NOT_ACCEPTED, refused)
-        if exposed := self._too_exposed(bound):
-            return exposed
-        given = self._protections if self._budget is None else self._protections | {Privacy.DP}
-        missing = sorted(bound.privacy - given)
+        denied = self._check_privacy_budget(receipt)
+        if denied is not None:
+            return denied
+        denied = self._check_restrictions()
+        if denied is not None:
+            return denied
+
+        if measurement is not None:
+            measured_N, rms = measurement
+            if measured_N is update_N:
+                return self._check_norm(update_N, grid, rms, max_rms)
+        return self._check_norm(update_N, grid, largest_rms(update_N, grid), max_rms)
+
+    def _check_privacy_budget(self, receipt: Receipt | None) -> Denied | None:
+        """Deny an update under differential privacy whose receipt is missing, wrong or over budget."""
+        if self._budget is None:
+            return None
+        fault = check_receipt(receipt, self._budget)
+        if fault is None:
+            return None
+        return self._deny(*fault)
+
+    def _check_restrictions(self) -> Denied | None:
+        """Deny an update if the data's uses, licences, isolation, protections or label forbid it (rules 0 and 1)."""
+        restrictions = self._policy.restrictions
+        if Use.SHARED_BASE not in restrictions.uses:
+            allowed_uses = ", ".join(sorted(restrictions.uses)) or "nothing"
+            return self._deny(Reason.PURPOSE_MISMATCH, f"the policy allows {allowed_uses}, not {Use.SHARED_BASE}")
+
+        licence_fault = find_licence_fault(restrictions, self._border_rules().licences)
+        if licence_fault is not None:
+            return self._deny(Reason.LICENCE_NOT_ACCEPTED, licence_fault)
+
+        denied = self._check_isolation(restrictions)
+        if denied is not None:
+            return denied
+
+        protections = self._protections
+        if self._budget is not None:
+            # The update's receipt has already been checked against the budget.
+            protections = protections | {Privacy.DP}
+        missing = sorted(restrictions.privacy - protections)
         if missing:
             return self._deny(
                 Reason.PRIVACY_MISSING, f"the policy demands {' and '.join(missing)}, which is not in force here"
             )
-        if self._label is Label.PRIVATE and not bound.privacy:
+
+        # The policy itself must name the protection. One that merely happens to be active does not release private
+        # data.
+        if self._label is Label.PRIVATE and not restrictions.privacy:
             return self._deny(
                 Reason.PRIVATE_DATA, "the data is labelled private and no privacy tier allows it to leave"
             )
-        largest = weighed[1] if weighed is not None and weighed[0] is update_N else largest_rms(update_N, grid)
-        if not largest <= max_rms:  # a NaN fails every comparison
-            # Squares of numbers that are too large to travel are infinite.
-            if not (math.isfinite(largest) or all(all_fit(update_N[grid.bounds(n)]) for n in range(grid.chunks))):
-                return self._deny(
-                    Reason.OUT_OF_RANGE, "the update holds a NaN, an infinity or a number above 2**100: did it diverge?"
-                )
-            return self._deny(
-                Reason.NORM_BOUND,
-                f"a chunk of the update has a root mean square of {largest:.3g}, the charter allows {max_rms:g} "
-                "(reduce.max_rms): did it diverge?",
-            )
         return None
 
-    def _too_exposed(self, bound: Restrictions) -> Denied | None:
-        reason = f'the policy demands isolation "{bound.isolation}", the trainer has reported "{self._isolation}"'
-        return None if is_enough(self._isolation, bound.isolation) else self._deny(Reason.ISOLATION_TOO_LOW, reason)
+    def _check_isolation(self, restrictions: Restrictions) -> Denied | None:
+        """Deny if the trainer is less isolated than the data demands."""
+        if is_enough(self._isolation, restrictions.isolation):
+            return None
+        return self._deny(
+            Reason.ISOLATION_TOO_LOW,
+            f'the policy demands isolation "{restrictions.isolation}", the trainer has reported "{self._isolation}"',
+        )
 
-    def _border(self, recipients: Mapping[PeerId, str], regions: Collection[str]) -> Denied | None:
-        """The refusal if a single update that can be read may not go to these recipients or regions."""
-        abroad = sorted({region for region in recipients.values() if region != self._region})
-        if abroad and self._min_contributors > 1:
+    def _check_norm(self, update_N: Readable, grid: Grid, rms: float, max_rms: float) -> Denied | None:
+        """Deny an update if `rms`, the largest root mean square of its chunks, is above the bound or NaN (rule 2)."""
+        # A NaN fails every comparison, so the test must be for the good case.
+        if rms <= max_rms:
+            return None
+
+        # An infinite norm does not prove that a number is out of range, because squares overflow much earlier.
+        is_in_range = math.isfinite(rms) or all(all_fit(update_N[grid.bounds(chunk)]) for chunk in range(grid.chunks))
+        if not is_in_range:
+            return self._deny(
+                Reason.OUT_OF_RANGE, "the update holds a NaN, an infinity or a number above 2**100: did it diverge?"
+            )
+        return self._deny(
+            Reason.NORM_BOUND,
+            f"a chunk of the update has a root mean square of {rms:.3g}, the charter allows {max_rms:g} "
+            "(reduce.max_rms): did it diverge?",
+        )
+
+    def _check_border(self, recipients: Mapping[PeerId, str], regions: Collection[str]) -> Denied | None:
+        """Deny a readable single update that could leave its region against the charter or its label (rule 3)."""
+        recipient_regions = sorted(set(recipients.values()) - {self._region})
+        if recipient_regions and self._min_contributors > 1:
             return self._deny(
                 Reason.SINGLE_UPDATE_WOULD_CROSS,
                 f"single updates may not leave region {self._region} (min_contributors = {self._min_contributors}), "
-                f"and this round's members are also in {', '.join(abroad)}",
+                f"and this round's members are also in {', '.join(recipient_regions)}",
             )
-        others = sorted(set(regions) - {self._region})
-        if others and self._min_contributors == 1 and self._label is not Label.OPEN:
+
+        # Local recipients are not enough if `min_contributors` is 1. An owner may then forward a sum that consists of
+        # this update alone, so every region of the round counts as a recipient.
+        other_regions = sorted(set(regions) - {self._region})
+        if other_regions and self._min_contributors == 1 and self._label is not Label.OPEN:
             return self._deny(
                 Reason.LABEL_FORBIDS_CROSSING,
                 f"the data is labelled {self._label}, so its single update may not leave region {self._region}; under "
-                f"min_contributors = 1 a sum of one may, and this round's members are also in {', '.join(others)}",
+                "min_contributors = 1 a sum of one may, and this round's members are also in "
+                f"{', '.join(other_regions)}",
             )
         return None
 
     def withhold(self, code: Reason, reason: str, *, round_number: int) -> Denied:
-        """Records that an update stays here for a reason that the round found before it asked the gate."""
+        """Record that an update is withheld for a reason that the round found before it asked the gate."""
         denied = self._deny(code, reason)
         self._record("update", round_number, denied)
         return denied
@@ -251,8 +324,13 @@ class Gate:
     def check_aggregate(
         self, *, members: int, recipient: PeerId, recipient_region: str, round_number: int = 0
     ) -> Permit | Denied:
-        """Whether an aggregate of `members` distinct members may go to one peer."""
-        if recipient_region != self._region and 0 < members < self._min_contributors:
+        """Decide whether an aggregate of `members` distinct members may go to one peer (rule 4).
+
+        Only a denial is recorded, because the ledger entry of every permitted frame names its permit anyway.
+        """
+        # An aggregate without any member is all zeros, so it reveals nothing.
+        is_too_small = 0 < members < self._min_contributors
+        if is_too_small and recipient_region != self._region:
             denied = self._deny(
                 Reason.AGGREGATE_TOO_SMALL,
                 f"an aggregate of {members} members may not leave region {self._region} "
@@ -260,94 +338,114 @@ class Gate:
             )
             self._record("aggregate", round_number, denied)
             return denied
-        stays_in = self._region if 0 < members < self._min_contributors else ""
-        return self._permit(
-            f"aggregate/{members}", frozenset({Kind.RESULT, Kind.SUM}), frozenset({recipient}), stays_in
-        )
+
+        stays_in = self._region if is_too_small else ""
+        kinds = frozenset({Kind.RESULT, Kind.SUM})
+        return self._make_permit(f"aggregate/{members}", kinds, frozenset({recipient}), stays_in)
 
     def check_verdict(self, *, round_number: int) -> Permit | Denied:
-        """Whether this peer's vote on a candidate base may go to the peers in the round. The decision is recorded.
+        """Decide whether this peer's quality vote may go to the round's peers, and record the decision (rule 5).
 
-        `may_report_loss_change` says whether the vote may tell more than one bit.
+        `may_report_loss_change` tells whether the vote may contain more than one bit.
         """
-        bound = self._scored_on
-        if Use.EVALUATION not in bound.uses:
-            denied = self._deny(
-                Reason.PURPOSE_MISMATCH, f"the policy allows {', '.join(sorted(bound.uses))}, not {Use.EVALUATION}"
-            )
-        elif bound.privacy:
-            denied = self._deny(
-                Reason.PRIVACY_MISSING, f"no vote is under {' and '.join(sorted(bound.privacy))}, as its data must be"
-            )
-        elif not bound.votes:
-            denied = self._deny(
-                Reason.PRIVATE_DATA, "the data it was scored on is private, and its policy lets no vote out (votes)"
-            )
-        else:
-            denied = self._too_exposed(bound)
+        denied = self._check_held_out_data()
         allowed = Reason.ALLOWED if self.may_report_loss_change else Reason.VERDICT_ONLY
         self._record("verdict", round_number, denied, allowed=allowed)
-        return denied or self._permit(f"verdict/{round_number}", frozenset({Kind.VERDICT}), None)
+        if denied is not None:
+            return denied
+        return self._make_permit(f"verdict/{round_number}", frozenset({Kind.VERDICT}), None)
+
+    def _check_held_out_data(self) -> Denied | None:
+        """Deny a quality vote if the data that it was scored on allows none."""
+        restrictions = self._held_out_restrictions
+        if Use.EVALUATION not in restrictions.uses:
+            allowed_uses = ", ".join(sorted(restrictions.uses))
+            return self._deny(Reason.PURPOSE_MISMATCH, f"the policy allows {allowed_uses}, not {Use.EVALUATION}")
+        # Masks and noise are applied to updates only, so no vote can have the protection that such data requires.
+        if restrictions.privacy:
+            protections = " and ".join(sorted(restrictions.privacy))
+            return self._deny(Reason.PRIVACY_MISSING, f"no vote is under {protections}, as its data must be")
+        if not restrictions.votes:
+            return self._deny(
+                Reason.PRIVATE_DATA, "the data it was scored on is private, and its policy lets no vote out (votes)"
+            )
+        return self._check_isolation(restrictions)
 
     @property
     def may_report_loss_change(self) -> bool:
-        """Whether a verdict may say by how much the loss on the held-out data has changed."""
-        return self._scored_on.label is Label.OPEN and not self._scored_on.privacy
+        """Whether a quality vote may report by how much the loss on the held-out data has changed."""
+        restrictions = self._held_out_restrictions
+        return restrictions.label is Label.OPEN and not restrictions.privacy
 
     @property
-    def _scored_on(self) -> Restrictions:
-        """The restrictions of the data that this peer scores candidate bases on."""
+    def _held_out_restrictions(self) -> Restrictions:
+        """The restrictions on the data that this peer scores candidate bases on, by default its training data."""
         if self._held_out is not None:
             return self._held_out
-        bound = self._policy.restrictions
-        return bound if self._budget is None else replace(bound, privacy=bound.privacy | {Privacy.DP})
+        restrictions = self._policy.restrictions
+        if self._budget is None:
+            return restrictions
+        return replace(restrictions, privacy=restrictions.privacy | {Privacy.DP})
 
     def check_observation(self, *, recipient: PeerId, is_admitted: bool, admission: str) -> Permit | Denied:
-        """Whether records and this peer's published figures may go to an observer."""
+        """Decide whether commit records and this peer's published figures may go to an observer (rule 6)."""
         if admission == "member" and not is_admitted:
             return self._deny(
                 Reason.NOT_ADMITTED, "this run shows its records and figures to holders of a passport only"
             )
-        return self._permit("observation", frozenset({Kind.OBSERVED}), frozenset({recipient}))
+        return self._make_permit("observation", frozenset({Kind.OBSERVED}), frozenset({recipient}))
 
     def check_corpus(
         self, *, corpus: str, shared: Collection[str], recipient: PeerId, is_text: bool = True
     ) -> Permit | Denied:
-        """Whether pieces of a corpus, or else of model files, may go to a peer that takes part.
+        """Decide whether pieces of a corpus or of model files may go to a participant (rule 8).
 
         Args:
-            corpus: digest of the corpus.
-            shared: digests of the corpora that the charter in force names.
+            corpus: The digest of the corpus.
+            shared: The digests of the corpora that the current charter names.
+            is_text: False for model files, which travel like a corpus but have their own kind in the ledger.
         """
         if corpus not in shared:
             return self._deny(Reason.NOT_SHARED, "this run's charter names no such corpus")
-        kind, ending = (Kind.CORPUS, permits.SHARDS_PERMIT) if is_text else (Kind.MODEL_FILES, "")
-        return self._permit(f"{kind}/{corpus[:16]}{ending}", frozenset({kind}), frozenset({recipient}))
 
-    def permit_spot_check(self, auditor: PeerId) -> Permit:
-        """For parts of peers that have named the run's open text as their source. Such a run has one region."""
-        return self._permit("audit", frozenset({Kind.AUDITED}), frozenset({auditor}))
+        kind = Kind.CORPUS if is_text else Kind.MODEL_FILES
+        suffix = permits.SHARDS_PERMIT if is_text else ""
+        return self._make_permit(f"{kind}/{corpus[:16]}{suffix}", frozenset({kind}), frozenset({recipient}))
+
+    def permit_spot_check(self, checker: PeerId) -> Permit:
+        """Return a permit to send sampled chunks of other peers' updates to the checker of a spot check.
+
+        Nothing needs checking: those peers have named the run's open text as their source, and such a run has only one
+        region.
+        """
+        return self._make_permit("audit", frozenset({Kind.AUDITED}), frozenset({checker}))
 
     def check_figures(self, *, address: str) -> Permit | Denied:
-        """Whether this peer's own figures may go to a metrics service outside the run. The decision is recorded."""
+        """Decide whether this peer's figures may go to an outside metrics service, and record the decision (rule 7)."""
         denied = None
         if address not in self._policy.figures_to:
-            named = ", ".join(sorted(self._policy.figures_to)) or "none"
+            services = ", ".join(sorted(self._policy.figures_to)) or "none"
             denied = self._deny(
-                Reason.SERVICE_NOT_NAMED, f"no figures may go to {address}: the policy's figures_to names {named}"
+                Reason.SERVICE_NOT_NAMED, f"no figures may go to {address}: the policy's figures_to names {services}"
             )
+
         self._record("figures", 0, denied)
-        return denied or self._permit(f"figures/{address}", frozenset({Kind.FIGURES}), frozenset({address}))
+        if denied is not None:
+            return denied
+        return self._make_permit(f"figures/{address}", frozenset({Kind.FIGURES}), frozenset({address}))
 
     @property
     def may_export_loss(self) -> bool:
-        """Whether figures for a service outside the run may hold the training loss."""
-        bound = self._policy.restrictions
-        return bound.label is Label.OPEN and not bound.privacy and self._budget is None
+        """Whether the figures for a service outside the run may include the training loss."""
+        restrictions = self._policy.restrictions
+        return restrictions.label is Label.OPEN and not restrictions.privacy and self._budget is None
 
     @property
     def may_publish_loss(self) -> bool:
-        """Whether this peer's training loss may be published: it is derived from the data."""
+        """Whether this peer may publish its training loss within the run.
+
+        The loss is derived from the data, and the privacy budget does not account for it.
+        """
         return self._label is not Label.PRIVATE and self._budget is None
 
     def _deny(self, code: Reason, reason: str) -> Denied:
@@ -356,26 +454,31 @@ class Gate:
     def _record(
         self, subject: str, round_number: int, denied: Denied | None, basis: str = "", allowed: Reason = Reason.ALLOWED
     ) -> None:
+        """Pass a decision to `on_decision`. `allowed` is the reason code to record if nothing was denied."""
         if denied is None:
             decision = Decision("permit", subject, round_number, allowed, self._policy.digest, basis)
         else:
             decision = Decision("denied", subject, round_number, denied.code, self._policy.digest, basis, denied.reason)
-        if self._decided is None or decision == self._last_denied:
+
+        if self._on_decision is None or decision == self._last_denied_aggregate:
             return
         if subject == "aggregate":
-            self._last_denied = decision
-        self._decided(decision)
+            self._last_denied_aggregate = decision
+        self._on_decision(decision)
 
     @staticmethod
-    def _permit(id: str, kinds: frozenset[Kind], peers: frozenset[str] | None, region: str = "") -> Permit:
+    def _make_permit(id: str, kinds: frozenset[Kind], peers: frozenset[str] | None, region: str = "") -> Permit:
         return Permit(permits._GATE_TOKEN, id, kinds, peers, region)  # pyright: ignore[reportPrivateUsage]
 
 
-def find_licence_fault(bound: Restrictions, accepted: Collection[str]) -> str | None:
-    """Why data under these licences may not be trained on in a run that accepts some; None if it may."""
+def find_licence_fault(restrictions: Restrictions, accepted: Collection[str]) -> str | None:
+    """Return why a run that accepts only certain licences may not train on this data, or None if it may."""
     if not accepted:
         return None
-    others = unaccepted_licences(bound.licences, accepted) if bound.licences else ["no licence"]
-    if not others:
+
+    rejected = ["no licence"]
+    if restrictions.licences:
+        rejected = unaccepted_licences(restrictions.licences, accepted)
+    if not rejected:
         return None
-    return f"the data is under {' and '.join(others)}, and this run's charter accepts {', '.join(sorted(accepted))}"
+    return f"the data is under {' and '.join(rejected)}, and this run's charter accepts {', '.join(sorted(accepted))}"

@@ -1,9 +1,9 @@
-"""Signs a peer's own tree heads, one each round, and keeps them beside the ledger.
+"""Signs the tree head of a peer's own ledger once a round, and stores the signed heads beside the ledger.
 
-    STATE/heads.jsonl    every head this peer has signed, oldest first
+    STATE/heads.jsonl    every head that this peer has signed, oldest first
 
-A head is signed only if the ledger continues the one under the last head. Otherwise the two heads would be a fork,
-which every peer that saw the last head could prove.
+A tree head states the ledger's size and Merkle root. A new head is signed only if the ledger extends the one under the
+previous head. Otherwise the two heads would be a fork, which any peer that kept the previous head could prove.
 """
 
 from pathlib import Path
@@ -18,13 +18,13 @@ HEADS_NAME = "heads.jsonl"
 
 
 class OwnHeads:
-    """Signs heads of one ledger."""
+    """The signer of one ledger's tree heads."""
 
     def __init__(self, folder: Path, identity: Identity, run_id: str, ledger: Ledger) -> None:
-        """Reads the head that was signed last.
+        """Load the head that this peer signed last in this run, and check the ledger against it.
 
         Raises:
-            StateError: the file cannot be read, or the ledger is not the one whose head was signed last.
+            StateError: The file cannot be read, or the ledger does not match that head.
         """
         self._path = folder / HEADS_NAME
         self._identity = identity
@@ -32,28 +32,35 @@ class OwnHeads:
         self._ledger = ledger
         self.newest: Signed | None = None
         self.size = 0
-        """Entries under the newest head."""
+        """The number of entries that the newest head covers."""
+
         for signed, head in statements.newest_first(self._path, TreeHead.read):
-            if signed.author == identity.peer_id and head.run_id == run_id:
-                if ledger.root(head.size) != head.root:
-                    raise StateError(
-                        f"the ledger in {folder} is not the one whose first {head.size} entries this peer has signed: "
-                        "put the signed one back, or begin with an empty state folder and a new identity"
-                    )
-                self.newest, self.size = signed, head.size
-                break
+            if signed.author != identity.peer_id or head.run_id != run_id:
+                continue
+            if ledger.root(head.size) != head.root:
+                raise StateError(
+                    f"the ledger in {folder} is not the one whose first {head.size} entries this peer has signed: "
+                    "put the signed one back, or begin with an empty state folder and a new identity"
+                )
+            self.newest = signed
+            self.size = head.size
+            break
 
     async def sign(self, round_number: int, at: float) -> Signed | None:
-        """A head over everything recorded until now, durable like the ledger under it; None for an empty ledger.
+        """Return a signed head that covers everything recorded so far, or None if the ledger is empty.
+
+        The ledger is synced to disk first, and a new head is saved before it is returned.
 
         Raises:
-            StateError: the disk refuses.
+            StateError: The disk failed.
         """
         size = await self._ledger.grow()
         root = self._ledger.root(size)
         if root is None or size == self.size:
             return self.newest
+
         head = TreeHead(self._run_id, size, root, round_number, at).sign(self._identity)
         statements.append(self._path, [head])
-        self.newest, self.size = head, size
+        self.newest = head
+        self.size = size
         return head

@@ -1,7 +1,6 @@
-"""The four labels of data sets, in order from `open` to `private`.
+"""The four labels that a data set can have, in order of strictness from `open` to `private`.
 
-A label only says how tight the restriction is. `gate.py` decides what each label permits, and `labelling.py` which
-files have it.
+`gate.py` enforces what each label permits, and `files/labelling.py` determines which files have it.
 """
 
 from collections.abc import Iterable
@@ -22,14 +21,14 @@ class Label(StrEnum):
 
     @property
     def tightness(self) -> int:
-        """0 for the loosest. (As strings the labels compare alphabetically, which means nothing.)"""
+        """The label's rank, from 0 for the loosest. Compare this, because labels themselves compare alphabetically."""
         return list(Label).index(self)
 
 
 def strictest(labels: Iterable[Label]) -> Label:
-    """The label of anything made from data under all these labels.
+    """Return the label of anything that is made from data with all these labels.
 
     Raises:
-        ValueError: there are no labels.
+        ValueError: There are no labels.
     """
     return max(labels, key=lambda label: label.tightness)

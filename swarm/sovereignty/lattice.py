@@ -1,11 +1,11 @@
-"""The restrictions on data, as a lattice: everything made from two data sets is bound by the restrictions of both.
+"""Combines the restrictions on data sets: whatever is made from two of them is bound by the restrictions of both.
 
-`join` combines restrictions, and never loosens them. Residencies intersect, uses intersect, licence terms and
-protections add up, the stricter label and the higher isolation win. It is associative, commutative and idempotent, and
-monotone: more inputs, or stricter ones, never give a looser output. `gate.py` decides what may leave.
+The restrictions form a lattice, whose `join` never loosens anything. Residencies and uses intersect, licences and
+protections accumulate, and the stricter label and the higher isolation level win. The join is associative, commutative,
+idempotent and monotone, so more or stricter inputs never give a looser result. `gate.py` enforces that result.
 
-Protections add up, since none contains another. Differential privacy does not hide an update from its recipients.
-Secure aggregation does not limit what can be learnt from the sum.
+Protections accumulate because none implies another. Differential privacy does not hide an update from its recipients,
+and secure aggregation does not limit what can be learnt from the sum.
 """
 
 from collections.abc import Iterable
@@ -20,27 +20,33 @@ from swarm.sovereignty.uses import Privacy, Use
 
 @dataclass(frozen=True)
 class Restrictions:
-    """Restrictions on a data set, an update or a model. The default has none."""
+    """The restrictions on a data set, an update or a model. The defaults restrict nothing."""
 
     label: Label = Label.OPEN
     residency: frozenset[str] | None = None
-    """Jurisdictions in which it may be used; None for everywhere, empty for nowhere."""
+    """The jurisdictions in which it may be used. None means everywhere, and an empty set means nowhere."""
     uses: frozenset[Use] = frozenset(Use)
     licences: frozenset[str] = frozenset()
-    """The terms of every one of these hold."""
+    """The licences, all of whose terms apply."""
     isolation: str = NONE
-    """The lowest isolation under which it may be worked on (`swarm.sandbox.levels`)."""
+    """The lowest isolation level at which it may be processed (`swarm.sandbox.levels`)."""
     privacy: frozenset[Privacy] = frozenset()
-    """Protections, beyond licence gates, that anything derived from it needs before it leaves."""
+    """The protections, beyond licence checks, that anything derived from it needs before it leaves."""
     votes: bool = True
-    """Whether votes on candidate bases that were scored on it may leave."""
+    """Whether quality votes on candidate bases that were scored on it may leave."""
 
     def join(self, other: "Restrictions") -> "Restrictions":
-        """The restrictions on anything made from both."""
-        bounds = [each for each in (self.residency, other.residency) if each is not None]
+        """Return the restrictions on anything that is made from both."""
+        if self.residency is None:
+            residency = other.residency
+        elif other.residency is None:
+            residency = self.residency
+        else:
+            residency = self.residency & other.residency
+
         return Restrictions(
             label=strictest((self.label, other.label)),
-            residency=bounds[0].intersection(*bounds[1:]) if bounds else None,
+            residency=residency,
             uses=self.uses & other.uses,
             licences=self.licences | other.licences,
             isolation=max(self.isolation, other.isolation, key=LEVELS.index),
@@ -49,19 +55,29 @@ class Restrictions:
         )
 
     def may_be_used_in(self, jurisdiction: str) -> bool:
+        """Return whether a peer in this jurisdiction may use the data."""
         return self.residency is None or jurisdiction in self.residency
 
 
 def join_all(restrictions: Iterable[Restrictions]) -> Restrictions:
-    """The restrictions on anything made from all of them; none if there are no inputs."""
+    """Return the restrictions on anything that is made from all the inputs. Without inputs, nothing is restricted."""
     return reduce(Restrictions.join, restrictions, Restrictions())
 
 
 def unaccepted_licences(licences: Iterable[str], accepted: Iterable[str]) -> list[str]:
-    """The licences that are not accepted; an empty `accepted` accepts all. `A AND B` names both, as in SPDX."""
-    known = frozenset(accepted)
-    terms = [(licence, licence.split(" AND ")) for licence in sorted(licences)]
-    return [licence for licence, parts in terms if known and licence not in known and not known.issuperset(parts)]
+    """Return the licences that are not accepted, sorted. An empty `accepted` accepts all of them.
+
+    As in SPDX, `A AND B` names two licences. It is accepted if it is listed as a whole, or if both parts are.
+    """
+    accepted = frozenset(accepted)
+    if not accepted:
+        return []
+
+    rejected: list[str] = []
+    for licence in sorted(licences):
+        if licence not in accepted and not accepted.issuperset(licence.split(" AND ")):
+            rejected.append(licence)
+    return rejected
 
 
 class Labelled(Protocol):
@@ -82,19 +98,21 @@ class Labelled(Protocol):
 
 
 def restrictions_of(dataset: Labelled, isolation: str) -> Restrictions:
-    """The restrictions on a data set, under a policy that demands a level of isolation.
+    """Return the restrictions on a data set, under a policy that demands the given isolation level."""
+    # Open and controlled data may be used everywhere, but sovereign and private data only in their own jurisdiction.
+    must_stay_home = dataset.label.tightness >= Label.SOVEREIGN.tightness
 
-    Open and controlled data may be used everywhere, sovereign and private data in their own jurisdiction only. A vote
-    on a candidate base is derived from the data that it was scored on, and no mask or budget covers it. So data under a
-    protection gives no votes, and private data only if its owner says so.
-    """
-    is_bound = dataset.label.tightness >= Label.SOVEREIGN.tightness
+    # A quality vote is derived from the data that it was scored on, and no mask or privacy budget covers it. Data that
+    # requires a protection therefore yields no votes, and private data does so only if its owner has opted in.
+    needs_protection = dataset.privacy is not Privacy.LICENCE
+    owner_allows_votes = dataset.label is not Label.PRIVATE or dataset.votes
+
     return Restrictions(
         label=dataset.label,
-        residency=frozenset({dataset.residency}) if is_bound else None,
+        residency=frozenset({dataset.residency}) if must_stay_home else None,
         uses=frozenset(dataset.uses),
         licences=frozenset({dataset.licence}),
         isolation=isolation,
         privacy=frozenset({dataset.privacy} - {Privacy.LICENCE}),
-        votes=dataset.privacy is Privacy.LICENCE and (dataset.label is not Label.PRIVATE or dataset.votes),
+        votes=not needs_protection and owner_allows_votes,
     )

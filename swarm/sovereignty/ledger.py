@@ -1,14 +1,20 @@
-"""Records every byte that leaves: one JSON line per frame, written before the frame goes, and a Merkle log over them.
+"""The ledger: a peer's append-only log of every frame that it sends, with a Merkle tree over the entries.
 
-The file only grows. A line torn by a crash or a full disk is closed with a newline, never rewritten; its frame did not
-leave. The ledger counts payload bytes that are handed to the transport. Transport encryption, acknowledgements and the
-DHT's own upkeep come on top.
+    STATE/ledger.jsonl    one JSON line for each frame or gate decision (`swarm.sovereignty.entry`)
+    STATE/ledger.tree     the nodes of the Merkle tree (`TreeFile`)
 
-    STATE/ledger.jsonl    the lines (swarm.sovereignty.entry)
-    STATE/ledger.tree     the log's nodes (`TreeFile`)
+The ledger keeps three invariants:
 
-Writing a line takes only the hash of its payload. Before a head is signed, `grow` takes the new lines into the tree,
-with O(log n) hashes each. Frames that arrive are noted here too, for receipts (swarm.sovereignty.receipts).
+  - Write, then send. A frame's line is written before the frame goes to the transport, and a failed write raises. The
+    ledger may therefore list a frame that never left, but not the reverse. Only a power cut can lose the newest lines.
+  - The file only grows. A line that a crash or a full disk has torn is closed with a newline and never rewritten.
+    Readers skip it, because its frame did not leave.
+  - Only durable entries are signed. `Ledger.grow` syncs the file and adds the new lines to the tree before a tree head
+    is signed (`heads.py`). Other peers keep those heads (`notary.py`), so signed history cannot be changed unnoticed.
+
+Writing a line costs only the hash of its payload, and adding it to the tree costs O(log n) hashes. The ledger counts
+the payload bytes that are handed to the transport, so encryption, acknowledgements and the DHT's own upkeep come on
+top. It also has an inbox of the frames that arrive, for which this peer signs receipts (`receipts.py`).
 """
 
 import asyncio
@@ -30,194 +36,226 @@ from swarm.sovereignty.receipts import Buffer, FrameInbox
 from swarm.sovereignty.statements import ends_inside_a_line
 from swarm.text.escaping import shell_word
 
-_FLUSH_BYTES = 64 * 1024
 LEDGER_NAME = "ledger.jsonl"
 DECIDED_BY = "gate"
-"""Stands for the recipient in entries that are decisions."""
-_SALTS_AT_ONCE = 256
-_NEAR_BYTES = 4 * 1024 * 1024
-"""The end of the ledger that is searched for the tree's last entry. After a crash the tree lacks far less."""
-_LINES_AT_ONCE = 64
-"""Lines taken into the tree before other tasks get a turn."""
+"""The text in the recipient field of entries that are decisions."""
+_FLUSH_BYTES = 64 * 1024
+_ENTRY_SALT_BYTES = 2 * SALT_BYTES
+"""Each entry has two salts: one for the consortium tier and one for the private tier."""
+_ENTRIES_PER_SALT_DRAW = 256
+_TAIL_SEARCH_BYTES = 4 * 1024 * 1024
+"""How much of the ledger's end is searched for the tree's last entry. After a crash, the tree lacks far less."""
+_LINES_PER_TURN = 64
+"""The number of lines that are added to the tree before other tasks get a turn."""
 
 
 def stored_nodes(size: int) -> int:
-    """Nodes kept for a log of `size` entries."""
+    """Return the number of complete nodes, including leaves, in a tree of `size` entries."""
     return 2 * size - size.bit_count()
 
 
 def node_position(level: int, index: int) -> int:
-    """Where a node lies, in nodes: after the last leaf under it and the smaller nodes that leaf completes."""
-    return stored_nodes((index + 1 << level) - 1) + level
+    """Return the number of nodes that precede a node in the tree file."""
+    # A node is stored after the last leaf under it, and after the lower nodes which that leaf completes.
+    last_leaf = ((index + 1) << level) - 1
+    return stored_nodes(last_leaf) + level
 
 
 class TreeFile:
-    """Keeps a log's complete tree nodes on disk, 32 bytes each, so that proofs cost O(log n) reads and no memory.
+    """The complete nodes of a Merkle tree on disk, 32 bytes each, so that a proof costs O(log n) reads and no memory.
 
-    The file is derived from the ledger, and made anew if it is missing, short or of another ledger. Only the peer that
-    wrote it trusts it. Each leaf is followed by the nodes that it completes, so the file only ever grows.
-    A crash loses nodes that were not flushed, and they are made anew too.
+    Each leaf is followed by the nodes that it completes, so new nodes are always appended. The file is only a cache,
+    which nobody but its writer trusts. It is rebuilt from the ledger if it is missing, belongs to another ledger, or is
+    too short because a crash lost unflushed nodes. Methods that use the file raise `OSError` if the disk fails.
     """
 
     def __init__(self, path: Path) -> None:
-        """Opens or makes the file. Raises OSError."""
         path.touch()
         self._file: BinaryIO = path.open("rb+", buffering=0)
-        self._flushed = self._file.seek(0, 2) // HASH_BYTES
-        self._fresh = bytearray()
+        self._flushed_nodes = self._file.seek(0, os.SEEK_END) // HASH_BYTES
+        self._unflushed = bytearray()
 
     @property
     def size(self) -> int:
-        """Entries of the log whose nodes are all here."""
-        nodes = self._flushed + len(self._fresh) // HASH_BYTES
+        """The number of ledger entries whose nodes are all present."""
+        nodes = self._flushed_nodes + len(self._unflushed) // HASH_BYTES
         size = nodes // 2
         while stored_nodes(size + 1) <= nodes:
             size += 1
         return size
 
     def cut(self, size: int) -> None:
-        """Forgets every node that the first `size` entries do not complete."""
+        """Truncate the file to the nodes that the first `size` entries complete."""
         self.flush()
-        self._flushed = stored_nodes(size)
-        self._file.truncate(self._flushed * HASH_BYTES)
-        self._file.seek(self._flushed * HASH_BYTES)
+        self._flushed_nodes = stored_nodes(size)
+        self._file.truncate(self._flushed_nodes * HASH_BYTES)
+        self._file.seek(self._flushed_nodes * HASH_BYTES)
 
     def add(self, nodes: list[bytes]) -> None:
-        """Appends the nodes that one leaf completes. Raises OSError."""
-        self._fresh += b"".join(nodes)
-        if len(self._fresh) >= _FLUSH_BYTES:
+        """Append the nodes that one leaf completes."""
+        self._unflushed += b"".join(nodes)
+        if len(self._unflushed) >= _FLUSH_BYTES:
             self.flush()
 
     def node(self, level: int, index: int) -> bytes:
-        """A complete node. Raises OSError."""
-        at = node_position(level, index)
-        if at >= self._flushed:
-            first = (at - self._flushed) * HASH_BYTES
-            return bytes(self._fresh[first : first + HASH_BYTES])
-        self._file.seek(at * HASH_BYTES)
+        """Return the hash of a complete node."""
+        position = node_position(level, index)
+        if position >= self._flushed_nodes:
+            start = (position - self._flushed_nodes) * HASH_BYTES
+            return bytes(self._unflushed[start : start + HASH_BYTES])
+        self._file.seek(position * HASH_BYTES)
         return self._file.read(HASH_BYTES)
 
     def flush(self) -> None:
-        """Hands new nodes to the system. Raises OSError."""
-        while self._fresh:
-            self._file.seek(self._flushed * HASH_BYTES)
-            written = self._file.write(self._fresh) // HASH_BYTES  # a part of a node is written again, whole
-            del self._fresh[: written * HASH_BYTES]
-            self._flushed += written
+        """Hand the new nodes to the operating system."""
+        while self._unflushed:
+            self._file.seek(self._flushed_nodes * HASH_BYTES)
+            # Rounding down means that a node which was written only in part is written again in full.
+            written_nodes = self._file.write(self._unflushed) // HASH_BYTES
+            del self._unflushed[: written_nodes * HASH_BYTES]
+            self._flushed_nodes += written_nodes
 
     def close(self) -> None:
         self._file.close()
 
 
 class Ledger(AbstractContextManager["Ledger", None]):
-    """One peer's ledger; `totals` counts bytes by kind since it was opened."""
+    """One peer's ledger, open for appending."""
 
     def __init__(self, path: Path | None, clock: WallClock) -> None:
-        """Opens `path` for appending; None keeps totals only (simulations).
+        """Open or create the ledger at `path`. Simulations pass None for a ledger that only keeps totals.
 
         Raises:
-            StateError: the file cannot be written, or is not a whole ledger.
+            StateError: The file cannot be written, or is not an intact ledger.
         """
         self._clock = clock
         self._file: BinaryIO | None = None
         self._is_torn = False
+        """Whether the file ends in the middle of a line."""
         self.size = 0
-        """Entries on file."""
-        self._check = 0
+        """The number of entries in the file."""
+        self._last_check = 0
+        """The checksum of the last entry, from which the next entry's checksum starts."""
         self._salts: list[bytes] = []
-        self._log: _Log | None = None
+        self._log: _MerkleLog | None = None
         self.totals: Counter[Kind] = Counter()
+        """The bytes sent since the ledger was opened, by kind."""
         self.sent_to: Counter[str] = Counter()
-        """Bytes by recipient since it was opened."""
-        self.inbox: FrameInbox | None = None if path is None else FrameInbox()
-        """Frames that arrived; None in a ledger that keeps totals only."""
-        if path is not None:
-            try:
-                with disk_errors(path, "write the ledger"):
-                    self._open(path)
-            except StateError:
-                self.close()
-                raise
+        """The bytes sent since the ledger was opened, by recipient."""
+        self.inbox: FrameInbox | None = None
+        """The frames that have arrived, or None in a ledger that only keeps totals."""
+        if path is None:
+            return
+
+        self.inbox = FrameInbox()
+        try:
+            with disk_errors(path, "write the ledger"):
+                self._open(path)
+        except StateError:
+            self.close()
+            raise
 
     def _open(self, path: Path) -> None:
+        """Open the file, bring the tree up to date, and continue after the last entry."""
         if path.exists() and not path.is_file():
             raise StateError(f"cannot write the ledger {path}: it is not a file")
+        # Without a buffer, a line has reached the operating system by the time that its frame is sent.
         self._file = path.open("ab+", buffering=0)
         self._is_torn = ends_inside_a_line(self._file)
-        self._log = _Log(path)
+
+        self._log = _MerkleLog(path)
         for _ in self._log.grow():
             pass
-        if self._log.last is not None:
-            self.size, self._check = self._log.last.n + 1, self._log.last.check
+        if self._log.last_entry is not None:
+            self.size = self._log.last_entry.n + 1
+            self._last_check = self._log.last_entry.check
 
     def record(self, peer: str, kind: Kind, payload: bytes, permit_id: str) -> None:
-        """Writes one line. Raises StateError when the disk refuses: then the frame must not go."""
+        """Write the entry for a frame that is about to be sent to `peer`.
+
+        Raises:
+            StateError: The entry could not be written, so the frame must not be sent.
+        """
         self.record_digest(peer, kind, len(payload), self.digest(payload).hex(), permit_id)
 
     def digest(self, payload: Buffer) -> bytes:
-        """Of a frame, for its line or receipt; empty in a ledger that keeps totals only. Any thread may call it."""
-        return b"" if self._file is None else blake3.blake3(payload).digest()
+        """Return a frame's digest for its entry or receipt, or nothing if only totals are kept. This is thread-safe."""
+        if self._file is None:
+            return b""
+        return blake3.blake3(payload).digest()
 
     def record_digest(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
-        """As `record`, for a payload that another thread or process has hashed."""
+        """Write an entry as `record` does, for a payload that another thread or process has already hashed."""
         self._append(peer, kind, size, digest, permit_id)
         self.totals[kind] += size
         self.sent_to[peer] += size
 
     def note(self, content: bytes, line: str) -> None:
-        """Enters a decision of the gate: its line, and the digest of its content.
+        """Write the entry for a decision, with `line` in its permit field and the digest of `content`.
 
-        Raises StateError when the disk refuses: then the decision must not be acted on.
+        Raises:
+            StateError: The entry could not be written, so nobody may act on the decision.
         """
         self._append(DECIDED_BY, Kind.DECISION, 0, blake3.blake3(content).hexdigest(), line)
 
     async def grow(self) -> int:
-        """Takes every new line into the Merkle log; returns the log's size. No crash can lose these entries any more.
+        """Sync the file to disk, add all new entries to the Merkle tree, and return the tree's size.
 
         Raises:
-            StateError: the disk refuses, or the file was edited meanwhile.
+            StateError: The disk failed, or someone has edited the file.
         """
         assert self._file is not None and self._log is not None
         try:
+            # If a crash lost entries under a signed head, this peer would appear to have truncated its ledger.
             await asyncio.to_thread(os.fsync, self._file.fileno())
             for _ in self._log.grow():
                 await asyncio.sleep(0)
         except OSError as error:
             raise StateError(f"cannot write the ledger, so nothing may leave: {error.strerror}") from None
-        return self._log.edge.size
+        return self._log.frontier.size
 
     def root(self, size: int) -> bytes | None:
-        """The Merkle root of the first `size` entries; None where fewer are in the log."""
+        """Return the Merkle root of the first `size` entries, or None if the tree has fewer."""
         assert self._log is not None
-        return root_of(self._log.tree.node, size) if size <= self._log.edge.size else None
+        if size > self._log.frontier.size:
+            return None
+        return root_of(self._log.tree.node, size)
 
     def proof(self, old_size: int, new_size: int) -> list[bytes]:
-        """The proof that the first `old_size` entries begin the first `new_size`; empty if there is none."""
+        """Return the proof that the first `old_size` entries are a prefix of the first `new_size`, if there is one."""
         assert self._log is not None
-        if not old_size <= new_size <= self._log.edge.size:
+        if not old_size <= new_size <= self._log.frontier.size:
             return []
         return consistency_proof(self._log.tree.node, old_size, new_size)
 
     def _append(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
+        """Write one entry to the file, or raise `StateError`."""
         if self._file is None:
             return
-        if not self._salts:  # two for an entry; many are drawn at once, since each call to the system is slow
-            drawn = os.urandom(_SALTS_AT_ONCE * 2 * SALT_BYTES)
-            self._salts = [drawn[at : at + 2 * SALT_BYTES] for at in range(0, len(drawn), 2 * SALT_BYTES)]
+        if not self._salts:
+            self._salts = _draw_salts()
+
         now_s = truncate_to_ms(self._clock())
         line = Line(self.size, now_s, peer, kind, size, digest, permit_id, self._salts.pop())
-        data, check = encode_line(line, self._check)
-        left = b"\n" + data if self._is_torn else data
+        unwritten, check = encode_line(line, self._last_check)
+        if self._is_torn:
+            # Close the torn line, so that it does not make this entry unreadable too.
+            unwritten = b"\n" + unwritten
+
         try:
-            while left:
-                written = self._file.write(left)  # an unbuffered write may take only a part; the next one says why
-                self._is_torn = not left[:written].endswith(b"\n")
-                left = left[written:]
+            # An unbuffered write may take only part of the data. If the disk is full, the next write raises the error.
+            while unwritten:
+                written_bytes = self._file.write(unwritten)
+                self._is_torn = not unwritten[:written_bytes].endswith(b"\n")
+                unwritten = unwritten[written_bytes:]
         except OSError as error:
             raise StateError(f"cannot write the ledger, so nothing may leave: {error.strerror}") from None
         finally:
-            if left in (b"", b"\n"):  # a line that lacks only its newline is an entry to every reader
-                self.size, self._check = self.size + 1, check
+            # Readers accept a line that lacks only its newline, so it must count here too. Otherwise the next entry
+            # would repeat its number.
+            if unwritten in (b"", b"\n"):
+                self.size += 1
+                self._last_check = check
 
     def close(self) -> None:
         if self._file is not None:
@@ -229,32 +267,51 @@ class Ledger(AbstractContextManager["Ledger", None]):
         self.close()
 
 
-class _Log:
-    """The Merkle log over a ledger file, as far as it was read."""
+def _draw_salts() -> list[bytes]:
+    """Return the salts for many entries at once, because a system call for each entry would be slow."""
+    random_bytes = os.urandom(_ENTRIES_PER_SALT_DRAW * _ENTRY_SALT_BYTES)
+    starts = range(0, len(random_bytes), _ENTRY_SALT_BYTES)
+    return [random_bytes[start : start + _ENTRY_SALT_BYTES] for start in starts]
+
+
+class _MerkleLog:
+    """The Merkle tree over the part of a ledger file that has been read so far."""
 
     def __init__(self, path: Path) -> None:
-        """Opens the ledger, and the tree that an earlier process has made of it. Raises OSError."""
+        """Open the ledger, and reuse the tree of an earlier process if it matches.
+
+        Raises:
+            OSError: One of the two files cannot be opened or read.
+        """
         self._path = path
         self._lines = path.open("rb")
         self.tree = TreeFile(path.with_suffix(".tree"))
-        self.last = self._find(self.tree.size - 1)
-        """The entry taken in last."""
-        if self.last is None:
+        self.last_entry = self._seek_past_entry(self.tree.size - 1)
+        """The newest entry in the tree."""
+        if self.last_entry is None:
+            # The tree is empty or does not match this ledger, so rebuild it from the first line.
             self._lines.seek(0)
-        self.tree.cut(0 if self.last is None else self.last.n + 1)
-        self.edge = Frontier(self.tree.size, peaks_of(self.tree.node, self.tree.size))
+            self.tree.cut(0)
+        else:
+            self.tree.cut(self.last_entry.n + 1)
+        self.frontier = Frontier(self.tree.size, peaks_of(self.tree.node, self.tree.size))
 
     def grow(self) -> Generator[None]:
-        """Takes in what was appended, some lines at a time. Raises OSError or StateError."""
-        for taken, line in enumerate(self._lines, 1):
+        """Add the lines that were appended since the last call, yielding regularly so that other tasks can run.
+
+        Raises:
+            OSError: The disk failed.
+            StateError: The entries are not numbered consecutively.
+        """
+        for lines_read, line in enumerate(self._lines, 1):
             entry = try_decode_line(line)
             if entry is not None:
-                if entry.n != self.edge.size:
+                if entry.n != self.frontier.size:
                     command = f"tapestry audit verify {shell_word(self._path)}"
                     raise StateError(f"the ledger {self._path} was edited or is damaged: see `{command}`")
-                self.tree.add(self.edge.append(event_of(entry).leaf()))
-                self.last = entry
-            if not taken % _LINES_AT_ONCE:
+                self.tree.add(self.frontier.append(event_of(entry).leaf()))
+                self.last_entry = entry
+            if lines_read % _LINES_PER_TURN == 0:
                 yield
         self.tree.flush()
 
@@ -262,30 +319,47 @@ class _Log:
         self._lines.close()
         self.tree.close()
 
-    def _find(self, number: int) -> Entry | None:
-        """Finds an entry and leaves the file at its end; None if it is not near the file's end, or not the tree's."""
+    def _seek_past_entry(self, number: int) -> Entry | None:
+        """Return the entry with this number, and leave the file positioned after it.
+
+        Returns None if the entry is not near the end of the file, or differs from the tree's leaf.
+        """
         if number < 0:
             return None
-        self._lines.seek(max(0, self._lines.seek(0, os.SEEK_END) - _NEAR_BYTES))
-        for entry in map(try_decode_line, self._lines):
+
+        file_bytes = self._lines.seek(0, os.SEEK_END)
+        self._lines.seek(max(0, file_bytes - _TAIL_SEARCH_BYTES))
+        for line in self._lines:
+            entry = try_decode_line(line)
             if entry is not None and entry.n == number:
-                return entry if event_of(entry).leaf() == self.tree.node(0, number) else None
+                matches_tree = event_of(entry).leaf() == self.tree.node(0, number)
+                return entry if matches_tree else None
         return None
 
 
 def read_lines(path: Path) -> Iterator[bytes]:
-    """The lines of a ledger file, torn ones too. Raises StateError if it cannot be read."""
+    """Yield all lines of a ledger file, including torn ones, or raise `StateError` if it cannot be read."""
     with disk_errors(path, "read the ledger"), path.open("rb") as lines:
         yield from lines
 
 
 def read_entries(path: Path) -> Iterator[Entry]:
-    """The entries of a ledger file. A torn line is left out, since its frame did not leave. Raises StateError."""
-    return filter(None, map(try_decode_line, read_lines(path)))
+    """Yield the entries of a ledger file, or raise `StateError` if it cannot be read.
+
+    Torn lines are skipped, because their frames did not leave.
+    """
+    for line in read_lines(path):
+        entry = try_decode_line(line)
+        if entry is not None:
+            yield entry
 
 
 def read_totals(path: Path) -> dict[str, int]:
-    """Bytes by kind over a whole ledger file. Raises StateError naming the first bad line, or why it cannot be read."""
+    """Return the bytes sent according to a whole ledger file, by kind.
+
+    Raises:
+        StateError: The file cannot be read, or has a bad line. The message names the first one.
+    """
     totals: Counter[str] = Counter()
     for number, line in enumerate(read_lines(path), 1):
         try:
@@ -297,7 +371,7 @@ def read_totals(path: Path) -> dict[str, int]:
 
 
 def try_decode_line(line: bytes) -> Entry | None:
-    """The entry in a line, or None for one that was torn."""
+    """Return the entry in a line, or None if the line is torn or otherwise invalid."""
     try:
         return decode_line(line)
     except ValueError:

@@ -1,11 +1,13 @@
-"""Keeps other peers' tree heads, as evidence against a peer that rewrites its own ledger.
+"""Stores the signed tree heads of other peers' ledgers, as evidence in case one of them rewrites its ledger.
 
-    STATE/witness/<peer id>.jsonl            heads each proven to continue the one before, the newest last
+A peer that keeps another's heads is its *notary*. The folder on disk is called `witness`:
+
+    STATE/witness/<peer id>.jsonl            heads that were each proven to extend the previous one, newest last
     STATE/witness/<peer id>.unproven.jsonl   heads whose author left before it had proven them
-    STATE/witness/<peer id>.fork.jsonl       pairs of heads that no single ledger can have: the known one, the one shown
+    STATE/witness/<peer id>.fork.jsonl       pairs of heads that cannot come from one ledger, the known one first
 
-All heads are signed by that peer, and kept for auditors (`tapestry audit verify --witness`). Their number is limited:
-the oldest proven and unproven heads are dropped, and a fork's first pairs stay.
+`tapestry audit verify --notary` checks a ledger against these files. Their size is limited: the oldest proven and
+unproven heads are dropped, whereas a fork file keeps its first pairs.
 """
 
 from collections.abc import Sequence
@@ -24,7 +26,7 @@ MAX_NOTARISED_PEERS = 4096
 
 
 def describe_fork(known: TreeHead, shown: TreeHead, proof: Sequence[bytes]) -> str | None:
-    """Why no single ledger can have both heads; None if a consistency proof shows that they are of one."""
+    """Return why two heads cannot come from one ledger, or None if the consistency proof shows that they do."""
     old, new = sorted((known, shown), key=lambda head: head.size)
     if is_extension(old.size, old.root, new.size, new.root, proof):
         return None
@@ -34,54 +36,61 @@ def describe_fork(known: TreeHead, shown: TreeHead, proof: Sequence[bytes]) -> s
 
 
 class Notary:
-    """The tree heads of other peers that this peer holds."""
+    """This peer's store of other peers' tree heads. Methods that use the disk raise `StateError` if it fails."""
 
     def __init__(self, folder: Path) -> None:
-        """Makes the folder. Raises StateError."""
+        """Create the store in the state folder `folder`, and load each peer's newest proven head."""
         self._folder = folder / NOTARY_FOLDER
-        self._known: dict[PeerId, tuple[Signed, TreeHead]] = {}
-        self._lines: dict[Path, int] = {}
+        self._newest_heads: dict[PeerId, tuple[Signed, TreeHead]] = {}
+        self._line_counts: dict[Path, int] = {}
+
         with disk_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
-            files = [path for path in self._folder.glob("*.jsonl") if path.stem.count(".") == 0]
-        for path in files:
+            proven_files = [path for path in self._folder.glob("*.jsonl") if "." not in path.stem]
+        for path in proven_files:
             for signed, head in statements.newest_first(path, TreeHead.read):
                 if signed.author == path.stem:
-                    self._known[signed.author] = signed, head
+                    self._newest_heads[signed.author] = (signed, head)
                     break
 
     def known(self, peer: PeerId) -> TreeHead | None:
-        """The newest proven head of a peer."""
-        found = self._known.get(peer)
-        return None if found is None else found[1]
+        """Return a peer's newest proven head, if there is one."""
+        if peer not in self._newest_heads:
+            return None
+        _, head = self._newest_heads[peer]
+        return head
 
     def has_room(self, peer: PeerId) -> bool:
-        return peer in self._known or len(self._known) < MAX_NOTARISED_PEERS
+        """Return whether this peer's heads can be kept without exceeding the limit on the number of peers."""
+        return peer in self._newest_heads or len(self._newest_heads) < MAX_NOTARISED_PEERS
 
     def keep(self, signed: Signed, head: TreeHead) -> None:
-        """Saves a head that continues the known one. Raises StateError."""
+        """Save a head if it is newer than the known one. The caller must have checked that the two are consistent."""
         known = self.known(signed.author)
         if known is None or head.size > known.size:
             self._append(self._folder / f"{signed.author}.jsonl", signed)
-            self._known[signed.author] = signed, head
+            self._newest_heads[signed.author] = (signed, head)
 
     def keep_unproven(self, signed: Signed) -> None:
-        """Saves a head whose author left before it had proven it. Raises StateError."""
+        """Save a head whose author left before it had proven it."""
         self._append(self._folder / f"{signed.author}.unproven.jsonl", signed)
 
     def keep_fork(self, shown: Signed) -> bool:
-        """Saves the known head and the one shown; returns whether it is the author's first fork. Raises StateError."""
+        """Save a head together with the known one that it contradicts, and return whether this is the first fork."""
         path = self._folder / f"{shown.author}.fork.jsonl"
-        lines = statements.count(path)
-        if lines < MAX_FORK_LINES:
-            statements.append(path, [self._known[shown.author][0], shown])
-        return not lines
+        line_count = statements.count(path)
+        if line_count < MAX_FORK_LINES:
+            known, _ = self._newest_heads[shown.author]
+            statements.append(path, [known, shown])
+        return line_count == 0
 
     def _append(self, path: Path, signed: Signed) -> None:
-        if path not in self._lines:
-            self._lines[path] = statements.count(path)
+        """Append a head to a file, and drop the oldest heads once the file has twice as many as are kept."""
+        if path not in self._line_counts:
+            self._line_counts[path] = statements.count(path)
         statements.append(path, [signed])
-        self._lines[path] += 1
-        if self._lines[path] > 2 * KEPT_HEADS:
+        self._line_counts[path] += 1
+
+        if self._line_counts[path] > 2 * KEPT_HEADS:
             statements.replace(path, list(statements.read(path))[-KEPT_HEADS:])
-            self._lines[path] = KEPT_HEADS
+            self._line_counts[path] = KEPT_HEADS

@@ -1,4 +1,7 @@
-"""The gate's answers: a permit, without which no frame leaves a machine, or a denial; and its line in the ledger."""
+"""The answers of the policy gate: a `Permit`, without which no frame leaves the machine, or a `Denied`.
+
+This module also defines the kinds of frames that a permit can cover, and how a `Decision` is written to the ledger.
+"""
 
 from dataclasses import InitVar, dataclass
 from enum import StrEnum
@@ -7,11 +10,13 @@ from typing import Literal
 from swarm.sovereignty.reasons import Reason
 
 DIGEST_CHARACTERS = 32
-"""Hex digits that are written of a state digest; a policy's digest is written in full."""
+"""The number of hex digits of a state digest that a decision includes. A policy's digest is written in full."""
 SANDBOX_ENTRY = "sandbox/"
+"""The prefix of the ledger entry that records the trainer's isolation level."""
 SHARDS_PERMIT = "/shards"
-"""Ends the id of a permit for text. Older `corpus` entries lack it, and may be model files."""
-_NONE = "-"
+"""The suffix of the id of a permit for text. Older `corpus` entries lack it, and may have been model files."""
+_EMPTY_FIELD = "-"
+_DECISION_FIELDS = 6
 
 
 class Kind(StrEnum):
@@ -43,9 +48,9 @@ class Kind(StrEnum):
     MODEL_FILES = "model-files"
     """Files that travel like a corpus and hold no text: tokenizer, frozen weights, manifests and lists of files."""
     MASK = "mask"
-    """A self-mask of a secure sum, this peer's own or one passed on. It opens the sum, and no single part."""
+    """A self-mask of a secure sum, this peer's own or a forwarded one. It reveals the sum, but no single update."""
     AUDITED = "audited"
-    """A few chunks of updates that other peers have made from the run's open text, on their way to an auditor."""
+    """A few chunks of other peers' updates from the run's open text, sent to the checker of a spot check."""
     SUM = "sum"
     """A group's sum of one chunk, for the owner one level up, who may be abroad."""
     RESULT = "result"
@@ -53,7 +58,7 @@ class Kind(StrEnum):
     UPDATE = "update"
     """Chunks of this peer's own update, for their owners."""
     DECISION = "decision"
-    """No frame: a decision of the gate, or the policy that is in force from here on."""
+    """Not a frame, but a decision of the gate, or the policy that applies from this entry onwards."""
 
 
 PROTOCOL_KINDS = frozenset(Kind) - {
@@ -68,27 +73,29 @@ PROTOCOL_KINDS = frozenset(Kind) - {
     Kind.MODEL_FILES,
     Kind.DECISION,
 }
-"""Kinds that carry no data, no single update and no fresh aggregate, and go to peers that take part."""
+"""The kinds that carry no data, single update or fresh aggregate, and may therefore go to any participant."""
 
 
 @dataclass(frozen=True, eq=False)
 class Permit:
-    """Permission to send frames of some kinds to some peers. Only `Gate` makes one, and it never changes."""
+    """An immutable permission to send certain kinds of frames to certain peers. Only `Gate` can create one."""
 
     token: InitVar[object]
+    """A private object that shows the caller to be the gate, so that no other code creates a permit by mistake."""
     id: str
+    """The text by which the ledger entries of the permitted frames refer to this permit."""
     kinds: frozenset[Kind]
     peers: frozenset[str] | None
-    """Peer ids, or the one address of a service outside the run; None for every admitted peer."""
+    """The recipients' peer ids, or the address of a service outside the run. None means every admitted peer."""
     region: str = ""
-    """The region that the frames must not leave, relays included; empty if they may cross borders."""
+    """The region that the frames must not leave, even through a relay. It is empty if they may cross borders."""
 
     def __post_init__(self, token: object) -> None:
         if token is not _GATE_TOKEN:
             raise TypeError("a Permit is made by swarm.sovereignty.gate.Gate and nowhere else")
 
     def covers(self, kind: Kind, peer: str) -> bool:
-        """Whether a frame of `kind` may go to `peer`."""
+        """Return whether a frame of this kind may go to `peer`."""
         return kind in self.kinds and (self.peers is None or peer in self.peers)
 
 
@@ -97,62 +104,69 @@ _GATE_TOKEN = object()
 
 @dataclass(frozen=True)
 class Decision:
-    """One verdict of the gate.
+    """One decision of the gate, in the form that the ledger records.
 
-    Every decision on an update is an entry of the ledger (kind `decision`, to "gate", no bytes), and so is every denied
-    aggregate. Permitted aggregates have no such entry: their frames name the permit. The policy for them is the one in
-    the newest `policy` entry before them.
+    Every decision on an update becomes a ledger entry of kind `decision`, with the recipient "gate" and no bytes. So
+    does every denied aggregate. A permitted aggregate gets no such entry, because its frames name their permit, and its
+    policy is the one in the newest `policy` entry before them. The permit field of a `decision` entry looks like this:
 
-        permit/update/7/allowed/<policy>/<basis>          round 7; the basis is the base and the attempt it was made for
+        permit/update/7/allowed/<policy>/<basis>          the update of round 7, made for the base and attempt <basis>
         denied/update/7/purpose_mismatch/<policy>/<basis>
-        permit/verdict/7/verdict_only/<policy>/-          a vote on a candidate base: one bit, and no loss
-        permit/figures/0/allowed/<policy>/-               to a metrics service outside the run, once a start
-        policy/<policy>                                   from here on this policy is in force (`trained.py`)
-        sandbox/system-call-filter                        from here on the trainer has this level of isolation
+        permit/verdict/7/verdict_only/<policy>/-          a quality vote of one bit, without the loss
+        permit/figures/0/allowed/<policy>/-               figures for an outside metrics service, once per start
+        policy/<policy>                                   this policy applies from here onwards (`sessions.py`)
+        sandbox/system-call-filter                        the trainer has this isolation level from here onwards
     """
 
     verdict: Literal["permit", "denied"]
     subject: str
-    """`update`, `aggregate`, `verdict` or `figures`."""
+    """What the decision is about: `update`, `aggregate`, `verdict` or `figures`."""
     round: int
     code: Reason
     policy: str
-    """Hex SHA-256 of the policy in force; empty where there is none."""
+    """The SHA-256 of the active policy in hex, or empty if there is none."""
     basis: str = ""
     """The base and the attempt that an update was made for (`basis_of`)."""
     reason: str = ""
-    """A sentence for people; no part of the line."""
+    """An explanation for people, which is not part of `line`."""
 
     @property
     def line(self) -> str:
-        """The decision as the ledger writes it."""
+        """The decision as it is written in the permit field of its ledger entry."""
         fields = (self.verdict, self.subject, str(self.round), self.code.value, self.policy, self.basis)
-        return "/".join(field or _NONE for field in fields)
+        return "/".join(field or _EMPTY_FIELD for field in fields)
 
 
 def read_decision(line: str) -> Decision | None:
-    """The decision in a ledger entry's permit field; None if it is something else."""
-    parts = line.split("/")
-    if len(parts) != 6 or not parts[2].isdecimal() or parts[3] not in tuple(Reason):
+    """Parse the permit field of a ledger entry as a decision, or return None if it is something else."""
+    fields = ["" if field == _EMPTY_FIELD else field for field in line.split("/")]
+    if len(fields) != _DECISION_FIELDS:
         return None
-    verdict, subject, round_text, code, policy, basis = ("" if part == _NONE else part for part in parts)
+
+    verdict, subject, round_text, code, policy, basis = fields
     if verdict not in ("permit", "denied"):
+        return None
+    if not round_text.isdecimal() or code not in tuple(Reason):
         return None
     return Decision(verdict, subject, int(round_text), Reason(code), policy, basis)
 
 
 def basis_of(state_digest: bytes, term: int, attempt: int) -> str:
-    """The state before a round (the first half of its digest), and the attempt whose roster an update went into.
+    """Return an update's *basis*, which identifies the state before its round and the attempt that it went into.
 
-    If founders take a round back, the next round of the same number has a higher term, and so another basis.
+    The round number alone would be ambiguous. If the founders roll a round back, the next round with the same number
+    has a higher term, and therefore another basis.
     """
     return f"{state_digest.hex()[:DIGEST_CHARACTERS]}@{term}.{attempt}"
 
 
 @dataclass(frozen=True)
 class Denied:
-    """A refusal. `code` is stable, `reason` is for people, `policy` is the digest of the policy that was followed."""
+    """A refusal to let something leave, or to let work on data begin."""
 
     code: Reason
+    """A stable code for programs."""
     reason: str
+    """An explanation for people."""
     policy: str = ""
+    """The digest of the policy that was applied."""

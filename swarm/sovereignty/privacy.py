@@ -1,8 +1,8 @@
-"""Judges the receipts for differential privacy: how much of its budget a peer's data has spent so far.
+"""Checks a trainer's differential privacy receipts against the budget in the data policy.
 
-A trainer under `privacy = "dp"` hands over a receipt with every update. The gate lets no update out without a good one.
-A receipt is the trainer's own word: no other code checks that the noise was added. `peers/privacy` computes the
-figures.
+A trainer with `privacy = "dp"` attaches a receipt to every update, which states how much of the budget it has spent so
+far. The gate lets no update leave without a valid one. A receipt is only the trainer's claim, because no other code can
+check that the noise was really added. `peers/privacy` computes the figures.
 """
 
 import math
@@ -17,27 +17,27 @@ MAX_STEPS = 2**48
 
 
 class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The published guarantee for one unit of a peer's data, over all its training in this run."""
+    """The privacy guarantee that a peer publishes, which covers all its training in this run."""
 
     unit: Unit
-    """One record: the unit whose absence would have changed hardly anything."""
+    """What counts as one example, whose presence in the data the guarantee hides."""
     epsilon: float
-    """Cumulative, for all of `steps`."""
+    """The cumulative epsilon of all `steps`."""
     delta: float
     noise_multiplier: float
     max_grad_norm: float
     steps: int
-    """All steps so far, those of dropped updates included; batches by Poisson sampling."""
+    """The number of steps so far, including those of dropped updates. Their batches are drawn by Poisson sampling."""
     accountant: str
-    """The analysis that gives `epsilon`."""
+    """The name of the analysis that computed `epsilon`."""
 
 
 class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A trainer's statement on an update that it hands over."""
+    """A trainer's statement of the privacy that it has spent, up to and including one update."""
 
     spent: Spent
     update_steps: int
-    """Steps in this very update; 0 once the budget is spent."""
+    """The number of steps in this update, which is 0 once the budget is used up."""
 
 
 class Budget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -51,7 +51,7 @@ class Budget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def budget_of(rules: DpRules, delta: float) -> Budget:
-    """The budget under a policy's `[dp]` table in a run with this delta."""
+    """Return the budget for a policy's `[dp]` table in a run with this delta."""
     return Budget(
         unit=rules.unit,
         epsilon=rules.epsilon,
@@ -62,16 +62,23 @@ def budget_of(rules: DpRules, delta: float) -> Budget:
 
 
 def check_receipt(receipt: Receipt | None, budget: Budget) -> tuple[Reason, str] | None:
-    """Why an update with this receipt may not leave; None if it may."""
+    """Return the reason code and message if an update with this receipt may not leave, or None if it may."""
     if receipt is None:
         return Reason.PRIVACY_RECEIPT_MISSING, "the update came without a receipt for the privacy it has cost"
+
     spent = receipt.spent
-    if find_fault(spent) is not None:
-        return Reason.PRIVACY_RECEIPT_WRONG, f"the update's privacy receipt is none: {find_fault(spent)}"
-    said = (spent.unit, spent.delta, spent.noise_multiplier, spent.max_grad_norm)
-    asked = (budget.unit, budget.delta, budget.noise_multiplier, budget.max_grad_norm)
-    if said != asked:
-        return Reason.PRIVACY_RECEIPT_WRONG, f"the update's receipt is for {said}, policy and charter ask for {asked}"
+    # This comes before the comparison with the budget, which an epsilon of NaN would pass.
+    fault = find_fault(spent)
+    if fault is not None:
+        return Reason.PRIVACY_RECEIPT_WRONG, f"the update's privacy receipt is invalid: {fault}"
+
+    claimed = (spent.unit, spent.delta, spent.noise_multiplier, spent.max_grad_norm)
+    required = (budget.unit, budget.delta, budget.noise_multiplier, budget.max_grad_norm)
+    if claimed != required:
+        return (
+            Reason.PRIVACY_RECEIPT_WRONG,
+            f"the update's receipt is for {claimed}, policy and charter ask for {required}",
+        )
     if spent.epsilon > budget.epsilon:
         return (
             Reason.PRIVACY_BUDGET_EXCEEDED,
@@ -86,9 +93,12 @@ def check_receipt(receipt: Receipt | None, budget: Budget) -> tuple[Reason, str]
 
 
 def find_fault(spent: Spent) -> str | None:
-    """A fault that no honest statement has: a number out of range, or an unprintable name. None if there is none."""
+    """Describe a value that no honest trainer would report, such as a number out of range.
+
+    Return None if all is well.
+    """
     if not (math.isfinite(spent.epsilon) and spent.epsilon >= 0):
-        return "epsilon is no number from 0 on"
+        return "epsilon is negative or not finite"
     if not 0 < spent.delta < 1:
         return "delta is not between 0 and 1"
     if not all(math.isfinite(value) and value > 0 for value in (spent.noise_multiplier, spent.max_grad_norm)):

@@ -1,13 +1,13 @@
-"""Stable codes for permits and refusals, for programs, ledgers and exports. Sentences are for people.
+"""The stable codes that tell programs, ledgers and exports why something was permitted or refused.
 
-A code never changes its meaning; docs/reference/events.md has the table.
+A code never changes its meaning, unlike the message beside it. `docs/reference/events.md` lists them all.
 """
 
 from enum import StrEnum
 
 
 class Reason(StrEnum):
-    """One code per rule."""
+    """The rule that decided a request."""
 
     ALLOWED = "allowed"
     """No rule forbids the request."""
@@ -70,9 +70,9 @@ class Reason(StrEnum):
     AGGREGATE_TOO_SMALL = "aggregate_too_small"
     """A sum that would cross a border has too few members in it."""
     NOT_MASKED = "not_masked"
-    """Too few members are there for a secure sum to hide this peer's update in."""
+    """Too few members are present for a secure sum to hide this peer's update."""
     VERDICT_ONLY = "verdict_only"
-    """Allowed to accept or reject a candidate base, but not to tell by how much the loss has changed."""
+    """The peer may accept or reject a candidate base, but may not report by how much the loss has changed."""
     SERVICE_NOT_NAMED = "service_not_named"
     """The policy's `figures_to` does not list this metrics service."""
     NOT_ADMITTED = "not_admitted"

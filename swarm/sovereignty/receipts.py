@@ -1,11 +1,11 @@
-"""Receipts: each round, a peer countersigns the frames that arrived from each other peer.
+"""Receipts, with which a peer countersigns the frames that it has received from each other peer, once a round.
 
     STATE/receipts/given/<peer id>.jsonl    receipts that this peer has signed, saved before they are sent
     STATE/receipts/got/<peer id>.jsonl      receipts that other peers have signed for this one
-    STATE/receipts/got/<peer id>.count      how many frames those count, up to a byte of that file; only a cache
+    STATE/receipts/got/<peer id>.count      a cache of how many frames those cover, up to an offset in that file
 
-Frames arrive in another order than they were sent, and a cut stream loses some. So a receipt lists digests instead of
-chaining them. `tapestry audit reconcile` matches them with the sender's ledger entry by entry.
+Frames may arrive out of order, and a broken stream loses some, so a receipt lists their digests instead of chaining
+them. `tapestry audit reconcile` matches these with the sender's ledger, entry by entry.
 """
 
 from array import array
@@ -23,92 +23,97 @@ from swarm.sovereignty import statements
 from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, Receipt, Signed
 
 Buffer = bytes | bytearray | memoryview
-MAX_SENDERS = 4096
-"""Peers whose frames wait at once."""
-MAX_WAITING_FRAMES = 16 * MAX_RECEIPT_FRAMES
-"""Of one peer. Frames beyond these are never countersigned."""
-MAX_TOTAL_WAITING_FRAMES = 4 * MAX_WAITING_FRAMES
-"""Of all peers together: about 20 MB."""
-_DIGEST_BYTES = 32
 RECEIPTS_NAME = "receipts"
+MAX_SENDERS = 4096
+"""The number of peers whose frames can wait for a receipt at the same time."""
+MAX_WAITING_FRAMES = 16 * MAX_RECEIPT_FRAMES
+"""The number of frames from one peer that can wait. Further frames are never countersigned."""
+MAX_TOTAL_WAITING_FRAMES = 4 * MAX_WAITING_FRAMES
+"""The same limit for all peers together, which takes about 20 MB."""
 MAX_RECEIPTS_PER_FRAME = 16
-"""Receipts in one frame."""
 MAX_UNSENT_PEERS = 256
-"""Peers whose untaken receipts are kept in memory."""
+"""The number of peers whose undelivered receipts are kept in memory."""
+_DIGEST_BYTES = 32
 _COUNT_EVERY = 32
-"""Receipts of one peer between two writes of their count. After a start, only those since are read."""
+"""A peer's `.count` file is rewritten after this many receipts. After a restart, only later receipts are read."""
 
 
 @dataclass
-class _Waiting:
-    """Frames of one sender, in the order they came: 40 bytes each, since there may be many."""
+class _WaitingFrames:
+    """One sender's frames in order of arrival, packed into 40 bytes each because there may be many."""
 
     digests: bytearray = field(default_factory=bytearray)
     sizes: "array[int]" = field(default_factory=lambda: array("Q"))
 
 
 class FrameInbox:
-    """The frames that arrived and are not yet on a receipt, by sender.
+    """The digests and sizes of the frames that have arrived and are not on a receipt yet, by sender.
 
-    The notes are kept in memory, so a crash loses them. Their number is limited for each sender and for all together.
-    To make room, those of the sender that has been silent for longest are dropped. Their frames are never
-    countersigned, as the sender can see from its own ledger.
+    They are kept in memory, so a crash loses them. Their number is limited for each sender and in total. When space
+    runs out, the frames of the sender that has been silent for longest are dropped. Those are never countersigned,
+    which the sender can see from its own ledger.
     """
 
     def __init__(self) -> None:
-        self._senders: OrderedDict[PeerId, _Waiting] = OrderedDict()
-        """The sender that was heard last comes last."""
-        self._waiting = 0
+        self._senders: OrderedDict[PeerId, _WaitingFrames] = OrderedDict()
+        """Ordered by the time of each sender's latest frame, oldest first."""
+        self._total_frames = 0
 
     def note(self, sender: PeerId, payload: Buffer, digest: bytes = b"") -> None:
-        """Notes a frame that arrived from `sender`. The caller may know its digest already."""
+        """Add a frame that has arrived from `sender`. A caller that already has its digest can pass it."""
         waiting = self._senders.get(sender)
         if waiting is None:
             if len(self._senders) >= MAX_SENDERS:
                 self._forget_oldest()
-            waiting = self._senders[sender] = _Waiting()
+            waiting = _WaitingFrames()
+            self._senders[sender] = waiting
         self._senders.move_to_end(sender)
         if len(waiting.sizes) >= MAX_WAITING_FRAMES:
             return
-        waiting.digests += digest or blake3(payload).digest()
+
+        if not digest:
+            digest = blake3(payload).digest()
+        waiting.digests += digest
         waiting.sizes.append(len(payload))
-        self._waiting += 1
-        if self._waiting > MAX_TOTAL_WAITING_FRAMES:
+        self._total_frames += 1
+        if self._total_frames > MAX_TOTAL_WAITING_FRAMES:
             self._forget_oldest()
 
     def take(self, sender: PeerId) -> list[tuple[bytes, int]]:
-        """Takes out the oldest frames of one sender, as (digest, bytes): at most as many as fit on a receipt."""
+        """Remove as many of a sender's oldest frames as fit on one receipt, and return their digests and sizes."""
         waiting = self._senders.get(sender)
         if waiting is None:
             return []
+
         sizes = waiting.sizes[:MAX_RECEIPT_FRAMES].tolist()
-        digests = bytes(waiting.digests[: len(sizes) * _DIGEST_BYTES])
-        del waiting.digests[: len(digests)]
+        packed = bytes(waiting.digests[: len(sizes) * _DIGEST_BYTES])
+        del waiting.digests[: len(packed)]
         del waiting.sizes[: len(sizes)]
-        self._waiting -= len(sizes)
+        self._total_frames -= len(sizes)
         if not waiting.sizes:
             del self._senders[sender]
-        return [(digests[n * _DIGEST_BYTES : (n + 1) * _DIGEST_BYTES], size) for n, size in enumerate(sizes)]
+
+        return [(packed[i * _DIGEST_BYTES : (i + 1) * _DIGEST_BYTES], size) for i, size in enumerate(sizes)]
 
     @property
     def senders(self) -> list[PeerId]:
-        """Peers whose frames wait."""
+        """The peers that have frames waiting."""
         return list(self._senders)
 
     def _forget_oldest(self) -> None:
         _, waiting = self._senders.popitem(last=False)
-        self._waiting -= len(waiting.sizes)
+        self._total_frames -= len(waiting.sizes)
 
 
 @dataclass
-class _Count:
-    """Sums up the receipts of one peer that countersigns."""
+class _ReceiptTally:
+    """A summary of the receipts that one other peer has signed for this one."""
 
     newest: int = 0
-    """The highest number."""
+    """The highest receipt number."""
     frames: int = 0
     unsaved: int = 0
-    """Receipts that the count on disk lacks."""
+    """The number of receipts that the `.count` file does not include yet."""
 
     def add(self, receipt: Receipt) -> None:
         self.newest = max(self.newest, receipt.number)
@@ -117,81 +122,102 @@ class _Count:
 
 
 class Receipts:
-    """Receipts given and got by one peer."""
+    """The receipts that one peer has signed and received. Methods that use the disk raise `StateError` if it fails."""
 
     def __init__(self, folder: Path, identity: Identity, run_id: str) -> None:
-        """Makes the folders. Raises StateError."""
-        self._given, self._got = folder / RECEIPTS_NAME / "given", folder / RECEIPTS_NAME / "got"
+        """Create the receipt folders in the state folder `folder`."""
+        self._issued_folder = folder / RECEIPTS_NAME / "given"
+        self._received_folder = folder / RECEIPTS_NAME / "got"
         self._identity = identity
         self._run_id = run_id
-        self._numbers: dict[PeerId, int] = {}
+        self._last_numbers: dict[PeerId, int] = {}
+        """The number of the last receipt that this peer has signed for each sender."""
         self._unsent: OrderedDict[PeerId, list[Signed]] = OrderedDict()
-        """Receipts that their peers have not taken. Beyond `MAX_UNSENT_PEERS` the oldest stay only in the files."""
-        self._counted: dict[PeerId, _Count] = {}
+        """Receipts that were not delivered yet. Beyond `MAX_UNSENT_PEERS`, the oldest remain only in the files."""
+        self._tallies: dict[PeerId, _ReceiptTally] = {}
+
         with disk_errors(folder / RECEIPTS_NAME):
-            for path in (self._given, self._got):
+            for path in (self._issued_folder, self._received_folder):
                 path.mkdir(parents=True, exist_ok=True)
 
     def countersign(self, inbox: FrameInbox, sender: PeerId, at: float) -> tuple[Signed, ...]:
-        """Signs receipts for the frames in the inbox; returns all that `sender` has not taken. Raises StateError."""
+        """Sign and save receipts for a sender's frames in the inbox, and return all its undelivered receipts."""
         unsent = self._unsent.get(sender, [])
-        fresh: list[Signed] = []
-        while len(unsent) + len(fresh) < MAX_RECEIPTS_PER_FRAME and (frames := inbox.take(sender)):
-            if sender not in self._numbers:
-                given = statements.newest_first(self._given / f"{sender}.jsonl", Receipt.read)
-                self._numbers[sender] = next((receipt.number for _, receipt in given), 0)
-            self._numbers[sender] += 1
+        new_receipts: list[Signed] = []
+        while len(unsent) + len(new_receipts) < MAX_RECEIPTS_PER_FRAME:
+            frames = inbox.take(sender)
+            if not frames:
+                break
             digests = b"".join(digest for digest, _ in frames)
-            total = sum(size_bytes for _, size_bytes in frames)
-            receipt = Receipt(self._run_id, sender, self._numbers[sender], total, digests, at)
-            fresh.append(receipt.sign(self._identity))
-        if fresh:
-            statements.append(self._given / f"{sender}.jsonl", fresh)
-            self._unsent[sender] = unsent = [*unsent, *fresh]
+            total_bytes = sum(size_bytes for _, size_bytes in frames)
+            receipt = Receipt(self._run_id, sender, self._next_number(sender), total_bytes, digests, at)
+            new_receipts.append(receipt.sign(self._identity))
+
+        if new_receipts:
+            # Saving them before they are sent keeps a restarted peer from signing another receipt with the same number.
+            statements.append(self._issued_folder / f"{sender}.jsonl", new_receipts)
+            unsent = [*unsent, *new_receipts]
+            self._unsent[sender] = unsent
             self._unsent.move_to_end(sender)
             if len(self._unsent) > MAX_UNSENT_PEERS:
                 self._unsent.popitem(last=False)
         return tuple(unsent)
 
+    def _next_number(self, sender: PeerId) -> int:
+        """Allocate the number of the next receipt for a sender, continuing from the newest one on disk."""
+        if sender not in self._last_numbers:
+            last_number = 0
+            for _, receipt in statements.newest_first(self._issued_folder / f"{sender}.jsonl", Receipt.read):
+                last_number = receipt.number
+                break
+            self._last_numbers[sender] = last_number
+        self._last_numbers[sender] += 1
+        return self._last_numbers[sender]
+
     def mark_delivered(self, sender: PeerId) -> None:
-        """Notes that `sender` has taken its receipts."""
+        """Note that `sender` has received its receipts, so that they are not sent again."""
         self._unsent.pop(sender, None)
 
-    def keep(self, signed: Signed, most_frames: int) -> None:
-        """Saves a receipt of another peer, to which this peer has sent at most `most_frames`.
+    def keep(self, signed: Signed, max_frames: int) -> None:
+        """Save a receipt from another peer, to which this peer has sent at most `max_frames` frames in total.
 
         Raises:
-            ProtocolError: the receipt is not for this peer, or counts more frames than were sent.
-            StateError: the disk refuses.
+            ProtocolError: The receipt is not for this peer, or counts more frames than were sent.
         """
         receipt = Receipt.read(signed)
-        if (receipt.sender, receipt.run_id) != (self._identity.peer_id, self._run_id):
+        if receipt.sender != self._identity.peer_id or receipt.run_id != self._run_id:
             raise ProtocolError("a receipt for another peer or another run")
-        path = self._got / f"{signed.author}.jsonl"
-        if signed.author not in self._counted:
-            self._counted[signed.author] = _read_count(path)
-        count = self._counted[signed.author]
-        if receipt.number <= count.newest:
-            return  # it was sent twice, because the answer was lost
-        if count.frames + len(receipt.frames) > most_frames:
+
+        path = self._received_folder / f"{signed.author}.jsonl"
+        if signed.author not in self._tallies:
+            self._tallies[signed.author] = _read_tally(path)
+        tally = self._tallies[signed.author]
+        if receipt.number <= tally.newest:
+            return  # The receipt was sent twice, because the answer was lost.
+        # This bound keeps another peer from filling the disk with invented receipts.
+        if tally.frames + len(receipt.frames) > max_frames:
             raise ProtocolError("receipts for more frames than were sent")
+
         statements.append(path, [signed])
-        count.add(receipt)
-        if count.unsaved >= _COUNT_EVERY:
-            count.unsaved = 0
+        tally.add(receipt)
+        if tally.unsaved >= _COUNT_EVERY:
+            tally.unsaved = 0
             with suppress(OSError):
-                path.with_suffix(".count").write_text(f"{path.stat().st_size} {count.newest} {count.frames}\n")
+                path.with_suffix(".count").write_text(f"{path.stat().st_size} {tally.newest} {tally.frames}\n")
 
 
-def _read_count(path: Path) -> _Count:
-    """Counts the receipts in a file, from the saved count on. Raises StateError."""
-    offset, count = 0, _Count()
+def _read_tally(path: Path) -> _ReceiptTally:
+    """Tally the receipts in a file, starting from its `.count` cache if that is usable."""
+    offset = 0
+    tally = _ReceiptTally()
     with suppress(OSError, ValueError):
         text = path.with_suffix(".count").read_text()
         counted_bytes, newest, frames = map(int, text.split())
-        # A power cut may tear the count, or take the end of the receipts.
+        # A power cut may have torn the cache, or lost the end of the receipts that it counts.
         if text.endswith("\n") and 0 <= counted_bytes <= statements.size_bytes(path):
-            offset, count = counted_bytes, _Count(newest, frames)
+            offset = counted_bytes
+            tally = _ReceiptTally(newest, frames)
+
     for _, receipt in statements.read_verified(path, Receipt.read, offset):
-        count.add(receipt)
-    return count
+        tally.add(receipt)
+    return tally

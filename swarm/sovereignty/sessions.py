@@ -1,11 +1,11 @@
-"""Records a peer's training data, session by session: STATE/trained.jsonl has one line for each start of its node.
+"""Records which data a peer trained on in each *session*, which lasts from one start of its node to the next.
 
-A line names the data sets in use, their policy, and the entry of the ledger from which on they were used. Until the
-next line, all updates in the ledger's decisions were made from these data sets alone. The line's digest is in the
-ledger as a `policy` entry. So a later change to the line would break the log that other peers witness. Readers skip a
-line that was torn by a crash: its session had not begun.
+Each line of `STATE/trained.jsonl` names the data sets in use, their policy, and the ledger entry at which the session
+began. Until the next line, every update in the ledger's decisions was made from these data sets alone. The line's
+digest is written to the ledger as a `policy` entry, so changing the line later would contradict the tree heads that
+notaries keep. Readers skip a line that a crash has torn, because its session never began.
 
-A session's residual is made from its data, too. So it is dropped if the next session lacks one of the data sets.
+A session's residual is derived from its data too, so it is dropped if the next session lacks one of the data sets.
 """
 
 import os
@@ -27,91 +27,125 @@ from swarm.versioning import serialization
 
 TRAINED_NAME = "trained.jsonl"
 POLICY_ENTRY = "policy/"
-"""Prefix of a session's line in the ledger."""
+"""The prefix of the ledger entry that marks the start of a session."""
 _OWNER_ONLY = 0o600
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One line."""
+    """One line of `trained.jsonl`."""
 
     at: float
-    """Unix seconds."""
+    """The time at which the session began, in Unix seconds."""
     entry: int
-    """Entries of the ledger before this session's own."""
+    """The number of ledger entries that precede this session's `policy` entry."""
     policy: str
-    """Hex digest of the policy in force."""
+    """The digest of the active policy, in hex."""
     data: tuple[Artefact, ...]
 
     def uses(self, source: str) -> bool:
+        """Return whether the session trained on the data set with this name."""
         return any(artefact.source == source for artefact in self.data)
 
 
 @dataclass(frozen=True)
 class SessionStart:
-    """A session that is on record."""
+    """A session that has just been recorded, and how its data differs from the previous session's."""
 
     session: Session
     withdrawn: tuple[str, ...]
-    """Data sets of the last session that this one lacks or has with other content."""
+    """The names of the previous session's data sets that are now missing or have different content."""
 
 
 def begin_session(
     folder: Path, ledger: Ledger, *, policy: str, data: Sequence[DataUsed], isolation: str, owner: str, at: float
 ) -> SessionStart:
-    """Puts a session on record, here and in the ledger, before anything made in it can leave. Raises StateError."""
-    before = read_sessions(folder)
-    known = {(each.source, each.version): each.salt for session in before for each in session.data}
-    artefacts: list[Artefact] = []
-    for each in data:
-        salt = known.get((each.name, each.digest)) or os.urandom(SALT_BYTES)
-        artefacts.append(make_artefact(each, restrictions_of(each, isolation), owner=owner, salt=salt))
-    session = Session(at=at, entry=ledger.size, policy=policy, data=tuple(artefacts))
+    """Record a new session in the state folder and in the ledger. Call this before any of its updates can leave.
+
+    Raises:
+        StateError: The session could not be recorded.
+    """
+    earlier_sessions = read_sessions(folder)
+    artefacts = _make_artefacts(data, earlier_sessions, isolation, owner)
+    session = Session(at=at, entry=ledger.size, policy=policy, data=artefacts)
+
+    # The line is made durable first, so that the ledger never commits to a line that a crash could lose.
     line = serialization.to_json(session)
-    path = folder / TRAINED_NAME
+    _append_line(folder / TRAINED_NAME, line)
+    ledger.note(line, f"{POLICY_ENTRY}{policy}")
+
+    versions = {artefact.source: artefact.version for artefact in artefacts}
+    previous_data = earlier_sessions[-1].data if earlier_sessions else ()
+    withdrawn = tuple(old.source for old in previous_data if versions.get(old.source) != old.version)
+    return SessionStart(session, withdrawn)
+
+
+def _make_artefacts(
+    data: Sequence[DataUsed], earlier_sessions: Sequence[Session], isolation: str, owner: str
+) -> tuple[Artefact, ...]:
+    """Describe each data set. Unchanged content reuses its earlier salt, so that it keeps its id across sessions."""
+    salts: dict[tuple[str, str], bytes] = {}
+    for session in earlier_sessions:
+        for artefact in session.data:
+            salts[artefact.source, artefact.version] = artefact.salt
+
+    artefacts: list[Artefact] = []
+    for dataset in data:
+        salt = salts.get((dataset.name, dataset.digest))
+        if not salt:
+            salt = os.urandom(SALT_BYTES)
+        artefacts.append(make_artefact(dataset, restrictions_of(dataset, isolation), owner=owner, salt=salt))
+    return tuple(artefacts)
+
+
+def _append_line(path: Path, line: bytes) -> None:
+    """Append a line durably to a file that only its owner can read, because it contains the private tier."""
     try:
-        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY), "ab+") as file:
-            file.write(b"\n" * ends_inside_a_line(file) + line + b"\n")
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY)
+        with os.fdopen(descriptor, "ab+") as file:
+            separator = b"\n" if ends_inside_a_line(file) else b""
+            file.write(separator + line + b"\n")
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
         raise StateError(f"cannot write {path}, so nothing may leave: {error.strerror}") from None
-    ledger.note(line, f"{POLICY_ENTRY}{policy}")
-    now = {each.source: each.version for each in artefacts}
-    earlier = before[-1].data if before else ()
-    gone = tuple(each.source for each in earlier if now.get(each.source) != each.version)
-    return SessionStart(session, gone)
 
 
 def read_sessions(folder: Path) -> tuple[Session, ...]:
-    """Every session in a state folder, the oldest first; none where there is no file. Raises StateError."""
+    """Return the sessions in a state folder, oldest first, or raise `StateError` if their file is unreadable."""
     return tuple(session for session, _ in read_sessions_with_digests(folder))
 
 
 def read_sessions_with_digests(folder: Path) -> list[tuple[Session, str]]:
-    """Every session with the digest that its entry in the ledger has. Raises StateError."""
+    """Return the same sessions as `read_sessions`, each with the digest that its ledger entry should have."""
     path = folder / TRAINED_NAME
     with disk_errors(path, "read"):
         lines = path.read_bytes().split(b"\n") if path.exists() else []
-    found: list[tuple[Session, str]] = []
+
+    sessions: list[tuple[Session, str]] = []
     for line in lines:
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            found.append((msgspec.json.decode(line, type=Session), blake3.blake3(line).hexdigest()))
-    return found
+            session = msgspec.json.decode(line, type=Session)
+            sessions.append((session, blake3.blake3(line).hexdigest()))
+    return sessions
 
 
 def write_artefacts(state: Path, out: Path, tier: Tier) -> int:
-    """Writes the sessions of a state folder as a tier may see them; returns how many. Raises StateError or OSError.
+    """Export the sessions of a state folder with the fields that a tier may see, and return their number.
 
-    Each JSON line names the session's entry in the ledger, so that a reader can match it with the ledger's own export.
+    Each JSON line names the session's ledger entry, so that a reader can match it with an export of the ledger.
+
+    Raises:
+        StateError: The sessions cannot be read.
+        OSError: `out` already exists or cannot be written.
     """
-    lines = read_sessions_with_digests(state)
+    sessions = read_sessions_with_digests(state)
     with out.open("xb") as file:
-        for session, digest in lines:
-            shown: dict[str, object] = {"entry": session.entry, "at": session.at, "tier": tier}
+        for session, digest in sessions:
+            fields: dict[str, object] = {"entry": session.entry, "at": session.at, "tier": tier}
             if tier is not Tier.PUBLIC:
-                shown["policy"] = session.policy
+                fields["policy"] = session.policy
             if tier is Tier.PRIVATE:
-                shown["digest"] = digest
-            shown["artefacts"] = [visible_fields(artefact, tier) for artefact in session.data]
-            file.write(msgspec.json.encode(shown) + b"\n")
-    return len(lines)
+                fields["digest"] = digest
+            fields["artefacts"] = [visible_fields(artefact, tier) for artefact in session.data]
+            file.write(msgspec.json.encode(fields) + b"\n")
+    return len(sessions)

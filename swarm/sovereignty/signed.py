@@ -1,7 +1,7 @@
-"""The statements that peers sign about ledgers, and their verification: tree heads and receipts.
+"""The two statements that peers sign about ledgers, tree heads and receipts, and their verification.
 
-A statement travels and is kept inside `Signed`, as the exact bytes that were signed. So nothing has to be re-encoded to
-verify it. On disk each is one JSON line (`encode_line`).
+A statement is sent and stored inside `Signed`, as the exact bytes that were signed, so verifying it needs no
+re-encoding. On disk, each one is a JSON line (`encode_line`).
 """
 
 import math
@@ -18,9 +18,9 @@ from swarm.versioning import serialization
 
 MAX_HEAD_BYTES = 1024
 MAX_RECEIPT_FRAMES = 8192
-"""Frames one receipt speaks for: about a quarter of a megabyte."""
+"""The number of frames that one receipt can cover. Their digests take about a quarter of a megabyte."""
 MAX_RECEIPT_BYTES = MAX_RECEIPT_FRAMES * HASH_BYTES + 1024
-_MOST = 2**53
+_MAX_COUNT = 2**53
 
 
 class Signed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -32,16 +32,19 @@ class Signed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Base of tree heads and receipts: msgpack, signed with the class name as the signature's domain."""
+    """The base class of tree heads and receipts.
+
+    A statement is encoded as msgpack. Its class name is the signature's domain, so one kind cannot pass for the other.
+    """
 
     def sign(self, identity: Identity) -> Signed:
-        """This statement under the author's signature."""
+        """Return this statement, signed by `identity`."""
         payload = serialization.to_msgpack(self)
         return Signed(identity.peer_id, payload, identity.sign(type(self).__name__, payload))
 
     @classmethod
     def _read(cls, signed: Signed, max_bytes: int) -> Self:
-        """The statement inside. Raises ProtocolError."""
+        """Check the size and the signature, and only then decode the payload. Raise `ProtocolError` on failure."""
         if len(signed.payload) > max_bytes:
             raise ProtocolError(f"a {cls.__name__} of {len(signed.payload)} bytes")
         if not verify(signed.author, signed.signature, cls.__name__, signed.payload):
@@ -53,7 +56,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TreeHead(Statement, frozen=True):
-    """States that `author`'s ledger in this run began, at that time, with `size` entries under this Merkle root."""
+    """The author's statement that the first `size` entries of its ledger in this run have this Merkle root."""
 
     run_id: str
     size: int
@@ -64,9 +67,10 @@ class TreeHead(Statement, frozen=True):
 
     @classmethod
     def read(cls, signed: Signed) -> "TreeHead":
-        """The head inside, after checking its author's signature. Raises ProtocolError."""
+        """Verify the author's signature and return the head, or raise `ProtocolError` if it is invalid."""
         head = cls._read(signed, MAX_HEAD_BYTES)
-        if len(head.root) != HASH_BYTES or not (0 < head.size <= _MOST and 0 <= head.round <= _MOST):
+        counts_are_valid = 0 < head.size <= _MAX_COUNT and 0 <= head.round <= _MAX_COUNT
+        if len(head.root) != HASH_BYTES or not counts_are_valid:
             raise ProtocolError("a TreeHead that no ledger has")
         if not math.isfinite(head.at):
             raise ProtocolError("a TreeHead without a time")
@@ -74,44 +78,45 @@ class TreeHead(Statement, frozen=True):
 
 
 class Receipt(Statement, frozen=True):
-    """States that `author` has received these frames from `sender` since its last receipt, in order of arrival.
+    """The author's statement that it has received these frames from `sender` since its last receipt, in this order.
 
-    A stream may be cut with frames on their way: a receipt covers only the frames that arrived.
+    A stream may break while frames are in flight, so a receipt covers only those that arrived.
     """
 
     run_id: str
     sender: PeerId
     number: int
-    """1 for the author's first receipt to this sender."""
+    """Counts the author's receipts to this sender, starting from 1."""
     bytes: int
     digests: Octets
-    """BLAKE3 of each frame's payload, 32 bytes each."""
+    """The BLAKE3 digests of the frames' payloads, concatenated, 32 bytes each."""
     at: float
 
     @classmethod
     def read(cls, signed: Signed) -> "Receipt":
-        """The receipt inside, after checking its author's signature. Raises ProtocolError."""
+        """Verify the author's signature and return the receipt, or raise `ProtocolError` if it is invalid."""
         receipt = cls._read(signed, MAX_RECEIPT_BYTES)
-        if len(receipt.digests) % HASH_BYTES or not (0 < receipt.number <= _MOST and 0 <= receipt.bytes <= _MOST):
+        counts_are_valid = 0 < receipt.number <= _MAX_COUNT and 0 <= receipt.bytes <= _MAX_COUNT
+        if len(receipt.digests) % HASH_BYTES != 0 or not counts_are_valid:
             raise ProtocolError("a Receipt that counts what cannot be")
         return receipt
 
     @property
     def frames(self) -> list[str]:
-        """Hex digests, as the sender's ledger writes them."""
-        return [self.digests[at : at + HASH_BYTES].hex() for at in range(0, len(self.digests), HASH_BYTES)]
+        """The frames' digests in hex, as the sender's ledger writes them."""
+        return [self.digests[start : start + HASH_BYTES].hex() for start in range(0, len(self.digests), HASH_BYTES)]
 
 
 def encode_line(signed: Signed) -> bytes:
-    """One line of a file of statements, newline included."""
+    """Return a statement as one line of a file, including the newline."""
     return serialization.to_json(signed) + b"\n"
 
 
 def decode_line(line: bytes) -> Signed:
-    """The statement in a line, not yet verified.
+    """Return the statement in a line, without verifying its signature.
 
     Raises:
-        ProtocolError: the line is no signed statement.
+        ProtocolError: The line is not a signed statement.
     """
     try:
         return msgspec.json.decode(line, type=Signed)

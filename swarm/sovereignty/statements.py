@@ -1,7 +1,7 @@
-"""Appends signed statements to files, one JSON line each, and reads them back.
+"""Reads and writes files of signed statements (tree heads or receipts), with one JSON line for each.
 
-A line torn by a crash is closed before the next one is written, and readers skip it. Every error of the disk is a
-StateError that names the file.
+A line that a crash has torn is closed before the next one is written, and readers skip it. A missing file counts as
+empty, and any other disk error is raised as a `StateError` that names the file.
 """
 
 import os
@@ -18,7 +18,7 @@ _BLOCK_BYTES = 64 * 1024
 
 
 def ends_inside_a_line(file: BinaryIO) -> bool:
-    """Whether a crash has torn the last line. Leaves the file at its end."""
+    """Return whether the file's last line lacks its newline, as after a crash. The position is left at the end."""
     if file.seek(0, os.SEEK_END) == 0:
         return False
     file.seek(-1, os.SEEK_END)
@@ -26,21 +26,22 @@ def ends_inside_a_line(file: BinaryIO) -> bool:
 
 
 def append(path: Path, statements: Iterable[Signed]) -> None:
-    """Adds statements at the end of a file, and makes the file if it is missing. Raises StateError."""
+    """Append statements to a file, which is created if necessary."""
     with disk_errors(path), path.open("ab+") as file:
-        file.write(b"\n" * ends_inside_a_line(file) + b"".join(map(encode_line, statements)))
+        separator = b"\n" if ends_inside_a_line(file) else b""
+        file.write(separator + b"".join(map(encode_line, statements)))
 
 
 def replace(path: Path, statements: Iterable[Signed]) -> None:
-    """Makes these the only statements in a file, in one step. Raises StateError."""
-    beside = path.with_name(path.name + ".new")
+    """Atomically replace the content of a file with these statements."""
+    temporary = path.with_name(path.name + ".new")
     with disk_errors(path):
-        beside.write_bytes(b"".join(map(encode_line, statements)))
-        beside.rename(path)
+        temporary.write_bytes(b"".join(map(encode_line, statements)))
+        temporary.rename(path)
 
 
 def read(path: Path, offset: int = 0) -> Iterator[Signed]:
-    """The statements in a file from a byte on, signatures not yet checked; none without a file. Raises StateError."""
+    """Yield the statements in a file from a byte offset onwards, without verifying their signatures."""
     with disk_errors(path), suppress(FileNotFoundError), path.open("rb") as lines:
         lines.seek(offset)
         for line in lines:
@@ -48,35 +49,41 @@ def read(path: Path, offset: int = 0) -> Iterator[Signed]:
                 yield decode_line(line)
 
 
-def read_verified(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
-    """The statements in a file with what `of` reads in them; damaged ones are skipped. Raises StateError."""
+def read_verified(path: Path, verify: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
+    """Yield each valid statement in a file together with its content.
+
+    Args:
+        verify: A function such as `TreeHead.read`. Statements for which it raises `ProtocolError` are skipped.
+    """
     for signed in read(path, offset):
         with suppress(ProtocolError):
-            yield signed, of(signed)
+            yield signed, verify(signed)
 
 
-def newest_first(path: Path, of: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
-    """As `read_verified`, from the end of the file. Only as much is read as the caller takes."""
-    rest = b""
+def newest_first(path: Path, verify: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
+    """Yield the same as `read_verified` in reverse order, reading only as much of the file as the caller consumes."""
+    partial_line = b""
     for end in range(size_bytes(path), 0, -_BLOCK_BYTES):
         start = max(0, end - _BLOCK_BYTES)
         with disk_errors(path), path.open("rb") as file:
             file.seek(start)
-            lines = (file.read(end - start) + rest).split(b"\n")
-        rest = lines.pop(0) if start else b""  # it may begin in the block before
+            lines = (file.read(end - start) + partial_line).split(b"\n")
+
+        # The block's first line may have begun in the preceding block.
+        partial_line = lines.pop(0) if start > 0 else b""
         for line in reversed(lines):
             with suppress(ProtocolError):
                 signed = decode_line(line)
-                yield signed, of(signed)
+                yield signed, verify(signed)
 
 
 def size_bytes(path: Path) -> int:
-    """0 where there is no file. Raises StateError."""
+    """Return the size of a file, or 0 if it does not exist."""
     with disk_errors(path):
         return path.stat().st_size if path.exists() else 0
 
 
 def count(path: Path) -> int:
-    """Lines in a file; 0 where there is none. Raises StateError."""
+    """Return the number of lines in a file, or 0 if it does not exist."""
     with disk_errors(path):
         return path.read_bytes().count(b"\n") if path.exists() else 0

@@ -1,6 +1,6 @@
 """The purposes and the protections that policy files choose from.
 
-These are only names: `gate.py` decides what follows from them, and `lattice.py` how they combine.
+This module only names them. `gate.py` enforces them, and `lattice.py` combines those of several data sets.
 """
 
 from enum import StrEnum
@@ -21,9 +21,9 @@ class Privacy(StrEnum):
     """The protection that a data set requires for anything derived from it that leaves the peer."""
 
     LICENCE = "licence"
-    """Tier 1: licence gates and audit; nothing beyond what every peer does."""
+    """Tier 1: licence checks and an auditable ledger, which every peer has anyway."""
     DP = "dp"
-    """Tier 2: record-level differential privacy, as the policy's `[dp]` table says."""
+    """Tier 2: example-level differential privacy, with the settings in the policy's `[dp]` table."""
     SECAGG = "secagg"
     """Tier 3: secure aggregation; no peer sees a single update of another."""
     ENCLAVE = "enclave"

@@ -1,1 +1,1 @@
-"""Reads ledgers offline, for `tapestry audit`: checks, comparisons and exports. Begin with `audit.py`."""
+"""Offline checks, comparisons and exports of ledgers, for `tapestry audit`. Start reading at `audit.py`."""

@@ -1,8 +1,11 @@
-"""Checks a ledger offline, without trusting its owner: alone, and against heads that other peers hold.
+"""Audits a ledger offline, without trusting its owner: on its own, and against the tree heads that notaries keep.
 
-Alone, a ledger can only be consistent with itself: its lines follow from each other and fit the heads that its owner
-signed. The owner's key could sign another such history. Witnesses prevent that: a head that an honest peer holds binds
-every entry under it. Entries after the newest witnessed head are not bound.
+On its own, a ledger can only be self-consistent: each line's checksum follows from the previous one, and the entries
+match the heads that the owner signed. However, the owner could sign a different history that is just as consistent.
+Notaries prevent this, because a head that an honest peer has kept fixes every entry under it. Entries after the newest
+notarised head can still be rewritten.
+
+The fields and verdicts of the JSON report call notaries "witnesses", because their names are part of a released format.
 """
 
 import math
@@ -26,30 +29,32 @@ from swarm.sovereignty.signed import Signed, TreeHead
 from swarm.text.escaping import printable
 
 _FRAMING_BYTES = 4 + 16
+"""The length prefix and the authentication tag that a lane adds to each frame."""
 _SEGMENT_BYTES = 1448
-"""Content of a full packet of 1,500 bytes."""
+"""The TCP payload of a full packet of 1,500 bytes."""
 _HEADER_BYTES = 14 + 20 + 32
-_MAX_NAMED = 5
-"""Faults that are written out; more of them are counted."""
-_MAX_LISTED = 20
-"""Recipients that a text lists; the document has them all."""
+"""The headers of Ethernet, IPv4 and TCP with timestamps."""
+_MAX_NAMED_FAULTS = 5
+"""The number of faults that a report spells out. Further ones are only counted."""
+_MAX_LISTED_ROWS = 20
+"""The number of rows in a table of the text report. The JSON report has them all."""
 Recognise = Callable[[Entry], Kind | None]
-"""Gives today's kind of an entry of kind `corpus`, or None if it cannot tell."""
+"""A function that returns the kind which an old `corpus` entry would have today, or None if it cannot tell."""
 
 
 def on_wire_bytes(payload_bytes: int) -> int:
-    """Bytes that an interface counts for one frame of this length, to compare a ledger with its counters.
+    """Estimate the bytes that a network interface counts for one frame, to compare a ledger with its counters.
 
-    The ledger counts payload. A lane adds a length and a tag, and each TCP segment adds the headers of Ethernet, IPv4
-    and TCP with timestamps. Left out are acknowledgements of arriving data (up to 2.3 % of that data), handshakes,
-    retransmissions, and libp2p's idle traffic and framing.
+    The estimate adds framing and packet headers to the payload. It leaves out acknowledgements of incoming data (up to
+    2.3 % of that data), handshakes, retransmissions, and libp2p's idle traffic and framing.
     """
-    framed = payload_bytes + _FRAMING_BYTES
-    return framed + -(-framed // _SEGMENT_BYTES) * _HEADER_BYTES
+    framed_bytes = payload_bytes + _FRAMING_BYTES
+    segments = (framed_bytes + _SEGMENT_BYTES - 1) // _SEGMENT_BYTES
+    return framed_bytes + segments * _HEADER_BYTES
 
 
 class Code(StrEnum):
-    """Kinds of faults in a ledger. Codes are stable."""
+    """The stable codes for the kinds of fault that a ledger can have."""
 
     EDITED = "edited"
     """An entry was changed after it was written."""
@@ -71,7 +76,7 @@ class Code(StrEnum):
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault, with a sentence for people."""
+    """A fault in a ledger, with an explanation for people."""
 
     code: Code
     text: str
@@ -79,7 +84,7 @@ class Fault:
 
 @dataclass(frozen=True)
 class StoredHead:
-    """A tree head with a good signature, and the file that holds it."""
+    """A tree head with a valid signature, and the file in which it was found."""
 
     author: PeerId
     head: TreeHead
@@ -88,131 +93,166 @@ class StoredHead:
 
 @dataclass
 class Replay:
-    """A ledger file, read once from its first line to its last."""
+    """The totals, Merkle roots and faults from one pass over a ledger file."""
 
     entries: int = 0
     torn: int = 0
-    """Lines that a crash cut short; their frames did not leave."""
+    """The number of lines that a crash cut short. Their frames did not leave."""
     totals: Counter[str] = field(default_factory=Counter[str])
     recipients: Counter[str] = field(default_factory=Counter[str])
     wire_bytes: int = 0
-    """Bytes of all frames as an interface would count them, estimated."""
+    """The estimated size of all frames, as a network interface would count them."""
     roots: dict[int, bytes] = field(default_factory=dict[int, bytes])
-    """Merkle roots by number of entries: for each size that a head has, and for the whole ledger."""
+    """The Merkle root at each size that a head has, and at the size of the whole ledger."""
     faults: list[Fault] = field(default_factory=list[Fault])
     disclosure: Disclosure = field(default_factory=Disclosure)
+
+    def count(self, entry: Entry, recognise: Recognise | None) -> None:
+        """Add an entry's bytes to the totals."""
+        self.totals[entry.kind] += entry.bytes
+        self.recipients[entry.peer] += entry.bytes
+        if entry.bytes:
+            self.wire_bytes += on_wire_bytes(entry.bytes)
+
+        recognised = None
+        if recognise is not None and entry.kind is Kind.CORPUS:
+            recognised = recognise(entry)
+        self.disclosure.add(entry.kind, entry.bytes, entry.permit, recognised)
 
 
 @dataclass(frozen=True)
 class Audit:
-    """The result of an audit."""
+    """The result of an audit, which `tapestry audit verify` prints as text or JSON."""
 
     ledger: str
     peer: str | None
     verdict: str
-    """"self-consistent, unwitnessed", "witnessed" or "refuted"."""
+    """One of "self-consistent, unwitnessed", "witnessed" and "refuted"."""
     entries: int
     bytes: dict[str, int]
-    """By kind, as the ledger has it."""
+    """The bytes sent, by the kind that the ledger states."""
     recipients: dict[str, int]
-    """Bytes by peer id, "directory", or the address of a metrics service."""
+    """The bytes sent, by peer id, "directory", or the address of a metrics service."""
     wire_bytes: int
-    """Bytes on an Ethernet, headers included, estimated by `on_wire_bytes`."""
+    """The bytes on an Ethernet, including headers, as `on_wire_bytes` estimates them."""
     root: str
     own_heads: int
     torn_lines: int
     witnesses: tuple[str, ...]
-    """Files whose heads bind this ledger."""
+    """The notaries' files that contain heads of this ledger."""
     witnessed_entries: int
+    """The number of entries under the largest notarised head."""
     unwitnessed_entries: int
     notes: tuple[str, ...]
     faults: tuple[str, ...]
     codes: tuple[str, ...]
-    """Kinds of the faults, each once."""
+    """The distinct codes of the faults."""
     summary: str
-    """Whether text has left, and what the ledger proves, for people."""
+    """A paragraph for people on whether text has left, and on what the ledger proves."""
     disclosure: Disclosure
     later_heads: int = 0
-    """Witnessed heads that were signed after the checked copy was made."""
+    """The number of notarised heads that were signed after the audited copy was made."""
 
     @property
     def text(self) -> str:
-        sent = sum(self.bytes.values())
-        found = self.disclosure
-        kinds = {**self.bytes, Kind.CORPUS: found.text_bytes, Kind.MODEL_FILES: found.model_file_bytes}
-        kinds[f"{Kind.MODEL_FILES} or {Kind.CORPUS} (before release 0.10 they were one kind)"] = found.unclear_bytes
-        lines = [self.summary, "", f"{self.verdict}: {self.entries} entries, {sent} bytes sent, root {self.root}"]
-        lines.append(f"about {self.wire_bytes} bytes on an Ethernet, headers included, acknowledgements not")
-        lines.append(f"peer {self.peer or 'unknown'}, {self.own_heads} heads of its own")
-        if found.sandboxes:
-            lines.append(f"the trainer's sandbox, as this machine reported it: {printable(', '.join(found.sandboxes))}")
+        """The report for a terminal."""
+        disclosure = self.disclosure
+        lines = [
+            self.summary,
+            "",
+            f"{self.verdict}: {self.entries} entries, {sum(self.bytes.values())} bytes sent, root {self.root}",
+            f"about {self.wire_bytes} bytes on an Ethernet, headers included, acknowledgements not",
+            f"peer {self.peer or 'unknown'}, {self.own_heads} heads of its own",
+        ]
+        if disclosure.sandboxes:
+            sandboxes = printable(", ".join(disclosure.sandboxes))
+            lines.append(f"the trainer's sandbox, as this machine reported it: {sandboxes}")
         if self.witnesses:
             lines.append(
-                f"witnessed: the first {self.witnessed_entries} entries, by {len(self.witnesses)} witness files; "
+                f"witnessed: the first {self.witnessed_entries} entries, by {len(self.witnesses)} notary files; "
                 f"unwitnessed tail: {self.unwitnessed_entries} entries"
             )
-        lines += [
-            *self.notes,
-            "bytes by kind:",
-            *format_counts(kinds),
-            "bytes by recipient:",
-            *format_counts(self.recipients),
-        ]
+        lines += self.notes
+
+        ambiguous_kind = f"{Kind.MODEL_FILES} or {Kind.CORPUS} (before release 0.10 they were one kind)"
+        bytes_by_kind = {
+            **self.bytes,
+            Kind.CORPUS: disclosure.text_bytes,
+            Kind.MODEL_FILES: disclosure.model_file_bytes,
+            ambiguous_kind: disclosure.unclear_bytes,
+        }
+        lines += ["bytes by kind:", *format_counts(bytes_by_kind)]
+        lines += ["bytes by recipient:", *format_counts(self.recipients)]
         return "\n".join(lines)
 
 
 def format_counts(counts: Mapping[str, int]) -> list[str]:
-    """A line for each count that is not 0, the largest first."""
+    """Return the lines of a table of the counts that are not 0, largest first."""
     rows = [(name, count) for name, count in Counter(counts).most_common() if count]
-    lines = [f"{count:>16,}  {name}" for name, count in rows[:_MAX_LISTED]]
-    return [*lines, f"and {len(rows) - _MAX_LISTED} more, see --json"] if len(rows) > _MAX_LISTED else lines
+    lines = [f"{count:>16,}  {name}" for name, count in rows[:_MAX_LISTED_ROWS]]
+    if len(rows) > _MAX_LISTED_ROWS:
+        lines.append(f"and {len(rows) - _MAX_LISTED_ROWS} more, see --json")
+    return lines
 
 
 def audit(
     ledger: Path,
-    witnesses: Sequence[Path],
+    notaries: Sequence[Path],
     owner: PeerId | None,
     *,
     until_s: float = math.inf,
     recognise: Recognise | None = None,
 ) -> Audit:
-    """Checks a ledger alone, and against the heads in `witnesses` (files, or folders of them).
+    """Check a ledger for consistency with itself, with its owner's heads, and with the heads that notaries keep.
 
-    `until_s` is when the checked copy was made, in Unix seconds. Heads that its owner signed later are only counted.
+    Args:
+        notaries: Files of heads, folders of such files, or other peers' state folders.
+        owner: The peer whose ledger this should be. By default, it is inferred as in `owner_of`.
+        until_s: The time at which the audited copy was made, in Unix seconds. Heads that were signed later are not
+            compared with the ledger, but they are counted and checked for forks.
 
     Raises:
-        StateError: a file cannot be read, or there are witnesses and the ledger's owner is unknown.
+        StateError: A file cannot be read, or there are notaries but the ledger's owner is unknown.
     """
-    own, notes = _own_heads(ledger)
-    owner = owner or _owner(own, ledger)
-    others = [each for each in own if each.author != owner]
-    faults = [Fault(Code.WRONG_SIGNER, f"wrong signer: {each.file} has a head by {each.author}") for each in others]
-    own = [held for held in own if held.author == owner]
-    run_ids = {held.head.run_id for held in own}
-    if witnesses and owner is None:
+    local_heads, notes = _read_local_heads(ledger)
+    if not owner:
+        owner = _infer_owner(local_heads, ledger)
+    if notaries and owner is None:
         raise StateError(f"nothing says whose ledger {ledger} is: give --peer")
-    held: list[StoredHead] = []
-    for path in witnesses:
-        folder = path / NOTARY_FOLDER if (path / NOTARY_FOLDER).is_dir() else path  # a state folder, or one of heads
-        found, unsigned = read_heads(sorted(folder.glob("*.jsonl")) if path.is_dir() else [path])
-        notes += unsigned
-        held += [each for each in found if each.author == owner and (not run_ids or each.head.run_id in run_ids)]
-    later = [each for each in held if each.head.at > until_s]
-    held = [each for each in held if each.head.at <= until_s]
-    replay = read_ledger(ledger, [each.head.size for each in (*own, *held)], recognise)
+
+    own_heads: list[StoredHead] = []
+    faults: list[Fault] = []
+    for stored in local_heads:
+        if stored.author == owner:
+            own_heads.append(stored)
+        else:
+            faults.append(Fault(Code.WRONG_SIGNER, f"wrong signer: {stored.file} has a head by {stored.author}"))
+
+    run_ids = {stored.head.run_id for stored in own_heads}
+    all_notarised, notary_notes = _read_notarised_heads(notaries, owner, run_ids)
+    notes += notary_notes
+    notarised = [stored for stored in all_notarised if stored.head.at <= until_s]
+    later = [stored for stored in all_notarised if stored.head.at > until_s]
+
+    replay = read_ledger(ledger, [stored.head.size for stored in (*own_heads, *notarised)], recognise)
     faults += replay.faults
-    faults += _against(own, replay, "its own head")
-    faults += _forks([*held, *later])
-    faults += _against(held, replay, "a witnessed head")
-    witnessed = max((each.head.size for each in held), default=0)
-    if witnesses and not held:
-        notes.append("no witness holds a head of this peer")
-    if own and own[-1].head.size < replay.entries:
-        notes.append(f"entries from {own[-1].head.size} on are under no head of its own yet")
-    named = [fault.text for fault in faults[:_MAX_NAMED]]
-    if len(faults) > _MAX_NAMED:
-        named.append(f"and {len(faults) - _MAX_NAMED} more")
-    verdict = "refuted" if faults else "witnessed" if held else "self-consistent, unwitnessed"
+    faults += _compare_with_heads(own_heads, replay, "its own head")
+    faults += _find_forks([*notarised, *later])
+    faults += _compare_with_heads(notarised, replay, "a notarised head")
+
+    if notaries and not notarised:
+        notes.append("no notary holds a head of this peer")
+    if own_heads and own_heads[-1].head.size < replay.entries:
+        notes.append(f"entries from {own_heads[-1].head.size} onwards are not signed yet")
+
+    notarised_size = max((stored.head.size for stored in notarised), default=0)
+    if faults:
+        verdict = "refuted"
+        summary = REFUTED
+    else:
+        verdict = "witnessed" if notarised else "self-consistent, unwitnessed"
+        summary = replay.disclosure.summarise_ledger(replay.entries, notarised_size)
+
     return Audit(
         ledger=str(ledger),
         peer=owner,
@@ -222,112 +262,169 @@ def audit(
         recipients=dict(replay.recipients),
         wire_bytes=replay.wire_bytes,
         root=replay.roots[replay.entries].hex(),
-        own_heads=len(own),
+        own_heads=len(own_heads),
         torn_lines=replay.torn,
-        witnesses=tuple(sorted({str(each.file) for each in held})),
-        witnessed_entries=min(witnessed, replay.entries),
-        unwitnessed_entries=max(0, replay.entries - witnessed),
+        witnesses=tuple(sorted({str(stored.file) for stored in notarised})),
+        witnessed_entries=min(notarised_size, replay.entries),
+        unwitnessed_entries=max(0, replay.entries - notarised_size),
         notes=tuple(notes),
-        faults=tuple(named),
+        faults=_describe_faults(faults),
         codes=tuple(dict.fromkeys(fault.code.value for fault in faults)),
-        summary=REFUTED if faults else replay.disclosure.summarise_ledger(replay.entries, witnessed),
+        summary=summary,
         disclosure=replay.disclosure,
         later_heads=len(later),
     )
 
 
 def owner_of(ledger: Path) -> PeerId | None:
-    """The owner of a ledger, by the heads beside it or by its folder's name; None if unknown. Raises StateError."""
-    return _owner(_own_heads(ledger)[0], ledger)
+    """Return a ledger's owner according to the heads beside it or its folder's name, or None if neither tells.
+
+    Raises:
+        StateError: The heads cannot be read.
+    """
+    heads, _ = _read_local_heads(ledger)
+    return _infer_owner(heads, ledger)
 
 
 def newest_head(ledger: Path) -> Signed:
-    """The newest head beside a ledger. Raises StateError if there is none."""
+    """Return the newest signed head beside a ledger, or raise `StateError` if there is none."""
     for signed, _ in statements.newest_first(ledger.with_name(HEADS_NAME), TreeHead.read):
         return signed
-    raise StateError(f"no signed head lies beside {ledger}: nothing could be checked against it")
+    raise StateError(f"no signed head is stored beside {ledger}, so there is nothing to check it against")
 
 
 def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = None) -> Replay:
-    """Reads every line, and the roots at `sizes`. Raises StateError when the file cannot be read."""
-    replay, edge, wanted, check = Replay(), Frontier(), set(sizes), 0
+    """Read a whole ledger, check each line against the previous one, and compute the Merkle roots at `sizes`.
+
+    Raises:
+        StateError: The file cannot be read.
+    """
+    replay = Replay()
+    frontier = Frontier()
+    wanted_sizes = set(sizes)
+    expected_n = 0
+    previous_check = 0
+
     for number, line in enumerate(read_lines(path), 1):
-        if (entry := try_decode_line(line)) is None:
+        entry = try_decode_line(line)
+        if entry is None:
             replay.torn += 1
-            if line.rstrip().endswith(b"}"):  # a line that a crash cut short has no end
+            # A line that a crash cut short has no closing brace.
+            if line.rstrip().endswith(b"}"):
                 text = f"line {number}: not as a ledger writes its lines, so it was edited"
                 replay.faults.append(Fault(Code.EDITED, text))
             continue
-        if entry.n > replay.entries:
-            text = f"line {number}: entries {replay.entries} to {entry.n - 1} are missing"
+
+        if entry.n > expected_n:
+            text = f"line {number}: entries {expected_n} to {entry.n - 1} are missing"
             replay.faults.append(Fault(Code.MISSING, text))
-        elif entry.n < replay.entries:
-            text = f"line {number}: entry {entry.n} stands where entry {replay.entries} should: inserted or reordered"
+        elif entry.n < expected_n:
+            text = f"line {number}: entry {entry.n} stands where entry {expected_n} should: inserted or reordered"
             replay.faults.append(Fault(Code.REORDERED, text))
-        elif not has_valid_check(line, entry, check):
+        elif not has_valid_check(line, entry, previous_check):
             text = f"line {number}: entry {entry.n} was edited, or the one before it"
             replay.faults.append(Fault(Code.EDITED, text))
-        check = entry.check
-        replay.entries = entry.n + 1
-        replay.totals[entry.kind] += entry.bytes
-        recognised = recognise(entry) if recognise and entry.kind is Kind.CORPUS else None
-        replay.disclosure.add(entry.kind, entry.bytes, entry.permit, recognised)
-        replay.recipients[entry.peer] += entry.bytes
-        replay.wire_bytes += on_wire_bytes(entry.bytes) if entry.bytes else 0
-        edge.append(event_of(entry).leaf())
-        if edge.size in wanted:
-            replay.roots[edge.size] = edge.root()
-    if not edge.size and replay.torn:
+        # Continue from this entry even if it is faulty, so that one fault is not reported again for every later line.
+        expected_n = entry.n + 1
+        previous_check = entry.check
+
+        replay.count(entry, recognise)
+        frontier.append(event_of(entry).leaf())
+        if frontier.size in wanted_sizes:
+            replay.roots[frontier.size] = frontier.root()
+
+    if frontier.size == 0 and replay.torn:
         replay.faults.append(Fault(Code.NOT_A_LEDGER, "no line of it is a ledger's"))
-    replay.entries = edge.size
-    replay.roots[edge.size] = edge.root()
+    replay.entries = frontier.size
+    replay.roots[frontier.size] = frontier.root()
     return replay
 
 
-def _against(held: Iterable[StoredHead], replay: Replay, what: str) -> Iterator[Fault]:
-    for each in held:
-        size = each.head.size
+def _compare_with_heads(heads: Iterable[StoredHead], replay: Replay, description: str) -> Iterator[Fault]:
+    """Yield a fault for each signed head that the ledger does not match."""
+    for stored in heads:
+        size = stored.head.size
         if size > replay.entries:
-            text = f"{what} in {each.file} is over {size} entries, the ledger has {replay.entries}: truncated"
+            text = f"{description} in {stored.file} is over {size} entries, the ledger has {replay.entries}: truncated"
             yield Fault(Code.TRUNCATED, text)
-        elif replay.roots[size] != each.head.root:
-            text = f"{what} in {each.file} says otherwise about the first {size} entries: rewritten"
+        elif replay.roots[size] != stored.head.root:
+            text = f"{description} in {stored.file} says otherwise about the first {size} entries: rewritten"
             yield Fault(Code.REWRITTEN, text)
 
 
-def _forks(held: Sequence[StoredHead]) -> Iterator[Fault]:
-    """Faults for two signed histories of one length. The two heads prove the fork without any ledger."""
-    first: dict[tuple[str, int], StoredHead] = {}
-    for each in held:
-        other = first.setdefault((each.head.run_id, each.head.size), each)
-        if other.head.root != each.head.root:
-            text = f"forked: {other.file} and {each.file} hold different heads over {each.head.size} entries"
+def _find_forks(heads: Sequence[StoredHead]) -> Iterator[Fault]:
+    """Yield a fault for heads of equal size with different roots. Such a pair proves a fork without any ledger."""
+    first_by_size: dict[tuple[str, int], StoredHead] = {}
+    for stored in heads:
+        first = first_by_size.setdefault((stored.head.run_id, stored.head.size), stored)
+        if first.head.root != stored.head.root:
+            text = f"forked: {first.file} and {stored.file} hold different heads over {stored.head.size} entries"
             yield Fault(Code.FORKED, text)
 
 
-def _owner(own: Sequence[StoredHead], ledger: Path) -> PeerId | None:
+def _describe_faults(faults: Sequence[Fault]) -> tuple[str, ...]:
+    """Return the texts of the first few faults, and a count of the others."""
+    texts = [fault.text for fault in faults[:_MAX_NAMED_FAULTS]]
+    if len(faults) > _MAX_NAMED_FAULTS:
+        texts.append(f"and {len(faults) - _MAX_NAMED_FAULTS} more")
+    return tuple(texts)
+
+
+def _infer_owner(local_heads: Sequence[StoredHead], ledger: Path) -> PeerId | None:
+    if local_heads:
+        return local_heads[-1].author
     try:
-        return own[-1].author if own else parse_peer_id(ledger.absolute().parent.name)
+        return parse_peer_id(ledger.absolute().parent.name)
     except ValueError:
         return None
 
 
-def _own_heads(ledger: Path) -> tuple[list[StoredHead], list[str]]:
+def _read_local_heads(ledger: Path) -> tuple[list[StoredHead], list[str]]:
+    """Return the heads that are stored beside a ledger, and notes for the report."""
     path = ledger.with_name(HEADS_NAME)
-    return read_heads([path]) if path.exists() else ([], ["no signed heads lie beside it"])
+    if not path.exists():
+        return [], ["no signed heads are stored beside it"]
+    return read_heads([path])
+
+
+def _read_notarised_heads(
+    notaries: Sequence[Path], owner: PeerId | None, run_ids: set[str]
+) -> tuple[list[StoredHead], list[str]]:
+    """Return the owner's heads that the notaries keep, and notes for the report. Empty `run_ids` match any run."""
+    notarised: list[StoredHead] = []
+    notes: list[str] = []
+    for path in notaries:
+        if (path / NOTARY_FOLDER).is_dir():
+            files = sorted((path / NOTARY_FOLDER).glob("*.jsonl"))
+        elif path.is_dir():
+            files = sorted(path.glob("*.jsonl"))
+        else:
+            files = [path]
+
+        heads, file_notes = read_heads(files)
+        notes += file_notes
+        for stored in heads:
+            is_same_run = not run_ids or stored.head.run_id in run_ids
+            if stored.author == owner and is_same_run:
+                notarised.append(stored)
+    return notarised, notes
 
 
 def read_heads(files: Iterable[Path]) -> tuple[list[StoredHead], list[str]]:
-    """The heads with good signatures in these files, and notes about the others. Raises StateError."""
-    held: list[StoredHead] = []
+    """Return the validly signed heads in these files, and a note for each file that also contains others.
+
+    Raises:
+        StateError: A file cannot be read.
+    """
+    heads: list[StoredHead] = []
     notes: list[str] = []
     for file in files:
-        unsigned = 0
+        invalid = 0
         for signed in statements.read(file):
             try:
-                held.append(StoredHead(signed.author, TreeHead.read(signed), file))
+                heads.append(StoredHead(signed.author, TreeHead.read(signed), file))
             except ProtocolError:
-                unsigned += 1
-        if unsigned:
-            notes.append(f"{unsigned} heads in {file} do not carry their author's signature and count for nothing")
-    return held, notes
+                invalid += 1
+        if invalid:
+            notes.append(f"{invalid} heads in {file} do not carry their author's signature and count for nothing")
+    return heads, notes

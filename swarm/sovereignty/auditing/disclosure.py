@@ -1,4 +1,8 @@
-"""Says in plain words whether a ledger shows that text has left, and how far that can be trusted. Pure."""
+"""Summarises in plain words whether a ledger shows that text has left the machine, and how far that can be trusted.
+
+The summary is the first paragraph of an audit's report. A ledger lists only what the node sent, so it can rule out a
+leak only if every trainer ran in a sandbox without a network.
+"""
 
 from dataclasses import dataclass, field
 
@@ -7,28 +11,36 @@ from swarm.sovereignty.permit import SANDBOX_ENTRY, SHARDS_PERMIT, Kind
 from swarm.sovereignty.sessions import POLICY_ENTRY
 
 UNRECORDED = "unrecorded"
-"""Stands for the sandbox of a trainer that has no entry for it, as before release 0.9."""
+"""The placeholder for the sandbox of a trainer that has no ledger entry for it, as before release 0.9."""
 REFUTED = "This record cannot tell whether text has left, because it is damaged, changed or another peer's"
 _LIMITS = "that other programs sent nothing, or that model updates reveal nothing of the text that they were trained on"
-_OFFLINE = frozenset(map(levels.format_option, levels.LADDER[1:]))
+_OFFLINE_LEVELS = frozenset(map(levels.format_option, levels.LADDER[1:]))
 
 
 @dataclass
 class Disclosure:
-    """Sums up a ledger's evidence about text. Before release 0.10, model files had the kind `corpus` too."""
+    """A running summary of a ledger's evidence about text.
+
+    Before release 0.10, model files also had the kind `corpus`, so old entries of that kind can be ambiguous.
+    """
 
     text_bytes: int = 0
-    """Shards of the open corpora that the charter shares. No other text can get a permit."""
+    """The bytes of shards from the open corpora that the charter shares. No other text can get a permit."""
     model_file_bytes: int = 0
-    """Older `corpus` entries that were recognised count too."""
+    """The bytes of model files, including old `corpus` entries that were recognised as such."""
     unclear_bytes: int = 0
-    """Of kind `corpus`, where nothing at hand tells shards from model files."""
+    """The bytes of old `corpus` entries that could be either shards or model files."""
     sandboxes: list[str] = field(default_factory=list[str])
-    """The levels that trainers have had, each once."""
+    """The distinct isolation levels that trainers have had."""
     has_trainer: bool = False
 
     def add(self, kind: Kind, size_bytes: int, permit: str, recognised: Kind | None = None) -> None:
-        """Takes in the next entry. `recognised` is today's kind of an older `corpus` entry, if that is known."""
+        """Account for the next ledger entry.
+
+        Args:
+            permit: The entry's permit field, or an empty string if an export hides it.
+            recognised: The kind that an old `corpus` entry would have today, if that is known.
+        """
         if Kind.MODEL_FILES in (kind, recognised):
             self.model_file_bytes += size_bytes
         elif kind is Kind.CORPUS and (recognised or permit.endswith(SHARDS_PERMIT)):
@@ -36,52 +48,72 @@ class Disclosure:
         elif kind is Kind.CORPUS:
             self.unclear_bytes += size_bytes
         elif permit.startswith(SANDBOX_ENTRY) or (kind is Kind.DECISION and not permit):
-            self.has_trainer = True  # a decision that an export hides may be the one that says "no sandbox"
-            if (level := permit.removeprefix(SANDBOX_ENTRY) or UNRECORDED) not in self.sandboxes:
+            # A decision that an export hides could be the one that records a trainer without a sandbox.
+            self.has_trainer = True
+            level = permit.removeprefix(SANDBOX_ENTRY) or UNRECORDED
+            if level not in self.sandboxes:
                 self.sandboxes.append(level)
         elif permit.startswith(POLICY_ENTRY):
             self.has_trainer = True
         elif kind is Kind.UPDATE or permit.startswith(("permit/update/", "denied/update/")):
-            self.has_trainer, self.sandboxes = True, self.sandboxes or [UNRECORDED]
+            self.has_trainer = True
+            if not self.sandboxes:
+                self.sandboxes = [UNRECORDED]
 
-    def summarise_ledger(self, entries: int, witnessed: int) -> str:
-        """The first line of the audit of a ledger without faults."""
+    def summarise_ledger(self, entries: int, notarised: int) -> str:
+        """Return the summary of a ledger without faults, of whose `entries` the first `notarised` are notarised."""
         if not entries:
             return "This ledger is empty, so it cannot tell whether text has left."
-        proof = "It lists what this peer sent, but without a witness its owner could have rewritten it."
-        if witnessed:
-            bound = "all" if witnessed == entries else f"the first {witnessed:,} of"
-            proof = f"It lists what this peer sent, and witnesses prove {bound} its {entries:,} entries unchanged."
+
+        if notarised:
+            extent = "all" if notarised == entries else f"the first {notarised:,} of"
+            proof = f"It lists what this peer sent, and notaries prove {extent} its {entries:,} entries unchanged."
+        else:
+            proof = "It lists what this peer sent, but without a notary its owner could have rewritten it."
         return f"{self._answer('this ledger')} {proof} It cannot prove {_LIMITS}."
 
     def summarise_export(self, entries: int, size: int) -> str:
-        """The same for an export with `entries` of the `size` entries under its head."""
+        """Return the summary of an export that contains `entries` of the `size` entries under its signed head."""
         answer = self._answer("this export")
         if entries < size:
-            shown = self.text_bytes or self.unclear_bytes
-            answer = f"{answer} It" if shown else "This export cannot tell whether text has left, because it"
-            answer += f" has only {entries:,} of {size:,} entries."
+            coverage = f"has only {entries:,} of {size:,} entries."
+            if self.text_bytes or self.unclear_bytes:
+                answer = f"{answer} It {coverage}"
+            else:
+                answer = f"This export cannot tell whether text has left, because it {coverage}"
+
         proof = "It proves that the peer signed these entries, but not that they are its only or its latest ones."
         return f"{answer} {proof} It cannot prove {_LIMITS}."
 
     def _answer(self, source: str) -> str:
-        gap = ""
-        if set(self.sandboxes) - _OFFLINE - {UNRECORDED, levels.SITE}:
-            gap = "A trainer ran without a sandbox, so it could have sent text that is not on record."
-        elif UNRECORDED in self.sandboxes or (self.has_trainer and not self.sandboxes):
-            gap = "It does not show whether every trainer had a sandbox, without which text can leave unrecorded."
-        if levels.SITE in self.sandboxes:
-            gap = f"{gap} Only its owner's statement says that this gateway's job had no internet.".strip()
+        """Answer whether text has left, according to `source`, which is "this ledger" or "this export"."""
+        caveat = self._sandbox_caveat()
         shared = "open text that the run's charter shares with its peers"
         unclear = f"{self.unclear_bytes:,} bytes that are either model files or"
+
         if self.text_bytes:
-            more = f", {unclear} such text" if self.unclear_bytes else ""
-            said = f"Text has left this machine: {source} shows {self.text_bytes:,} bytes of {shared}{more}"
-            said += ", and no other text."
+            amounts = f"{self.text_bytes:,} bytes of {shared}"
+            if self.unclear_bytes:
+                amounts += f", {unclear} such text"
+            answer = f"Text has left this machine: {source} shows {amounts}, and no other text."
         elif self.unclear_bytes:
-            said = f"Text may have left this machine: {source} shows {unclear} {shared}, and no other text."
-        elif gap:
-            said = f"{source.capitalize()} shows no text leaving this machine, but cannot rule it out."
+            answer = f"Text may have left this machine: {source} shows {unclear} {shared}, and no other text."
+        elif caveat:
+            answer = f"{source.capitalize()} shows no text leaving this machine, but cannot rule it out."
         else:
-            said = f"None of this machine's text has left, according to {source}."
-        return f"{said} {gap}".rstrip()
+            answer = f"None of this machine's text has left, according to {source}."
+        return f"{answer} {caveat}".rstrip()
+
+    def _sandbox_caveat(self) -> str:
+        """Explain how text could have left without a ledger entry. The result is empty if sandboxes prevented that."""
+        sentences: list[str] = []
+        levels_with_network = set(self.sandboxes) - _OFFLINE_LEVELS - {UNRECORDED, levels.SITE}
+        if levels_with_network:
+            sentences.append("A trainer ran without a sandbox, so it could have sent text that is not on record.")
+        elif UNRECORDED in self.sandboxes or (self.has_trainer and not self.sandboxes):
+            sentences.append(
+                "It does not show whether every trainer had a sandbox, without which text can leave unrecorded."
+            )
+        if levels.SITE in self.sandboxes:
+            sentences.append("Only its owner's statement says that this gateway's job had no internet.")
+        return " ".join(sentences)

@@ -1,8 +1,9 @@
-"""Exports a ledger for other readers, one visibility tier at a time, without changing history.
+"""Exports a ledger for outside readers at one visibility tier, and verifies such exports.
 
-An export is a file of JSON lines: the signed head, then entries up to it. Each entry has its event, to which the Merkle
-leaf commits, and the salts and fields of the revealed tiers. All entries together give the head's root. If only some
-are exported, each brings an inclusion proof. Other fields stay behind their commitment.
+An export is a file of JSON lines: a signed tree head, followed by entries under that head. Each entry has the content
+of its Merkle leaf, and the salts and fields of the revealed tiers. The other fields stay hidden behind their
+commitments. If the export contains all entries, they reproduce the head's root. Otherwise, each entry comes with an
+inclusion proof.
 """
 
 from collections import Counter
@@ -25,13 +26,14 @@ from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
 
 _MAGIC = b'{"export":'
+_MAX_NAMED_FAULTS = 5
 
 
 class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """First line of an export."""
+    """The first line of an export."""
 
     export: int
-    """Version of this format, 1."""
+    """The version of the format, which is 1."""
     tier: Tier
     head: Signed
 
@@ -42,7 +44,7 @@ class Revealed(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     n: int
     event: Event
     proof: tuple[bytes, ...] | None = None
-    """Inclusion proof, where not all entries are exported."""
+    """The inclusion proof, if not all entries are exported."""
     consortium: ForConsortium | None = None
     consortium_salt: bytes | None = None
     private: ForOwner | None = None
@@ -51,7 +53,7 @@ class Revealed(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
 @dataclass(frozen=True)
 class ExportedHead:
-    """The head an export speaks of."""
+    """The tree head under which an export was made."""
 
     peer: PeerId
     size: int
@@ -66,117 +68,144 @@ class ExportCheck:
     peer: PeerId
     tier: str
     verdict: str
-    """"verified against the signed head" or "refuted"."""
+    """Either "verified against the signed head" or "refuted"."""
     entries: int
     size: int
+    """The number of entries under the signed head."""
     root: str
     bytes: dict[str, int]
-    """By kind, of the entries in it."""
+    """The bytes of the exported entries, by kind."""
     faults: tuple[str, ...]
     summary: str
-    """Whether text has left, and what the export proves, for people."""
+    """A paragraph for people on whether text has left, and on what the export proves."""
 
     @property
     def text(self) -> str:
-        found = (
+        """The report for a terminal."""
+        headline = (
             f"{self.verdict}: {self.entries} of {self.size} entries of {self.peer}, {self.tier} tier, "
             f"{sum(self.bytes.values())} bytes sent, root {self.root}"
         )
-        return "\n".join([self.summary, "", found, "bytes by kind:", *format_counts(self.bytes)])
+        return "\n".join([self.summary, "", headline, "bytes by kind:", *format_counts(self.bytes)])
 
 
 def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) -> tuple[ExportedHead, int]:
-    """Writes the entries under the newest head, or only those of `kinds`; returns the head and their number.
+    """Export the entries under a ledger's newest head, and return that head and the number of exported entries.
+
+    Args:
+        kinds: The kinds of entries to export. If this is empty, all entries are exported.
 
     Raises:
-        StateError: there is no head, or the ledger is not the one it was signed over.
+        StateError: There is no signed head, or the ledger does not match it.
     """
     signed = newest_head(ledger)
     head = TreeHead.read(signed)
     entries = list(islice(read_entries(ledger), head.size))
     leaves = [event_of(entry).leaf() for entry in entries]
-    if roots_at(leaves, [head.size]).get(head.size) != head.root:
+    if not _has_root(leaves, head):
         raise StateError(f"the ledger {ledger} is not the one its newest head was signed over: see `audit verify`")
-    levels = InMemoryTree(leaves)
-    chosen = [entry for entry in entries if not kinds or entry.kind in kinds]
+
+    tree = InMemoryTree(leaves)
+    selected = [entry for entry in entries if not kinds or entry.kind in kinds]
     with out.open("xb") as file:
         file.write(msgspec.json.encode(Header(1, tier, signed)) + b"\n")
-        for entry in chosen:
-            proof = tuple(inclusion_proof(levels.node, entry.n, head.size)) if kinds else None
+        for entry in selected:
+            proof = tuple(inclusion_proof(tree.node, entry.n, head.size)) if kinds else None
             file.write(msgspec.json.encode(reveal(entry, tier, proof)) + b"\n")
-    return ExportedHead(signed.author, head.size, head.root.hex()), len(chosen)
+    return ExportedHead(signed.author, head.size, head.root.hex()), len(selected)
 
 
 def reveal(entry: Entry, tier: Tier, proof: tuple[bytes, ...] | None) -> Revealed:
-    """An entry with the fields that one tier may see."""
-    shown = Revealed(entry.n, event_of(entry), proof)
+    """Return an entry with the fields and salts that a tier may see."""
+    revealed = Revealed(entry.n, event_of(entry), proof)
     if tier is not Tier.PUBLIC:
         for_consortium = ForConsortium(entry.peer, entry.permit)
-        shown = replace(shown, consortium=for_consortium, consortium_salt=entry.salts[:SALT_BYTES])
+        revealed = replace(revealed, consortium=for_consortium, consortium_salt=entry.salts[:SALT_BYTES])
     if tier is Tier.PRIVATE:
-        shown = replace(shown, private=ForOwner(entry.digest), private_salt=entry.salts[SALT_BYTES:])
-    return shown
+        revealed = replace(revealed, private=ForOwner(entry.digest), private_salt=entry.salts[SALT_BYTES:])
+    return revealed
 
 
 def is_export(path: Path) -> bool:
-    """Whether a file begins as an export does. Raises StateError when it cannot be read."""
+    """Return whether a file starts like an export, or raise `StateError` if it cannot be read."""
     with disk_errors(path, "read"), path.open("rb") as file:
         return file.read(len(_MAGIC)) == _MAGIC
 
 
 def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
-    """Checks an export against the signed head in it, with nothing else at hand.
+    """Verify an export against the signed head that it contains, which must be signed by `owner` if one is given.
 
     Raises:
-        StateError: it cannot be read, or is not an export.
+        StateError: The file cannot be read, or is not an export.
     """
     try:
         with disk_errors(path, "read"), path.open("rb") as lines:
             header = msgspec.json.decode(next(lines), type=Header)
-            revealed = [msgspec.json.decode(line, type=Revealed) for line in lines]
+            entries = [msgspec.json.decode(line, type=Revealed) for line in lines]
         head = TreeHead.read(header.head)
     except (StopIteration, msgspec.DecodeError, UnicodeDecodeError, RecursionError, ProtocolError) as error:
         raise StateError(f"{path} is not an export: {error}") from None
+
     faults: list[str] = []
     if owner is not None and header.head.author != owner:
         faults.append(f"wrong signer: the head is by {header.head.author}")
-    faults += _against_head(revealed, head)
+    faults += _check_inclusion(entries, head)
+
     totals: Counter[str] = Counter()
     disclosure = Disclosure()
-    for each in revealed:
-        for committed, salt, fields in (
-            (each.event.consortium, each.consortium_salt, each.consortium),
-            (each.event.private, each.private_salt, each.private),
-        ):
-            is_hidden = salt is None and fields is None
-            if not is_hidden and (salt is None or fields is None or commitment(salt, fields) != committed):
-                faults.append(f"entry {each.n} reveals what it was not committed to")
-        totals[each.event.kind] += each.event.bytes
-        disclosure.add(each.event.kind, each.event.bytes, each.consortium.permit if each.consortium else "")
+    for entry in entries:
+        event = entry.event
+        tiers = (
+            (event.consortium, entry.consortium_salt, entry.consortium),
+            (event.private, entry.private_salt, entry.private),
+        )
+        for committed, salt, fields in tiers:
+            if not _matches_commitment(committed, salt, fields):
+                faults.append(f"entry {entry.n} reveals what it was not committed to")
+        totals[event.kind] += event.bytes
+        permit = entry.consortium.permit if entry.consortium else ""
+        disclosure.add(event.kind, event.bytes, permit)
+
+    distinct_entries = len({entry.n for entry in entries})
     return ExportCheck(
         export=str(path),
         peer=header.head.author,
         tier=header.tier.value,
         verdict="refuted" if faults else "verified against the signed head",
-        entries=len(revealed),
+        entries=len(entries),
         size=head.size,
         root=head.root.hex(),
         bytes=dict(totals),
-        faults=tuple(faults[:5]),
-        summary=REFUTED if faults else disclosure.summarise_export(len({each.n for each in revealed}), head.size),
+        faults=tuple(faults[:_MAX_NAMED_FAULTS]),
+        summary=REFUTED if faults else disclosure.summarise_export(distinct_entries, head.size),
     )
 
 
-def _against_head(revealed: Sequence[Revealed], head: TreeHead) -> list[str]:
-    """Faults of entries that are not under the head. Entries without inclusion proofs must be complete."""
-    leaves = [each.event.leaf() for each in revealed]
-    if any(each.proof is None for each in revealed) or not revealed:
-        is_whole = [each.n for each in revealed] == list(range(head.size))
-        if is_whole and roots_at(leaves, [head.size]).get(head.size) == head.root:
+def _matches_commitment(committed: str, salt: bytes | None, fields: ForConsortium | ForOwner | None) -> bool:
+    """Return whether one tier of an entry is either hidden entirely, or revealed as it was committed."""
+    if salt is None and fields is None:
+        return True
+    if salt is None or fields is None:
+        return False
+    return commitment(salt, fields) == committed
+
+
+def _check_inclusion(entries: Sequence[Revealed], head: TreeHead) -> list[str]:
+    """Return the faults of entries that are not under the head. An export without inclusion proofs must be complete."""
+    leaves = [entry.event.leaf() for entry in entries]
+    if not entries or any(entry.proof is None for entry in entries):
+        is_complete = [entry.n for entry in entries] == list(range(head.size))
+        if is_complete and _has_root(leaves, head):
             return []
         return ["its entries are not the ones the head was signed over"]
+
     return [
-        f"entry {each.n} is not under the head"
-        for each, leaf in zip(revealed, leaves, strict=True)
-        if not includes(leaf, each.n, head.size, head.root, each.proof or ())
+        f"entry {entry.n} is not under the head"
+        for entry, leaf in zip(entries, leaves, strict=True)
+        if not includes(leaf, entry.n, head.size, head.root, entry.proof or ())
     ]
+
+
+def _has_root(leaves: Sequence[bytes], head: TreeHead) -> bool:
+    """Return whether the leaves reproduce the head's Merkle root."""
+    return roots_at(leaves, [head.size]).get(head.size) == head.root

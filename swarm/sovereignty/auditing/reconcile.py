@@ -1,13 +1,14 @@
-"""Compares the frames in one peer's ledger with the receipts of another peer, in both directions.
+"""Reconciles two peers' ledgers with each other's receipts, in both directions, for `tapestry audit reconcile`.
 
-A receipt for a frame that the sender's ledger lacks is a contradiction, with two signatures on it. A frame without a
-receipt is none: its stream was cut, it is on its way, or the receiver died before its next receipt. Receipts are taken
-from both folders; one copy of each is enough.
+A receipt for a frame that is missing from the sender's ledger is a contradiction between two signed documents. A frame
+without a receipt is not: its stream may have broken, it may still be in flight, or the receiver may have died before
+signing. Receipts are read from both peers' state folders, and one copy of each is enough.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 from swarm.errors import ProtocolError, StateError
@@ -19,12 +20,12 @@ from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.signed import Receipt
 
-_NAMED = 20
+_MAX_LISTED_ENTRIES = 20
 
 
 @dataclass(frozen=True)
 class Direction:
-    """Frames from one peer to the other."""
+    """The comparison of what one peer's ledger says that it sent with what the other peer has countersigned."""
 
     sender: PeerId
     receiver: PeerId
@@ -32,17 +33,19 @@ class Direction:
     agreed_frames: int
     agreed_bytes: int
     sent_only_frames: int
-    """In the sender's ledger, and on no receipt."""
+    """The number of frames that are in the sender's ledger, but on no receipt."""
     sent_only_bytes: int
     sent_only_by_kind: dict[str, int]
-    """Frames."""
+    """The number of those frames, by kind."""
     sent_only_entries: tuple[int, ...]
-    """Numbers of the first such entries in the sender's ledger."""
+    """The numbers of the first few of those entries in the sender's ledger."""
     received_only_frames: int
+    """The number of frames that the receiver has countersigned, but that are not in the sender's ledger."""
     """Countersigned by the receiver, not in the sender's ledger."""
 
     @property
     def text(self) -> str:
+        """The report for a terminal."""
         lines = [
             f"{self.sender} to {self.receiver}: {self.agreed_frames} frames ({self.agreed_bytes} bytes) agreed, "
             f"by {self.receipts} receipts"
@@ -50,7 +53,7 @@ class Direction:
         if self.sent_only_frames:
             kinds = ", ".join(f"{count} {kind}" for kind, count in sorted(self.sent_only_by_kind.items()))
             entries = ", ".join(map(str, self.sent_only_entries))
-            more = ", ..." if self.sent_only_frames > _NAMED else ""
+            more = ", ..." if self.sent_only_frames > _MAX_LISTED_ENTRIES else ""
             lines.append(
                 f"  sent and not countersigned: {self.sent_only_frames} frames ({self.sent_only_bytes} bytes): {kinds}"
             )
@@ -62,7 +65,7 @@ class Direction:
 
 @dataclass(frozen=True)
 class Reconciliation:
-    """Both directions."""
+    """The result of reconciling two ledgers in both directions."""
 
     agrees: bool
     """Whether there is no contradiction and every sent frame is countersigned."""
@@ -71,19 +74,31 @@ class Reconciliation:
 
     @property
     def text(self) -> str:
+        """The report for a terminal."""
         return "\n".join(direction.text for direction in self.directions)
 
 
 def reconcile(a: Path, b: Path) -> Reconciliation:
-    """Compares two ledgers, each in its peer's state folder. Raises StateError when one cannot be read."""
-    one, other = _owner(a), _owner(b)
-    if one == other:
-        raise StateError(f"{a} and {b} are of the same peer, {one}")
+    """Compare two ledgers, each of which must be in its peer's state folder.
+
+    Raises:
+        StateError: A ledger cannot be read, its owner is unknown, or both belong to the same peer.
+    """
+    peer_a = _require_owner(a)
+    peer_b = _require_owner(b)
+    if peer_a == peer_b:
+        raise StateError(f"{a} and {b} are of the same peer, {peer_a}")
+
+    # The peers may still be running. A frame enters its sender's ledger before it can be countersigned, so reading
+    # the receipts first ensures that none of them is newer than the ledger that it is compared with.
     faults: list[str] = []
-    # Receipts first: on running peers a frame is in its sender's ledger before its receiver can countersign it.
-    there = _receipts(a.parent, b.parent, one, other, faults)
-    back = _receipts(b.parent, a.parent, other, one, faults)
-    directions = _compare(a, one, other, there, faults), _compare(b, other, one, back, faults)
+    receipts_for_a = _read_receipts(a.parent, b.parent, peer_a, peer_b, faults)
+    receipts_for_b = _read_receipts(b.parent, a.parent, peer_b, peer_a, faults)
+    directions = (
+        _compare(a, peer_a, peer_b, receipts_for_a, faults),
+        _compare(b, peer_b, peer_a, receipts_for_b, faults),
+    )
+
     agrees = not faults and not any(direction.sent_only_frames for direction in directions)
     return Reconciliation(agrees, directions, tuple(faults))
 
@@ -91,66 +106,80 @@ def reconcile(a: Path, b: Path) -> Reconciliation:
 def _compare(
     ledger: Path, sender: PeerId, receiver: PeerId, receipts: Sequence[Receipt], faults: list[str]
 ) -> Direction:
-    open_entries: dict[str, list[Entry]] = defaultdict(list)
-    for entry in reversed([entry for entry in read_entries(ledger) if entry.peer == receiver]):
-        open_entries[entry.digest].append(entry)
+    """Match the receiver's receipts with the sender's ledger, and append any contradictions to `faults`."""
+    sent = [entry for entry in read_entries(ledger) if entry.peer == receiver]
+    # Equal frames share a digest. Each list is in reverse order, so that `pop` matches the oldest entry first.
+    unmatched: dict[str, list[Entry]] = defaultdict(list)
+    for entry in reversed(sent):
+        unmatched[entry.digest].append(entry)
+
     agreed: list[Entry] = []
     received_only = 0
     for receipt in receipts:
-        frames = receipt.frames
-        found = [open_entries[digest].pop() for digest in frames if open_entries[digest]]
-        agreed += found
-        missing = len(frames) - len(found)
+        matched: list[Entry] = []
+        missing = 0
+        for digest in receipt.frames:
+            if unmatched[digest]:
+                matched.append(unmatched[digest].pop())
+            else:
+                missing += 1
+        agreed += matched
         received_only += missing
-        counted_bytes = sum(entry.bytes for entry in found)
+
+        matched_bytes = sum(entry.bytes for entry in matched)
         if missing:
             faults.append(
                 f"{receiver} has countersigned {missing} frames (receipt {receipt.number}) that the ledger of "
                 f"{sender} does not have"
             )
-        elif counted_bytes != receipt.bytes:
+        elif matched_bytes != receipt.bytes:
             faults.append(
                 f"receipt {receipt.number} of {receiver} is over {receipt.bytes} bytes, the ledger of {sender} "
-                f"says {counted_bytes} for the same frames"
+                f"says {matched_bytes} for the same frames"
             )
-    rest = sorted((entry for left in open_entries.values() for entry in left), key=lambda entry: entry.n)
+
+    sent_only = sorted(chain.from_iterable(unmatched.values()), key=lambda entry: entry.n)
     return Direction(
         sender=sender,
         receiver=receiver,
         receipts=len(receipts),
         agreed_frames=len(agreed),
         agreed_bytes=sum(entry.bytes for entry in agreed),
-        sent_only_frames=len(rest),
-        sent_only_bytes=sum(entry.bytes for entry in rest),
-        sent_only_by_kind=dict(Counter(entry.kind.value for entry in rest)),
-        sent_only_entries=tuple(entry.n for entry in rest[:_NAMED]),
+        sent_only_frames=len(sent_only),
+        sent_only_bytes=sum(entry.bytes for entry in sent_only),
+        sent_only_by_kind=dict(Counter(entry.kind.value for entry in sent_only)),
+        sent_only_entries=tuple(entry.n for entry in sent_only[:_MAX_LISTED_ENTRIES]),
         received_only_frames=received_only,
     )
 
 
-def _receipts(
+def _read_receipts(
     sender_folder: Path, receiver_folder: Path, sender: PeerId, receiver: PeerId, faults: list[str]
 ) -> list[Receipt]:
-    """The receiver's receipts for the sender, by number, from both folders."""
-    found: dict[int, Receipt] = {}
-    for path in (
+    """Return the receiver's receipts for the sender from both folders, in order. Invalid ones are added to `faults`."""
+    paths = (
         sender_folder / RECEIPTS_NAME / "got" / f"{receiver}.jsonl",
         receiver_folder / RECEIPTS_NAME / "given" / f"{sender}.jsonl",
-    ):
+    )
+    by_number: dict[int, Receipt] = {}
+    for path in paths:
         for signed in statements.read(path):
             try:
                 receipt = Receipt.read(signed)
             except ProtocolError as error:
                 faults.append(f"{path}: {error}")
                 continue
+
             if signed.author != receiver or receipt.sender != sender:
                 faults.append(f"{path}: a receipt by {signed.author} for {receipt.sender}")
-            elif found.setdefault(receipt.number, receipt) != receipt:
+            elif receipt.number not in by_number:
+                by_number[receipt.number] = receipt
+            elif by_number[receipt.number] != receipt:
                 faults.append(f"{receiver} has signed two different receipts with number {receipt.number}")
-    return [found[number] for number in sorted(found)]
+    return [by_number[number] for number in sorted(by_number)]
 
 
-def _owner(ledger: Path) -> PeerId:
+def _require_owner(ledger: Path) -> PeerId:
     owner = owner_of(ledger)
     if owner is None:
         raise StateError(

@@ -1,11 +1,11 @@
-"""Reports what the withdrawal of a data set affects: rounds, bases made from it, and the last base before them.
+"""Works out which rounds and Shared Bases are affected when a member withdraws a data set, and the last clean base.
 
-Pure: the report follows from the peers' records (sessions, decisions of the gate, the chain of commits). A round is
-affected if it counted an update that a peer made while it used the data set. The commit record says which updates were
-counted. Every base from the first affected round on is affected, since each is made from the one before.
+A round is affected if its commit record counts an update that a peer made while it was using the data set. Every base
+from the first such round onwards is affected too, because each is made from the previous one. The inputs are the chain
+of commit records and each peer's *trail*, which consists of its sessions and its gate's decisions.
 
-The commit records are signed and complete, while a peer's own records can be lost or come from a backup. So a counted
-update of the member is clean only if a state folder shows that it was made from other data.
+The commit records are signed and complete, whereas a trail can be lost or restored from an old backup. One of the
+member's counted updates is therefore considered clean only if a trail shows that it was made from other data.
 """
 
 import math
@@ -24,41 +24,44 @@ class Round:
 
     number: int
     record: str
-    """Hex digest of its commit record."""
+    """The digest of its commit record, in hex."""
     basis: str
-    """The state before it and the attempt that was committed, as decisions name them."""
+    """The state before the round and the attempt that was committed, as decisions name them (`permit.basis_of`)."""
     state: str
-    """Hex state digest after it."""
+    """The digest of the state after the round, in hex."""
     peers: tuple[PeerId, ...]
-    """Its roster: the peers that held the new base at once."""
+    """The peers in its roster, which all received the new base."""
     counted: frozenset[PeerId]
-    """Peers whose updates are in at least one chunk."""
+    """The peers whose updates count in at least one chunk."""
 
 
 @dataclass(frozen=True)
 class Trail:
-    """One peer's records of its own training."""
+    """What one state folder shows about its peer's training: the sessions, and the updates that left in them."""
 
     place: str
-    """Where it was read, for messages."""
+    """The location from which the trail was read, for messages."""
     peer: PeerId | None
     sessions: tuple[Session, ...]
     updates: tuple[tuple[int, Decision], ...]
-    """Updates the gate let out, with the number of their entry in the ledger."""
+    """The gate's permits for updates, each with the number of its ledger entry."""
     faults: tuple[str, ...] = ()
-    """Faults in these records, in words."""
+    """Descriptions of the inconsistencies in this trail."""
     stray_sessions: tuple[Session, ...] = ()
-    """Those of `sessions` that the ledger does not have, so that their entry numbers mean nothing."""
+    """Those of `sessions` that the ledger does not mention, whose entry numbers are therefore meaningless."""
     lost_sessions: tuple[int, ...] = ()
-    """The entries of the ledger at which a session began whose line is gone."""
+    """The numbers of the ledger entries that begin a session whose line is missing."""
 
     def session_at(self, entry: int) -> Session | None:
-        """Returns the session in which an entry of the ledger was written; None if that is not known."""
-        begun = [each for each in self.sessions if each.entry <= entry and each not in self.stray_sessions]
-        session = max(begun, key=lambda each: each.entry, default=None)
-        if session is None or any(session.entry < lost <= entry for lost in self.lost_sessions):
+        """Return the session in which a ledger entry was written, or None if that is unknown."""
+        earlier = [s for s in self.sessions if s.entry <= entry and s not in self.stray_sessions]
+        if not earlier:
             return None
-        return session
+
+        latest = max(earlier, key=lambda session: session.entry)
+        if any(latest.entry < lost <= entry for lost in self.lost_sessions):
+            return None
+        return latest
 
 
 @dataclass(frozen=True)
@@ -73,27 +76,27 @@ class Contribution:
 
 @dataclass(frozen=True)
 class Base:
-    """A Shared Base, by the round it came out of; round 0 is the charter's state 0."""
+    """A Shared Base, identified by the round that produced it. Round 0 stands for the initial weights."""
 
     round: int
     record: str
-    """Hex digest of the commit record; empty for round 0."""
+    """The digest of the commit record in hex, which is empty for round 0."""
     state: str
 
 
 @dataclass(frozen=True)
 class Impact:
-    """The report."""
+    """The report on what the withdrawal of a data set affects."""
 
     dataset: str
     artefacts: tuple[str, ...]
-    """Ids of the data set on record, one for each content that it has had."""
+    """The data set's artefact ids, one for each version of its content."""
     contributions: tuple[Contribution, ...]
     last_clean: Base
     affected: tuple[Base, ...]
-    """Every base made from the data set, directly or through the base before."""
+    """Every base that was made from the data set, directly or through an earlier base."""
     holders: tuple[PeerId, ...]
-    """Peers that were given one of these bases, as the rosters show."""
+    """The peers that received one of these bases, according to the rosters."""
     faults: tuple[str, ...]
     missing_peers: tuple[PeerId, ...] = ()
     """The member's peers that have a counted update, but no trail. All their updates count as affected."""
@@ -110,61 +113,83 @@ class _Origin(Enum):
 def assess_impact(
     dataset: str, trails: Sequence[Trail], chain: Sequence[Round], zero: Base, member_peers: Collection[PeerId] = ()
 ) -> Impact:
-    """Returns the report on a data set, for a chain of rounds that begins after `zero`.
+    """Return the report on the data set with this name.
 
     Args:
-        member_peers: all peers that may have had the data set, with or without a trail.
+        chain: The committed rounds, in order.
+        zero: The base from which the first of those rounds started.
+        member_peers: All peers that may have had the data set, with or without a trail.
     """
-    with_trail = {trail.peer for trail in trails if trail.peer is not None}
-    suspects = with_trail.union(member_peers)
-    contributions = tuple(each for round_ in chain for each in _contributions(dataset, trails, suspects, round_))
-    missing_peers = {each.peer for each in contributions if each.peer is not None} - with_trail
-    first = min((each.round for each in contributions), default=math.inf)
-    bases = [Base(round_.number, round_.record, round_.state) for round_ in chain]
-    clean = [zero, *(base for base in bases if base.round < first)]
-    ids = {
-        artefact.artifact_id
-        for trail in trails
-        for session in trail.sessions
-        for artefact in session.data
-        if artefact.source == dataset
-    }
+    peers_with_trail = {trail.peer for trail in trails if trail.peer is not None}
+    suspects = peers_with_trail.union(member_peers)
+    contributions: list[Contribution] = []
+    for round_ in chain:
+        contributions += _find_contributions(dataset, trails, suspects, round_)
+    contributors = {contribution.peer for contribution in contributions if contribution.peer is not None}
+
+    first_affected = min((contribution.round for contribution in contributions), default=math.inf)
+    last_clean = zero
+    affected: list[Base] = []
+    holders: set[PeerId] = set()
+    for round_ in chain:
+        base = Base(round_.number, round_.record, round_.state)
+        if round_.number < first_affected:
+            last_clean = base
+        else:
+            affected.append(base)
+            holders.update(round_.peers)
+
+    artefact_ids: set[str] = set()
+    faults: list[str] = []
+    for trail in trails:
+        faults += trail.faults
+        for session in trail.sessions:
+            artefact_ids.update(artefact.artifact_id for artefact in session.data if artefact.source == dataset)
+
     return Impact(
         dataset=dataset,
-        artefacts=tuple(sorted(ids)),
-        contributions=contributions,
-        last_clean=clean[-1],
-        affected=tuple(base for base in bases if base.round >= first),
-        holders=tuple(sorted({peer for round_ in chain if round_.number >= first for peer in round_.peers})),
-        faults=tuple(fault for trail in trails for fault in trail.faults),
-        missing_peers=tuple(sorted(missing_peers)),
+        artefacts=tuple(sorted(artefact_ids)),
+        contributions=tuple(contributions),
+        last_clean=last_clean,
+        affected=tuple(affected),
+        holders=tuple(sorted(holders)),
+        faults=tuple(faults),
+        missing_peers=tuple(sorted(contributors - peers_with_trail)),
     )
 
 
-def _contributions(
+def _find_contributions(
     dataset: str, trails: Sequence[Trail], suspects: Collection[PeerId], round_: Round
 ) -> Iterator[Contribution]:
-    """Yields the updates of one round that were, or may have been, made from the data set."""
+    """Yield the updates of one round that were, or may have been, made from the data set."""
     for peer in sorted(round_.counted.intersection(suspects)):
         # A peer may have several trails, such as its folder and a backup. One that knows the update is enough.
-        origins = {origin for trail in trails if trail.peer == peer for origin in _origins(dataset, trail, round_)}
+        origins = _find_origins(dataset, [trail for trail in trails if trail.peer == peer], round_)
         if _Origin.DATA_SET in origins:
             yield Contribution(round_.number, peer)
         elif _Origin.OTHER_DATA not in origins:
             yield Contribution(round_.number, peer, is_assumed=True)
-    # If the owner of a trail is not known, nothing tells which of its updates were counted, so all of them are.
-    origins = {origin for trail in trails if trail.peer is None for origin in _origins(dataset, trail, round_)}
-    if origins - {_Origin.OTHER_DATA}:
-        yield Contribution(round_.number, None, is_assumed=_Origin.DATA_SET not in origins)
+
+    # If a trail's owner is unknown, nothing shows which of its updates were counted, so assume that all of them were.
+    origins = _find_origins(dataset, [trail for trail in trails if trail.peer is None], round_)
+    if _Origin.DATA_SET in origins:
+        yield Contribution(round_.number, None)
+    elif _Origin.UNKNOWN in origins:
+        yield Contribution(round_.number, None, is_assumed=True)
 
 
-def _origins(dataset: str, trail: Trail, round_: Round) -> Iterator[_Origin]:
-    """Yields the origin of each update that a trail has for the committed attempt of a round."""
-    for entry, decision in trail.updates:
-        if (decision.round, decision.basis) != (round_.number, round_.basis):
-            continue
-        session = trail.session_at(entry)
-        if session is None:
-            yield _Origin.UNKNOWN
-        else:
-            yield _Origin.DATA_SET if session.uses(dataset) else _Origin.OTHER_DATA
+def _find_origins(dataset: str, trails: Sequence[Trail], round_: Round) -> set[_Origin]:
+    """Return the origins of the updates that these trails have for the committed attempt of a round."""
+    origins: set[_Origin] = set()
+    for trail in trails:
+        for entry, decision in trail.updates:
+            if decision.round != round_.number or decision.basis != round_.basis:
+                continue
+            session = trail.session_at(entry)
+            if session is None:
+                origins.add(_Origin.UNKNOWN)
+            elif session.uses(dataset):
+                origins.add(_Origin.DATA_SET)
+            else:
+                origins.add(_Origin.OTHER_DATA)
+    return origins

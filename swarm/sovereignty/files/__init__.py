@@ -1,1 +1,1 @@
-"""The files of a data folder: their formats, and the data set that each belongs to. Begin with `labelling.py`."""
+"""Finds a data folder's files, their formats, and the data set that each belongs to. Start at `labelling.py`."""

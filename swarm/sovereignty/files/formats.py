@@ -1,6 +1,6 @@
-"""Tells data files by their names alone: all known endings are here. Reads nothing.
+"""Recognises the format of a data file from its name alone, and lists all known endings.
 
-`peers.data.formats.rows` and `peers.data.documents` read the files.
+The files themselves are read by `peers.data.formats.rows` and `peers.data.documents`.
 """
 
 import re
@@ -13,7 +13,7 @@ from swarm.sovereignty.files.patterns import normalise_name
 
 
 class FileKind(StrEnum):
-    """Formats of data files, in words for messages."""
+    """The formats of data files. Each value is the phrase that messages use for it."""
 
     TEXT = "plain text"
     JSON_LINES = "JSON lines"
@@ -33,6 +33,7 @@ class FileKind(StrEnum):
 
 
 Packed = Literal["", "gz", "zst", "xz", "bz2"]
+"""A file's compression, or the empty string for none."""
 
 _KINDS = {
     ".txt": FileKind.TEXT,
@@ -57,51 +58,61 @@ _KINDS.update(_DOCUMENTS)
 _WIKI = re.compile(r"wiki_[0-9]{2,}")
 """The names that wikiextractor gives its files. They have no ending."""
 TOKENS_SUFFIX = ".tokens.bin"
-"""Ending of the shards that `tapestry corpus pack` writes."""
+"""The ending of the shards that `tapestry corpus pack` writes."""
 _PACKED: dict[str, Packed] = {".gz": "gz", ".zst": "zst", ".zstd": "zst", ".xz": "xz", ".bz2": "bz2"}
 
 DATA_SUFFIXES = tuple(_KINDS)
-"""For messages; each may have one of PACKED_SUFFIXES behind it."""
+"""The known endings, for messages. Each may be followed by one of `PACKED_SUFFIXES`."""
 PACKED_SUFFIXES = tuple(_PACKED)
 
 
 @dataclass(frozen=True)
 class Format:
+    """A data file's kind and compression."""
+
     kind: FileKind
     packed: Packed = ""
 
     @property
     def has_rows(self) -> bool:
-        """Whether the file holds rows with named fields, and not bare text."""
+        """Whether the file holds rows with named fields rather than plain text."""
         return self.kind is not FileKind.TEXT and not self.is_document
 
     @property
     def is_document(self) -> bool:
-        """Whether the text has to be extracted."""
+        """Whether the text has to be extracted, as from a PDF."""
         return self.kind in _DOCUMENTS.values()
 
 
 def format_of(name: str) -> Format | None:
-    """The format of a file by the ending of its name, letter case ignored; None if it is no data file.
+    """Return a file's format according to its ending in any letter case, or None if it is not a data file.
 
-    Hidden files are no data files, so macOS's `._*` files are left out.
+    Hidden files are never data files, which excludes the `._*` files that macOS creates.
     """
     path = PurePath(PurePath(name).name.lower())
     if path.name.startswith("."):
         return None
     if path.name.endswith(TOKENS_SUFFIX):
         return Format(FileKind.TOKENS)
+
     packed = _PACKED.get(path.suffix, "")
-    inner = PurePath(path.stem) if packed else path
-    kind = FileKind.WIKI if _WIKI.fullmatch(inner.name) else _KINDS.get(inner.suffix)
-    return None if kind is None else Format(kind, packed)
+    unpacked_path = PurePath(path.stem) if packed else path
+    if _WIKI.fullmatch(unpacked_path.name):
+        return Format(FileKind.WIKI, packed)
+    if unpacked_path.suffix in _KINDS:
+        return Format(_KINDS[unpacked_path.suffix], packed)
+    return None
 
 
 def pattern_for(name: str) -> str:
-    """A policy's pattern for all files that end like this data file, at any depth."""
-    form = format_of(name)
-    assert form is not None, "only data files get patterns"
-    if form.kind is FileKind.WIKI:
-        return f"**/{name[: len('wiki_')]}*"
-    endings = "." + ".".join(name.split(".")[-2 if form.packed or form.kind is FileKind.TOKENS else -1 :])
-    return f"**/*{normalise_name(endings)}"
+    """Return a policy pattern that matches all files with the same ending as this data file, at any depth."""
+    file_format = format_of(name)
+    assert file_format is not None, "only data files get patterns"
+    if file_format.kind is FileKind.WIKI:
+        prefix = name[: len("wiki_")]
+        return f"**/{prefix}*"
+
+    has_double_ending = file_format.packed or file_format.kind is FileKind.TOKENS
+    suffix_count = 2 if has_double_ending else 1
+    ending = "." + ".".join(name.split(".")[-suffix_count:])
+    return f"**/*{normalise_name(ending)}"

@@ -1,17 +1,19 @@
-"""Assigns each file of a data folder to a data set, and so to a label.
+"""Assigns each file in a data folder to one of the policy's data sets, and thereby gives it a label.
 
-1. `formats.py` tells data files by their names. Hidden files and all others are never read.
-2. Every data file belongs to exactly one data set, by the patterns of `patterns.py`. A file that two data sets cover is
-   refused. Two names of one file must have one label.
-3. Nothing outside the folder is reached: no `..`, no absolute pattern, no link that leads out (`data_folder.py`).
-4. A file that no data set covers is refused if it has one of the endings in `ALWAYS_DATA`, and left out otherwise.
-5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending. So do
-   documents and mail: whoever wrote `*` for an earlier release did not label those.
-6. Cards and metadata, such as `README.md`, are left out unless a pattern spells their name (`data_folder.py`).
+No file is trained on without exactly one label. The rules are:
+
+1. `formats.py` recognises data files by their names. Hidden files and all other files are never read.
+2. Every data file belongs to exactly one data set, according to the patterns of `patterns.py`. A file that two data
+   sets cover is refused, also if they cover it under two different names.
+3. Nothing outside the folder is reached, whether by `..`, an absolute pattern or a link (`data_folder.py`).
+4. A file that no data set covers is refused if it has one of the endings in `ALWAYS_DATA`, and is left out otherwise.
+5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending. So do documents and
+   mail, because someone who wrote `*` for an earlier release did not mean to label those.
+6. Cards and metadata, such as `README.md`, are left out unless a pattern spells out their name.
 7. For a user's own script, files of any format are data if a pattern names their ending, such as `**/*.png`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,20 +28,24 @@ from swarm.sovereignty.files.data_folder import (
     metadata_keyword,
 )
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
-from swarm.sovereignty.files.patterns import Patterns, normalise_name
+from swarm.sovereignty.files.patterns import Owned, Patterns, normalise_name
 from swarm.sovereignty.lattice import restrictions_of
-from swarm.sovereignty.policy import Dataset, Policy
+from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
 
 ALWAYS_DATA = (".txt", ".jsonl", ".parquet")
-"""Endings of files that are refused without a label. Others are left out, as folders for older releases have some."""
-_POLICY = "policy.toml"
-_OFTEN_ABOUT_DATA = (".md", ".json")
+"""The endings of files that are refused without a label.
+
+Other unlabelled files are only left out, because folders that were prepared for older releases contain some.
+"""
+_OFTEN_METADATA = (".md", ".json")
 
 
 @dataclass(frozen=True, slots=True)
 class LabelledFile:
+    """A data file, and the data set that it belongs to."""
+
     path: Path
     dataset: Dataset
     size_bytes: int = 0
@@ -47,7 +53,7 @@ class LabelledFile:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """A data folder under a policy."""
+    """The result of applying a policy to a data folder, with files sorted by path."""
 
     labelled: tuple[LabelledFile, ...]
     left_out: tuple[LeftOut, ...]
@@ -56,108 +62,160 @@ class Survey:
 
 
 def label_folder(folder: Path, policy: Policy) -> tuple[LabelledFile, ...]:
-    """The labelled files of `survey`, which raises the same errors."""
+    """Return only the labelled files of `survey`, and raise the same errors."""
     return survey(folder, policy).labelled
 
 
 def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) -> Survey:
-    """Every data file below the folder with the one data set it belongs to, and all files left out; sorted by path.
+    """Assign every data file below a folder to its data set, and list the files that are left out.
 
     Args:
-        shows_all: whether a script sees the whole folder. It may read `LICENSE.txt`, so that file needs a label too.
+        script_sees_folder: Whether a user's script can see the whole folder. It could then read a file such as
+            `LICENSE.txt`, so that file needs a label too.
 
     Raises:
-        UsageError: the folder does not exist.
-        DataError: it is no folder, not readable, holds no data files, or a link in it leads out.
-        UnlabelledDataError: a data file that no data set covers, or that more than one does (and which).
+        UsageError: The folder does not exist.
+        DataError: It is not a folder, is unreadable, contains no data files, or has a link that leads out.
+        UnlabelledDataError: A data file is covered by no data set, or by more than one.
     """
-    patterns = [dataset.files for dataset in policy.datasets]
-    endings = {Path(pattern).suffix.lower() for each in patterns for pattern in each if script_sees_folder} - {""}
-    listing = list_folder(folder, enter_hidden=names_hidden_paths(policy), endings=endings)
-    assigned = Patterns(patterns).assign(file.name for file in listing.files)
-    hints = assigned.hints()
+    script_endings = _named_endings(policy) if script_sees_folder else set[str]()
+    listing = list_folder(folder, enter_hidden=names_hidden_paths(policy), endings=script_endings)
+    patterns = Patterns([dataset.files for dataset in policy.datasets])
+    matches = patterns.assign(file.name for file in listing.files)
+    hints = matches.hints()
+
     labelled: list[LabelledFile] = []
-    own_policy = folder / _POLICY
-    left_out = [each for each in listing.left_out if each.path != own_policy]
+    policy_path = folder / POLICY_NAME
+    left_out = [file for file in listing.left_out if file.path != policy_path]
     for file in listing.files:
-        matching = assigned.matching[file.name]
-        owners = sorted({owner for owner, _ in matching})
-        ending = normalise_name(file.path.suffix)
-        is_seen = script_sees_folder and ending in ALWAYS_DATA
-        if not is_seen and _is_unnamed_card(file, [pattern for _, pattern in matching]):
-            left_out.append(LeftOut(file.path, ABOUT_DATA))
-            continue
-        if file.format is not None and file.format.is_document and not (script_sees_folder and ending in endings):
-            wanted = pattern_for(file.path.name)
-            is_named = any(normalise_name(pattern).endswith(wanted.removeprefix("**/*")) for _, pattern in matching)
-            if not is_named:
-                why = f'its text is extracted only if a pattern names its ending, as "{wanted}"'
-                left_out.append(LeftOut(file.path, why, file.size_bytes))
-                continue
-        if len(owners) > 1:
-            both = " and ".join(policy.datasets[owner].name for owner in owners[:2])
-            raise UnlabelledDataError(f"{file.path} has no clear label: data sets {both} both cover it")
-        if not owners:
-            if ending in ALWAYS_DATA:
-                said = "".join(f"; {hint}" for hint in hints[:1])
-                raise UnlabelledDataError(f"{file.path} has no label: no data set in {policy.origin} covers it{said}")
-            left_out.append(LeftOut(file.path, "no data set of the policy covers it", file.size_bytes))
-        elif ending in _OFTEN_ABOUT_DATA and not any(
-            normalise_name(pattern).endswith(ending) for _, pattern in matching
-        ):
-            # Notes and settings with these endings lie in many folders.
-            why = f'no pattern names its ending, such as "*{file.path.suffix.lower()}"'
-            left_out.append(LeftOut(file.path, why, 0 if metadata_keyword(file.path.name) else file.size_bytes))
+        matching = matches.matching[file.name]
+        outcome = _skip_unless_named(file, matching, script_sees_folder, script_endings)
+        if outcome is None:
+            outcome = _label_file(file, matching, policy, hints)
+        if isinstance(outcome, LabelledFile):
+            labelled.append(outcome)
         else:
-            labelled.append(LabelledFile(file.path, policy.datasets[owners[0]], file.size_bytes))
+            left_out.append(outcome)
+
     _require_one_label_each(listing.files, labelled)
-    left_out.sort(key=lambda each: each.path.parts)
+    left_out.sort(key=lambda file: file.path.parts)
     if not labelled:
-        said = "".join(f"; {each}" for each in (*describe_left_out(left_out), *hints))
-        if left_out and all(each.why == ABOUT_DATA for each in left_out):
-            said += "; to train on such a file, spell its name in the policy's `files`"
-        elif script_sees_folder:
-            said += '; for another format, name its ending in the policy, as in files = ["**/*.png"]'
-        raise DataError(f"{folder} holds no data: no labelled {' or '.join('*' + s for s in DATA_SUFFIXES)} file{said}")
+        raise DataError(_explain_no_data(folder, left_out, hints, script_sees_folder))
     return Survey(tuple(labelled), tuple(left_out), tuple(hints))
 
 
+def _named_endings(policy: Policy) -> set[str]:
+    """Return the lower-case endings that the policy's patterns name."""
+    endings: set[str] = set()
+    for dataset in policy.datasets:
+        endings.update(Path(pattern).suffix.lower() for pattern in dataset.files)
+    return endings - {""}
+
+
+def _skip_unless_named(
+    file: DataFile, matching: Collection[Owned], script_sees_folder: bool, script_endings: Collection[str]
+) -> LeftOut | None:
+    """Leave out a card or a document that no pattern names explicitly (rules 5 and 6), or else return None."""
+    patterns = [pattern for _, pattern in matching]
+    ending = normalise_name(file.path.suffix)
+
+    always_needs_label = script_sees_folder and ending in ALWAYS_DATA
+    if not always_needs_label and _is_unnamed_card(file, patterns):
+        return LeftOut(file.path, ABOUT_DATA)
+
+    is_document = file.format is not None and file.format.is_document
+    if is_document and ending not in script_endings:
+        needed_pattern = pattern_for(file.path.name)
+        if not _names_ending(patterns, needed_pattern.removeprefix("**/*")):
+            why = f'its text is extracted only if a pattern names its ending, as "{needed_pattern}"'
+            return LeftOut(file.path, why, file.size_bytes)
+    return None
+
+
+def _label_file(
+    file: DataFile, matching: Collection[Owned], policy: Policy, hints: Sequence[str]
+) -> LabelledFile | LeftOut:
+    """Assign a file to the one data set that covers it, leave it out, or refuse it (rules 2, 4 and 5)."""
+    indices = sorted({index for index, _ in matching})
+    datasets = [policy.datasets[index] for index in indices]
+    if len(datasets) > 1:
+        both = f"{datasets[0].name} and {datasets[1].name}"
+        raise UnlabelledDataError(f"{file.path} has no clear label: data sets {both} both cover it")
+
+    ending = normalise_name(file.path.suffix)
+    if not datasets:
+        if ending in ALWAYS_DATA:
+            hint = f"; {hints[0]}" if hints else ""
+            raise UnlabelledDataError(f"{file.path} has no label: no data set in {policy.origin} covers it{hint}")
+        return LeftOut(file.path, "no data set of the policy covers it", file.size_bytes)
+
+    if ending in _OFTEN_METADATA and not _names_ending([pattern for _, pattern in matching], ending):
+        why = f'no pattern names its ending, such as "*{file.path.suffix.lower()}"'
+        data_bytes = 0 if metadata_keyword(file.path.name) else file.size_bytes
+        return LeftOut(file.path, why, data_bytes)
+    return LabelledFile(file.path, datasets[0], file.size_bytes)
+
+
+def _names_ending(patterns: Sequence[str], ending: str) -> bool:
+    return any(normalise_name(pattern).endswith(ending) for pattern in patterns)
+
+
+def _explain_no_data(folder: Path, left_out: Sequence[LeftOut], hints: Sequence[str], script_sees_folder: bool) -> str:
+    """Return the error message for a folder in which no file got a label."""
+    known_patterns = " or ".join(f"*{suffix}" for suffix in DATA_SUFFIXES)
+    parts = [f"{folder} holds no data: no labelled {known_patterns} file", *describe_left_out(left_out), *hints]
+    if left_out and all(file.why == ABOUT_DATA for file in left_out):
+        parts.append("to train on such a file, spell its name in the policy's `files`")
+    elif script_sees_folder:
+        parts.append('for another format, name its ending in the policy, as in files = ["**/*.png"]')
+    return "; ".join(parts)
+
+
 def names_hidden_paths(policy: Policy) -> bool:
-    """Whether a pattern names something hidden. Only then are hidden folders listed."""
-    return any("/." in f"/{pattern}".replace("/./", "/") for dataset in policy.datasets for pattern in dataset.files)
+    """Return whether any pattern names a hidden file or folder. Only then are hidden folders listed."""
+    for dataset in policy.datasets:
+        for pattern in dataset.files:
+            # "./" refers to the current folder, which is not hidden.
+            if "/." in f"/{pattern}".replace("/./", "/"):
+                return True
+    return False
 
 
 def _is_unnamed_card(file: DataFile, patterns: Sequence[str]) -> bool:
-    """Whether a file describes data, and only wildcards or folders cover it."""
-    word = metadata_keyword(file.path.name)
-    if not word:
+    """Return whether a file is a card or metadata that the patterns cover only through wildcards or its folder."""
+    keyword = metadata_keyword(file.path.name)
+    if not keyword:
         return False
-    last_parts = (pattern.rpartition("/")[2] for pattern in patterns)
-    folders = file.name.split("/")[:-1]
-    return not any(word in last.lower() and last not in folders for last in last_parts)
+
+    parent_folders = file.name.split("/")[:-1]
+    for pattern in patterns:
+        last_part = pattern.rpartition("/")[2]
+        if keyword in last_part.lower() and last_part not in parent_folders:
+            return False
+    return True
 
 
 def _require_one_label_each(files: Sequence[DataFile], labelled: Sequence[LabelledFile]) -> None:
-    """Raises UnlabelledDataError for a file that has two names and two labels."""
+    """Raise `UnlabelledDataError` if links give one file two names that belong to different data sets."""
     inodes = {file.path: file.inode for file in files}
-    first: dict[tuple[int, int], LabelledFile] = {}
+    first_by_inode: dict[tuple[int, int], LabelledFile] = {}
     for file in labelled:
-        other = first.setdefault(inodes[file.path], file)
-        if other.dataset is not file.dataset:
-            both = f"{other.dataset.name} and {file.dataset.name}"
-            raise UnlabelledDataError(f"{file.path} is the same file as {other.path}: it has two labels, {both}")
+        first = first_by_inode.setdefault(inodes[file.path], file)
+        if first.dataset is not file.dataset:
+            both = f"{first.dataset.name} and {file.dataset.name}"
+            raise UnlabelledDataError(f"{file.path} is the same file as {first.path}: it has two labels, {both}")
 
 
 def is_held_out(dataset: Dataset) -> bool:
-    """Whether this peer may score candidate bases on this data: it is for evaluation, and not trained on.
+    """Return whether this peer may score candidate bases on a data set, which must be for evaluation and not training.
 
-    The gate decides how much a vote may say (`Gate.check_verdict`). Data that allows no vote stays unread.
+    Data that allows no vote is never read. The gate decides how much a vote may reveal (`Gate.check_verdict`).
     """
     return _is_for_evaluation_alone(dataset) and restrictions_of(dataset, NONE).votes
 
 
 def is_held_out_without_votes(dataset: Dataset) -> bool:
-    """Whether this data is for evaluation alone and allows no vote."""
+    """Return whether a data set is for evaluation and not training, but allows no quality vote."""
     return _is_for_evaluation_alone(dataset) and not restrictions_of(dataset, NONE).votes
 
 
@@ -166,17 +224,18 @@ def _is_for_evaluation_alone(dataset: Dataset) -> bool:
 
 
 def files_for(labelled: Sequence[LabelledFile], use: Use, *, require_all: bool = False) -> tuple[LabelledFile, ...]:
-    """Files whose data set allows a use; with `all_of_them`, every file must allow it.
+    """Return the files whose data set allows a use.
 
     Raises:
-        PolicyError: no file allows the use, or one does not and all must.
+        PolicyError: No file allows the use, or `require_all` is set and some file does not.
     """
     allowed = tuple(file for file in labelled if use in file.dataset.uses)
     refused = [file for file in labelled if use not in file.dataset.uses]
     if not allowed or (require_all and refused):
+        file = refused[0]
         raise PolicyError(
-            f"{refused[0].path}: its data set {refused[0].dataset.name} may be used for "
-            f"{', '.join(refused[0].dataset.uses)}, not for {use}",
+            f"{file.path}: its data set {file.dataset.name} may be used for "
+            f"{', '.join(file.dataset.uses)}, not for {use}",
             Reason.PURPOSE_MISMATCH,
         )
     return allowed

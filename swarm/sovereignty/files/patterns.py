@@ -1,12 +1,12 @@
-"""Matches the patterns of a policy with the names of files below the data folder. Reads nothing.
+"""Matches a policy's file patterns against the names of the files in a data folder.
 
-    speeches/2024.txt   this file; a folder's name stands for all below it
-    *  ?                any part of one name, one character of it
+    speeches/2024.txt   this file, or everything below a folder of this name
+    *  ?                any part of one name, or one character of it
     **  **/             any depth
 
-Every other character stands for itself, brackets and braces too. A wildcard matches no name that begins with a dot.
-Unicode forms of a name count as one (macOS writes "é" as two characters), and so do the letter cases of its ending. If
-two files differ only in these, a pattern without wildcards means the file with exactly that name.
+Every other character matches only itself, including brackets and braces. Wildcards do not match names that start with
+a dot. The Unicode forms of a name are equivalent (macOS writes "é" as two characters), and so are the letter cases of
+its ending. If two files differ only in these ways, a pattern without wildcards means the one with exactly that name.
 """
 
 import re
@@ -17,116 +17,152 @@ from difflib import get_close_matches
 from itertools import chain
 
 Owned = tuple[int, str]
-"""The number of a pattern's owner, and the pattern."""
+"""The index of the data set that owns a pattern, and the pattern."""
 _ENDING = re.compile(r"(?:\.[A-Za-z]{1,8}|\.[Bb][Zz]2){1,2}\Z")
-_LONGEST_ENDING = 18
-_NAMED = 5
-"""Patterns without a match that are named one by one."""
+_MAX_ENDING_LENGTH = 18
+_MAX_HINTS = 5
+"""The number of unused patterns that get a hint of their own."""
 
 
 class Patterns:
-    """The patterns of several owners, told apart by their numbers."""
+    """The patterns of several data sets, which are identified by their indices."""
 
-    def __init__(self, patterns_of: Sequence[Sequence[str]]) -> None:
-        self._exact: dict[str, list[Owned]] = defaultdict(list)
-        self._alike: dict[str, list[Owned]] = defaultdict(list)
-        self._wild: list[tuple[int, str, re.Pattern[str], re.Pattern[str]]] = []
-        for owner, patterns in enumerate(patterns_of):
+    def __init__(self, patterns_by_owner: Sequence[Sequence[str]]) -> None:
+        # Patterns without wildcards are looked up in dictionaries, because a policy may list very many files by name.
+        self._by_exact_path: dict[str, list[Owned]] = defaultdict(list)
+        self._by_normalised_path: dict[str, list[Owned]] = defaultdict(list)
+        self._wildcards: list[tuple[Owned, re.Pattern[str], re.Pattern[str]]] = []
+
+        for owner, patterns in enumerate(patterns_by_owner):
             for pattern in patterns:
-                plain = pattern.removeprefix("./").removesuffix("/")
-                if "*" in plain or "?" in plain:
-                    self._wild.append((owner, pattern, _expression(plain), _expression(normalise_name(plain))))
+                owned = (owner, pattern)
+                path = _strip(pattern)
+                if _has_wildcard(path):
+                    self._wildcards.append((owned, _compile(path), _compile(normalise_name(path))))
                 else:
-                    self._exact[plain].append((owner, pattern))
-                    self._alike[normalise_name(plain)].append((owner, pattern))
+                    self._by_exact_path[path].append(owned)
+                    self._by_normalised_path[normalise_name(path)].append(owned)
 
     def assign(self, names: Iterable[str]) -> "PatternMatches":
-        """Finds the owners of each name, in time that grows with the names and not with names times patterns."""
+        """Find the patterns that match each name. Patterns without wildcards add nothing to the time per name."""
         names = list(names)
-        written = Counter(normalise_name(path) for path in _with_folders(names))
-        matching = {name: frozenset(self._matching(name, written)) for name in names}
-        used: set[Owned] = set().union(*matching.values())
-        every = (*chain.from_iterable(self._exact.values()), *(each[:2] for each in self._wild))
-        return PatternMatches(matching, tuple(one for one in every if one not in used))
+        spelling_counts = Counter(normalise_name(path) for path in _with_folders(names))
+        matching = {name: frozenset(self._match(name, spelling_counts)) for name in names}
 
-    def _matching(self, name: str, written: Counter[str]) -> Iterator[Owned]:
-        for path in _itself_and_above(name):
-            if path != name and "/." in name[len(path) :]:  # hidden below that folder
+        used: set[Owned] = set().union(*matching.values())
+        all_patterns = list(chain.from_iterable(self._by_exact_path.values()))
+        all_patterns += [owned for owned, _, _ in self._wildcards]
+        return PatternMatches(matching, tuple(owned for owned in all_patterns if owned not in used))
+
+    def _match(self, name: str, spelling_counts: Counter[str]) -> Iterator[Owned]:
+        """Yield the patterns that match a name. `spelling_counts` has the number of paths with each normalised form."""
+        for path in _path_and_parents(name):
+            # A pattern that names a folder does not cover what is hidden below it.
+            if path != name and "/." in name[len(path) :]:
                 continue
-            yield from self._exact.get(path, ())
-            if self._alike and written[other := normalise_name(path)] == 1:
-                yield from self._alike.get(other, ())
-        if self._wild:
-            other = normalise_name(name)
-            for owner, pattern, exact, loose in self._wild:
-                if exact.fullmatch(name) or loose.fullmatch(other):
-                    yield owner, pattern
+            yield from self._by_exact_path.get(path, ())
+
+            if self._by_normalised_path:
+                normalised = normalise_name(path)
+                # Another spelling matches only if that is unambiguous.
+                if spelling_counts[normalised] == 1:
+                    yield from self._by_normalised_path.get(normalised, ())
+
+        if self._wildcards:
+            normalised = normalise_name(name)
+            for owned, exact_regex, normalised_regex in self._wildcards:
+                if exact_regex.fullmatch(name) or normalised_regex.fullmatch(normalised):
+                    yield owned
 
 
 class PatternMatches:
-    """Which patterns match each name, and which match none."""
+    """The patterns that match each name, and the patterns that match nothing."""
 
     def __init__(self, matching: Mapping[str, frozenset[Owned]], unused: Sequence[Owned]) -> None:
         self.matching = matching
         self.unused = unused
 
     def hints(self) -> list[str]:
-        """A sentence for each pattern that matches nothing, with the nearest name where there is one."""
+        """Return a sentence for each of the first few unused patterns, with the closest name if there is one."""
         if not self.unused:
             return []
-        known = _with_folders(self.matching)
-        said = [f"{pattern!r} matches no data file{_why(pattern, known)}" for _, pattern in self.unused[:_NAMED]]
-        more = len(self.unused) - len(said)
-        return [*said, f"{more} more patterns match no data file"] if more else said
+
+        known_paths = _with_folders(self.matching)
+        hints = [
+            f"{pattern!r} matches no data file{_suggest_fix(pattern, known_paths)}"
+            for _, pattern in self.unused[:_MAX_HINTS]
+        ]
+        remaining = len(self.unused) - len(hints)
+        if remaining:
+            hints.append(f"{remaining} more patterns match no data file")
+        return hints
 
 
 def normalise_name(name: str) -> str:
-    """The same text for all forms of a name that count as one."""
+    """Return the form that all equivalent spellings of a name share: Unicode NFC, with the ending in lower case."""
     composed = name if name.isascii() else unicodedata.normalize("NFC", name)
-    ending = _ENDING.search(composed, max(0, len(composed) - _LONGEST_ENDING))
-    return composed if ending is None else composed[: ending.start()] + ending[0].lower()
+    ending = _ENDING.search(composed, max(0, len(composed) - _MAX_ENDING_LENGTH))
+    if ending is None:
+        return composed
+    return composed[: ending.start()] + ending[0].lower()
 
 
-def _why(pattern: str, known: set[str]) -> str:
-    if any(character in pattern for character in "[{"):
+def _suggest_fix(pattern: str, known_paths: set[str]) -> str:
+    """Return a remark in brackets on why a pattern may match nothing, or an empty string."""
+    if "[" in pattern or "{" in pattern:
         return " (brackets and braces stand for themselves; wildcards are *, ? and **)"
-    plain = pattern.removeprefix("./").removesuffix("/")
-    named = plain
-    while "*" in named or "?" in named:
-        named = named.rpartition("/")[0]
-    if not named or named in known:
+
+    # Look for a typing error in the part of the path before the first wildcard.
+    path = _strip(pattern)
+    prefix = path
+    while _has_wildcard(prefix):
+        prefix = prefix.rpartition("/")[0]
+    if not prefix or prefix in known_paths:
         return ""
-    nearest = get_close_matches(named, known, 1, 0.75)
-    return f" (did you mean {nearest[0] + plain[len(named) :]!r}?)" if nearest else ""
+
+    closest = get_close_matches(prefix, known_paths, n=1, cutoff=0.75)
+    if not closest:
+        return ""
+    suggestion = closest[0] + path[len(prefix) :]
+    return f" (did you mean {suggestion!r}?)"
+
+
+def _strip(pattern: str) -> str:
+    return pattern.removeprefix("./").removesuffix("/")
+
+
+def _has_wildcard(pattern: str) -> bool:
+    return "*" in pattern or "?" in pattern
 
 
 def _with_folders(names: Iterable[str]) -> set[str]:
-    return {path for name in names for path in _itself_and_above(name)}
+    """Return the names together with all the folders that contain them."""
+    return {path for name in names for path in _path_and_parents(name)}
 
 
-def _itself_and_above(name: str) -> Iterator[str]:
+def _path_and_parents(name: str) -> Iterator[str]:
     while name:
         yield name
         name = name.rpartition("/")[0]
 
 
-def _expression(pattern: str) -> re.Pattern[str]:
-    """A pattern with wildcards as a regular expression."""
-    made = ""
+def _compile(pattern: str) -> re.Pattern[str]:
+    """Translate a pattern with wildcards into a regular expression."""
+    regex = ""
     for token in re.findall(r"\*\*/|\*\*|\*|\?|[^*?]+", pattern):
-        begins_a_name = not made or made.endswith(("/", "/)*"))
-        visible = r"(?!\.)" if begins_a_name else ""
+        starts_name = not regex or regex.endswith(("/", "/)*"))
+        not_hidden = r"(?!\.)" if starts_name else ""
         match token:
-            case "**/" if begins_a_name:
-                made += r"(?:(?!\.)[^/]+/)*"
+            case "**/" if starts_name:
+                regex += r"(?:(?!\.)[^/]+/)*"
             case "**/":
-                made += r"(?:[^/]*/(?:(?!\.)[^/]+/)*)?"
+                regex += r"(?:[^/]*/(?:(?!\.)[^/]+/)*)?"
             case "**":
-                made += visible + r"[^/]*(?:/(?!\.)[^/]*)*"
+                regex += not_hidden + r"[^/]*(?:/(?!\.)[^/]*)*"
             case "*":
-                made += visible + "[^/]*"
+                regex += not_hidden + "[^/]*"
             case "?":
-                made += visible + "[^/]"
+                regex += not_hidden + "[^/]"
             case _:
-                made += re.escape(token)
-    return re.compile(made)
+                regex += re.escape(token)
+    return re.compile(regex)

@@ -60,7 +60,7 @@ def test_a_whole_ledger_is_self_consistent_and_unwitnessed(ada: Machine) -> None
     found = audit(ada.path, (), None)
     assert (found.verdict, found.faults, found.entries) == ("self-consistent, unwitnessed", (), ENTRIES)
     assert (found.peer, found.own_heads, found.unwitnessed_entries) == (ADA.peer_id, 1, ENTRIES)
-    assert found.notes == ("entries from 7 on are under no head of its own yet",)
+    assert found.notes == ("entries from 7 onwards are not signed yet",)
     assert "self-consistent, unwitnessed" in found.text
     assert sum(found.bytes.values()) == sum(json.loads(line)["bytes"] for line in ada.lines)
 
@@ -153,7 +153,7 @@ def test_a_consistent_rewrite_is_found_by_its_own_head_and_without_it_by_a_witne
     ada.sign(2)
     assert alone(ada) == ("self-consistent, unwitnessed", "")
     verdict, cause = alone(ada, bo.folder)
-    assert verdict == "refuted" and "a witnessed head" in cause and "the first 7 entries: rewritten" in cause
+    assert verdict == "refuted" and "a notarised head" in cause and "the first 7 entries: rewritten" in cause
 
 
 def test_witnesses_name_the_tail_that_nobody_saw(ada: Machine, tmp_path: Path) -> None:

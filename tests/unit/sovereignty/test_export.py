@@ -98,7 +98,7 @@ def test_another_history_a_missing_head_and_a_wrong_signer_are_refused(ada: Mach
     with pytest.raises(StateError, match="not the one its newest head was signed over"):
         write_export(ada.path, tmp_path / "a.jsonl", Tier.PUBLIC, ALL)
     (ada.folder / "heads.jsonl").unlink()
-    with pytest.raises(StateError, match="no signed head lies beside"):
+    with pytest.raises(StateError, match="no signed head is stored beside"):
         write_export(ada.path, tmp_path / "b.jsonl", Tier.PUBLIC, ALL)
     for noise in (b'{"export":', b'{"export":1}\n', b'{"export":1,"tier":"public","head":3}\n'):
         (tmp_path / "noise").write_bytes(noise)

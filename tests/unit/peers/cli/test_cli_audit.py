@@ -116,7 +116,7 @@ def test_an_unreadable_witness_is_said(pair: tuple[Machine, Machine], tmp_path: 
     tapestry("verify", ada.path, "--witness", tmp_path / "folder.jsonl")
     empty = tmp_path / "empty.jsonl"
     statements.replace(empty, [])
-    assert "no witness holds a head of this peer" in tapestry("verify", ada.path, "--witness", empty)[0]
+    assert "no notary holds a head of this peer" in tapestry("verify", ada.path, "--witness", empty)[0]
 
 
 def test_a_data_set_is_withdrawn_whatever_the_first_expiry_was(tmp_path: Path) -> None:
