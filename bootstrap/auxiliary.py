@@ -24,7 +24,7 @@ from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.node.lifecycle.process import Node
 from swarm.node.lifecycle.signals import stop_in_loop
 from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF
-from swarm.node.provided import Hosting
+from swarm.node.run_files import Hosting
 from swarm.storage.store import snapshot_rounds
 
 _LOOK_EVERY_S = 1.0

@@ -49,7 +49,7 @@ from swarm.node.discovery.network import open_network
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.node.lifecycle.signals import stop_in_loop
 from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observatory import Observatory
+from swarm.node.reporting.observer_service import Observatory
 from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
 from swarm.sovereignty.gate import Gate

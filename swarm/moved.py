@@ -99,6 +99,7 @@ MOVED = {
     "swarm.net.relay": "swarm.net.nat.relay",
     "swarm.net.relayed": "swarm.net.nat.relayed",
     "swarm.net.room": "swarm.net.dht.listing",
+    "swarm.net.wire.audits": "swarm.net.wire.spot_checks",
     "swarm.node.address_book": "swarm.node.discovery.address_book",
     "swarm.node.given": "swarm.diloco.handle",
     "swarm.node.heap": "swarm.node.lifecycle.heap",

@@ -21,7 +21,7 @@ from swarm.corpora.shares import MAX_MIXED_SHARDS
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
 from swarm.node.engine import Engine
-from swarm.node.spot_checks.examiner import Examiner
+from swarm.node.spot_checks.coordinator import Examiner
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

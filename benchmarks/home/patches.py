@@ -20,7 +20,7 @@ from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import audited
 from swarm.node.discovery import announcements
-from swarm.node.spot_checks import examiner
+from swarm.node.spot_checks import coordinator
 from swarm.reduce import cohorts
 from swarm.reduce.pacing import SilenceDetector
 from swarm.round import broadcast
@@ -55,9 +55,9 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         """Records keep their real size. Counted as they are, they would make a donor's uplink seem endless."""
         return donor._upload.turn(scale.shrunk(size_bytes))
 
-    audit_bytes = examiner.audit_bytes(scale.real, scale.audited_chunks) / scale.times
+    audit_bytes = coordinator.audit_bytes(scale.real, scale.audited_chunks) / scale.times
     with (
-        patch.object(examiner, "audit_bytes", return_value=audit_bytes),
+        patch.object(coordinator, "audit_bytes", return_value=audit_bytes),
         patch.object(StateServer, "_record_turn", record_turn),
         patch.object(broadcast, "is_long", is_really_long),
         patch.object(SilenceDetector, "_probe", ask_if_still),

@@ -34,7 +34,7 @@ from swarm.node.discovery.presence import LookupTransport, Presence
 from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
 from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observatory import Observatory
+from swarm.node.reporting.observer_service import Observatory
 from swarm.node.rollbacks import say_rollback, serve_rollback
 from swarm.node.round_loop import BytesOut, RoundLoop, TrainerRounds
 from swarm.node.spot_checks.trainer_side import AuditedTrainer, serve_audit

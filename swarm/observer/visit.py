@@ -25,7 +25,7 @@ from swarm.net.invite import Invite
 from swarm.node.chain_sync import MAX_DONORS
 from swarm.node.discovery.network import Network, from_outside
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
+from swarm.node.reporting.observer_service import MAX_SUMMARY_BYTES
 from swarm.observer.entrance import Entrance, Visitor, enter
 from swarm.observer.visitor_chain import ASK_LIMIT_S, BOOTSTRAP, VisitorChain
 from swarm.storage.chunk_stores import ChunkStores

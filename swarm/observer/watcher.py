@@ -28,7 +28,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting.observatory import EVERY_S, MAX_RECORDS, MAX_SUMMARY_BYTES, TOO_OFTEN
+from swarm.node.reporting.observer_service import EVERY_S, MAX_RECORDS, MAX_SUMMARY_BYTES, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import remarker, run_seen
 from swarm.storage.documents import DocumentStore

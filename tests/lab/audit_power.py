@@ -29,8 +29,8 @@ from peers.training.step import InnerStep, model_for
 from swarm.chain.run import Run
 from swarm.charter.manifest import Recipe, Reduce, Training
 from swarm.net import wire
-from swarm.node.spot_checks.evidence import SEQUENCES, t_statistics
 from swarm.node.spot_checks.trainer_side import Audit, AuditFiles, most_chunks, places_of
+from swarm.node.spot_checks.verdicts import SEQUENCES, t_statistics
 from swarm.vector.flatten import gather, named_parameters
 from tests.lab.languages.updates import MODEL, fortunes
 from tests.processes import credentials

@@ -6,9 +6,9 @@ re-encoding.
 """
 
 from swarm.net.wire.answers import *
-from swarm.net.wire.audits import *
 from swarm.net.wire.codec import *
 from swarm.net.wire.frame import *
 from swarm.net.wire.governance import *
 from swarm.net.wire.requests import *
+from swarm.net.wire.spot_checks import *
 from swarm.net.wire.statements import *

@@ -1,9 +1,9 @@
 """The first frames of a stream: `Hello`, and one request. The docstring of each request lists its answers."""
 
 from swarm.identity.peer_id import PeerId
-from swarm.net.wire.audits import GetClaim, GetCosines, OpenAudit
 from swarm.net.wire.frame import Frame, Sealed
 from swarm.net.wire.governance import AnswerInvitation, ShareProposals
+from swarm.net.wire.spot_checks import GetClaim, GetCosines, OpenAudit
 from swarm.net.wire.statements import Ballot
 from swarm.sovereignty.signed import Signed
 

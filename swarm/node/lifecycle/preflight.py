@@ -46,7 +46,7 @@ from swarm.node.lifecycle.credentials import Credentials, run_before
 from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found
-from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
+from swarm.node.reporting.observer_service import MAX_SUMMARY_BYTES
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.store import DiskStore
 from swarm.versioning import serialization

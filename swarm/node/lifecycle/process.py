@@ -39,7 +39,7 @@ from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.offered import parse_announced
-from swarm.node import proposals, provided
+from swarm.node import proposals, run_files
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.charters import ask_documents, governed
@@ -59,12 +59,12 @@ from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
-from swarm.node.provided import Hosting
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observatory import Observatory, PeerStatus
+from swarm.node.reporting.observer_service import Observatory, PeerStatus
+from swarm.node.run_files import Hosting
 from swarm.node.sinks.services import Services
-from swarm.node.spot_checks.examiner import Examiner
+from swarm.node.spot_checks.coordinator import Examiner
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import Account
 from swarm.node.training.reports import Reports
@@ -146,9 +146,9 @@ class Node:
         run = Run(charter)
         documents = await ask_documents(Caller(door), self._entries, self._say)
         self._run_at_start = await governed(run, documents, DiskStore(self._state))
-        self._config = provided.labelled(self._config, self._run_at_start.charter)
+        self._config = run_files.labelled(self._config, self._run_at_start.charter)
         self._config = session.placed(self._config, charter, self._sink)
-        provided.begin(self._config, charter)
+        run_files.begin(self._config, charter)
         credentials.config = self._config  # the charter may have added the data that this peer trains on
         passport = credentials.passport(self._run_at_start, outlasts_run=self._hosting is not None)
         config, link = self._config, None
@@ -298,7 +298,7 @@ class Node:
         if payload.member != OPEN_MEMBER:
             works.append(proposals.keep_sharing(engine, proposals.open_board(engine, self._state / BOARD_NAME)))
         if not has_model_files:
-            works += provided.works(
+            works += run_files.works(
                 self._config, engine, seeds, self._sink, partial(self._relabel, gate, store, payload)
             )
         if not self._config.has_trainer and payload.member != OPEN_MEMBER:

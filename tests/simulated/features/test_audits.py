@@ -20,7 +20,7 @@ from swarm.charter.needs import stated
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.node.spot_checks import examiner
+from swarm.node.spot_checks import coordinator
 from swarm.node.spot_checks.trainer_side import Audit
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
@@ -102,7 +102,7 @@ class Town:
         engine = (await self.sim.start(0, trains=False)).engine
         while engine.ctx is None or not engine.keeping:  # noqa: ASYNC110 - in virtual time
             await asyncio.sleep(0.01)
-        engine.keeping.append(asyncio.create_task(examiner.Examiner(engine.ctx, Text(), Random(0)).run()))
+        engine.keeping.append(asyncio.create_task(coordinator.Examiner(engine.ctx, Text(), Random(0)).run()))
         self.examining = engine.keeping[-1]
 
     async def start(self, *faults: str) -> None:
@@ -140,7 +140,7 @@ def play(story: Callable[[Town], Awaitable[None]], share: float = 2.0) -> None:
         await town.sim.finish()
 
     with memoised(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(examiner, "SHARE", share)
+        patch.setattr(coordinator, "SHARE", share)
         run_virtual(main())
 
 
@@ -211,4 +211,4 @@ def test_audits_keep_to_their_share_and_leave_three_friends_alone(pcs: int, audi
         with pytest.raises((StreamLostError, ProtocolError)):  # a volunteer is no examiner
             await town.sim.peers[2].engine.caller.ask(town.sim.peers[1].id, wire.GetClaim(9), wire.Claim, 2**20, 5)
 
-    play(story, examiner.SHARE)
+    play(story, coordinator.SHARE)

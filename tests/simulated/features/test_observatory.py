@@ -24,8 +24,8 @@ from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting import observatory as watched
-from swarm.node.reporting.observatory import Observatory, PeerStatus
+from swarm.node.reporting import observer_service as watched
+from swarm.node.reporting.observer_service import Observatory, PeerStatus
 from swarm.observer.watcher import Watcher, told_by
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label

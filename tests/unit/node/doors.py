@@ -15,7 +15,7 @@ from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
 from swarm.node.discovery.network import strangers_door
-from swarm.node.reporting.observatory import Observatory
+from swarm.node.reporting.observer_service import Observatory
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

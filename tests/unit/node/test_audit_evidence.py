@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from swarm.chain.participant import Standing, Verdict, newest_verdicts, pack_verdicts
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.node.spot_checks.evidence import KEPT_FINDINGS, Finding, findings, t_statistics, verdict
 from swarm.node.spot_checks.trainer_side import AuditFiles
+from swarm.node.spot_checks.verdicts import KEPT_FINDINGS, Finding, findings, t_statistics, verdict
 
 
 def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> None:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarm.charter.manifest import Charter, Corpus, Data
 from swarm.errors import UnlabelledDataError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.provided import labelled
+from swarm.node.run_files import labelled
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label

@@ -21,8 +21,8 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Reduce, Training
 from swarm.corpora import mailbox
 from swarm.net import wire
-from swarm.node.spot_checks.evidence import PASSING_T, SEQUENCES, t_statistics
 from swarm.node.spot_checks.trainer_side import Audit, AuditFiles, places_of
+from swarm.node.spot_checks.verdicts import PASSING_T, SEQUENCES, t_statistics
 from swarm.vector.flatten import gather, named_parameters
 from tests.long import LONG
 from tests.processes.credentials import MODEL, write_data

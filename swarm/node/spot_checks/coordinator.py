@@ -34,7 +34,8 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer, StreamLostError
-from swarm.node.spot_checks.evidence import (
+from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
+from swarm.node.spot_checks.verdicts import (
     KEPT_FINDINGS,
     SEQUENCES,
     Finding,
@@ -43,7 +44,6 @@ from swarm.node.spot_checks.evidence import (
     t_statistics,
     verdict,
 )
-from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
 from swarm.reduce.open_sums import KeepPart
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
