@@ -48,8 +48,8 @@ from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.network import open_network
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.node.lifecycle.signals import stop_in_loop
-from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observer_service import Observatory
+from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.observer_service import ObserverService
 from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
 from swarm.sovereignty.gate import Gate
@@ -127,7 +127,7 @@ class BootstrapNode:
         self._zero = () if base_N is None else (base_N, *outer_zeros(self._run))
         """State 0 stays in its file, so that this node can give a model that is larger than its memory."""
         self._leaves = None if base_N is None else leaves_of_zero(self._run, base_N)
-        self._evidence: Evidence | None = None
+        self._evidence: EvidenceExchange | None = None
         """Checks peers' ledgers. Exists once the node listens."""
         self._donor = StateServer(self._run, self._store, unlimited_upload())
         of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
@@ -162,7 +162,7 @@ class BootstrapNode:
         ) as network:
             transport, stack = network.transport, network.stack
             ledger = stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
-            self._evidence = Evidence(
+            self._evidence = EvidenceExchange(
                 run_id=self._run.id,
                 identity=self._identity,
                 ledger=ledger,
@@ -171,7 +171,7 @@ class BootstrapNode:
                 wall_clock=unix_s,
             )
             audited = AuditedTransport(transport, ledger, self._gate.protocol_permit, min_release(self._run.charter))
-            observatory = Observatory(
+            observer_service = ObserverService(
                 run=self._run,
                 gate=self._gate,
                 head=lambda: self._witness.chain.mark.round,
@@ -187,7 +187,7 @@ class BootstrapNode:
                 dispatch=self._answer,
                 sink=self._sink,
                 wall_clock=unix_s,
-                observe=observatory.answer,
+                observe=observer_service.answer,
                 judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
                 documents=lambda: self._documents.held,
                 proposals=Board(self._newest, unix_s, self._state / BOARD_NAME),

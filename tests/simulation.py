@@ -466,7 +466,7 @@ class Simulation:
             peer.task.cancel()
             if peer.engine.ctx is not None:
                 peer.engine.ctx.close()
-            for task in peer.engine.keeping:
+            for task in peer.engine.background_tasks:
                 task.cancel()
 
     def is_alive(self, number: int) -> bool:

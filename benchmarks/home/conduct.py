@@ -47,7 +47,7 @@ class Conduct:
         self.faulty_pcs = sum(bool(host.fault) for host in self._hosts)
         self.broken: dict[int, Case] = {}
         self.honest_named: dict[int, Case] = {}
-        self.tokens = self.credit = self.unearned_credit = self.checked_credit = self.audited_tokens = 0
+        self.tokens = self.credit = self.unearned_credit = self.checked_credit = self.spot_check_tokens = 0
 
     def broke(self, host: int, round_number: int) -> None:
         """Notes a broken update. The PC earns nothing from that round on."""

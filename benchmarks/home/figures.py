@@ -254,7 +254,7 @@ def with_rough_bars(plain: Document, conduct: Conduct, nightly: Sequence[Session
         broken_unnamed=unnamed,
         unearned_credit_share=unearned,
         checked_credit_share=_share(conduct.checked_credit, conduct.credit),
-        audit_share=_share(conduct.audited_tokens, conduct.credit),
+        audit_share=_share(conduct.spot_check_tokens, conduct.credit),
         outage_arrival_s=_longest_wait_s(arrivals, end_s),
         late_arrivals=sum(all_count_within([one], _ARRIVAL_S, end_s) is False for one in arrivals),
         cases=(*broken, *conduct.honest_named.values()),

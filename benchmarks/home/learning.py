@@ -23,7 +23,7 @@ from peers.training.muon import Muon
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.net import wire
-from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, Audit
+from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, SpotCheck
 from swarm.vector.grid import Vector
 
 _VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4
@@ -33,7 +33,7 @@ _SIZES = [rows * columns for rows, columns in _SHAPES]
 PARAMETERS = sum(_SIZES)
 _REAL_STEPS, _MAX_STEPS = 8, 16
 """A step here stands for so many real ones, or for more if an update would take too many."""
-_AUDIT_SLOWDOWN = 1.25
+_CHECK_SLOWDOWN = 1.25
 """Assumed time of a sequence in an audit, over that of one in a step."""
 _IDLE_CLAIMS = 16
 """An idle PC claims this many times the tokens of its GPU: the most that a guarded run weighs."""
@@ -99,7 +99,7 @@ class Learner:
         self._sent: dict[int, Vector] = {}
         """The last update of each fragment."""
         self._steps: dict[int, int] = {}
-        self._audit: Audit | None = None
+        self._audit: SpotCheck | None = None
         self._cosines, self._passes_left = wire.Cosines(), 0.0
         self._noise = torch.Generator().manual_seed(number)
         embedding, *hidden, head = matrices = _matrices(self._weights_N)
@@ -122,20 +122,20 @@ class Learner:
         read = wire.Sequences(TEXT.digest, 0, 1, tuple((places + _TEXT.size * np.arange(count)).tolist()))
         return wire.Claim((read,), can_audit=True)
 
-    def give(self, audit: Audit) -> None:
+    def give(self, audit: SpotCheck) -> None:
         self._audit, self._passes_left = audit, len(audit.sequences)
 
     def cosines(self) -> wire.Cosines:
         return self._cosines
 
-    def audit_beside(self, steps: int, step_s: float) -> float:
+    def check_beside(self, steps: int, step_s: float) -> float:
         if (audit := self._audit) is None:
             return 0.0
         training = self._run.charter.training
-        pass_s = _AUDIT_SLOWDOWN * step_s / training.batch_size
+        pass_s = _CHECK_SLOWDOWN * step_s / training.batch_size
         if passes := min(self._passes_left, steps * training.batch_size / 2):
             self._passes_left -= passes
-            self._conduct.audited_tokens += round(_AUDIT_SLOWDOWN * passes * training.sequence_length)
+            self._conduct.spot_check_tokens += round(_CHECK_SLOWDOWN * passes * training.sequence_length)
             return passes * pass_s
         directions_Pn = np.stack([_levelled(update_n) for update_n in audit.updates(self._run)])
         places, rows = audit.places(self._run), list[tuple[float, ...]]()

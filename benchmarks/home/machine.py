@@ -21,7 +21,7 @@ from swarm.corpora.shares import MAX_MIXED_SHARDS
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
 from swarm.node.engine import Engine
-from swarm.node.spot_checks.coordinator import Examiner
+from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
@@ -114,7 +114,7 @@ class Machine:
             is_silent = not stay.says_goodbye
         finally:
             self._world.network.unplug(me, is_silent=is_silent)
-            for task in (rounds, steps, *engine.keeping):
+            for task in (rounds, steps, *engine.background_tasks):
                 task.cancel()
             if engine.ctx is not None:
                 engine.ctx.close()
@@ -124,7 +124,7 @@ class Machine:
             return CommonGoal(self._run.fragments, self._number)
         from benchmarks.home.learning import Learner  # it loads torch
 
-        learner = engine.audited = Learner(self._run, self._world.conduct, self._number, self.link.host)
+        learner = engine.checked_trainer = Learner(self._run, self._world.conduct, self._number, self.link.host)
         return learner
 
     async def _train(self, trainer: StandIn) -> None:
@@ -154,15 +154,17 @@ class Machine:
         if trainer is None and self._world.conduct is not None and engine.ctx is not None:
             from benchmarks.home.learning import Text
 
-            engine.keeping.append(asyncio.create_task(Examiner(engine.ctx, Text(), Random(monotonic_s())).run()))
-        for task in engine.keeping:
+            engine.background_tasks.append(
+                asyncio.create_task(SpotCheckCoordinator(engine.ctx, Text(), Random(monotonic_s())).run())
+            )
+        for task in engine.background_tasks:
             self._watched(task)
         if trainer is not None:
             if self._world.conduct is not None:
                 await self._has_text.wait()
             await asyncio.sleep(_TRAINER_START_S)
             self.disk.start_trainer()
-        await engine.come_up()
+        await engine.catch_up()
         await engine.run(trainer, None)
 
     def _stepped(self, tokens: int, tokens_per_s: float) -> None:

@@ -55,9 +55,9 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         """Records keep their real size. Counted as they are, they would make a donor's uplink seem endless."""
         return donor._upload.turn(scale.shrunk(size_bytes))
 
-    audit_bytes = coordinator.audit_bytes(scale.real, scale.audited_chunks) / scale.times
+    spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks) / scale.times
     with (
-        patch.object(coordinator, "audit_bytes", return_value=audit_bytes),
+        patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes),
         patch.object(StateServer, "_record_turn", record_turn),
         patch.object(broadcast, "is_long", is_really_long),
         patch.object(SilenceDetector, "_probe", ask_if_still),

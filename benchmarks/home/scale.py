@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarm.chain.run import Run
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter
-from swarm.node.spot_checks.trainer_side import most_chunks
+from swarm.node.spot_checks.trainer_side import max_sampled_chunks
 from swarm.vector.digest import LEAF_BYTES, state_digest
 from swarm.vector.grid import Grid
 
@@ -62,8 +62,8 @@ class Scale:
         """A real value is so much longer: it has a digest and a bitmap for each chunk."""
         self._longer: dict[bytes, float] = dict.fromkeys(_WITH_VALUE, self.value_bytes)
         self._longer[b"StateIs"] = unlisted * (1 + real.rule.vectors) * (LEAF_BYTES + 2)
-        self.audited_chunks = min(most_chunks(real), real.grid.chunks // fragments)
-        self._longer[b"AuditedParts"] = self.audited_chunks * real.part_bytes(0)
+        self.sampled_chunks = min(max_sampled_chunks(real), real.grid.chunks // fragments)
+        self._longer[b"AuditedParts"] = self.sampled_chunks * real.part_bytes(0)
         self._longer[b"CorpusPiece"] = charter.training.sequence_length  # real tokens have two bytes
 
     def shrunk(self, rate_bps: float) -> int:

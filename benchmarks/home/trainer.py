@@ -35,7 +35,7 @@ class Updates(Protocol):
 
     def drop_steps(self) -> None: ...
 
-    def audit_beside(self, steps: int, step_s: float) -> float:
+    def check_beside(self, steps: int, step_s: float) -> float:
         """Works on an audit beside so many steps, and returns the seconds that this takes."""
         ...
 
@@ -57,7 +57,7 @@ class CommonGoal:
     def drop_steps(self) -> None:
         """It keeps none."""
 
-    def audit_beside(self, steps: int, step_s: float) -> float:
+    def check_beside(self, steps: int, step_s: float) -> float:
         return 0.0
 
 
@@ -166,7 +166,7 @@ class StandIn:
             self._session.computed(began_s, monotonic_s(), self._step_tokens / self._step_s)
         self._steps += steps
         self._progress(self._steps * self._step_tokens, self._step_tokens / self._step_s)
-        if audit_s := self._updates.audit_beside(steps, self._step_s):
+        if audit_s := self._updates.check_beside(steps, self._step_s):
             await asyncio.sleep(audit_s)
 
     async def _hand_over(self, order: _Order) -> None:

@@ -20,7 +20,7 @@ from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
-from swarm.node.reporting.evidence import MAX_SHOWN
+from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
 
 GROWTH, WRITTEN = 0, 1
 """Places in `Account.totals`."""
@@ -153,8 +153,8 @@ class Usage:
 def _add_round(account: Account, company: daily.RunPeers, seconds: float) -> None:
     """Adds what a real node does beside its engine: it shows heads, exchanges receipts, and compares clocks."""
     is_dialable, others = account.link.host.is_dialable, company.participants - 1
-    called = min(MAX_SHOWN, company.dialable - is_dialable)
-    callers = is_dialable * others * min(1.0, MAX_SHOWN / max(1, company.dialable))
+    called = min(MAX_NOTARIES_PER_ROUND, company.dialable - is_dialable)
+    callers = is_dialable * others * min(1.0, MAX_NOTARIES_PER_ROUND / max(1, company.dialable))
     clocks = min(MAX_ASKED, others) * seconds / CHECK_EVERY_S
     if not is_dialable:
         clocks *= company.dialable / max(1, others)  # the question takes no relay

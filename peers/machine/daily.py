@@ -22,7 +22,7 @@ from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
-from swarm.node.reporting.evidence import MAX_SHOWN
+from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
 from swarm.reduce import cohorts
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, OwnerLimits, owner_shares
 from swarm.round.due import usual_pause_s
@@ -189,7 +189,7 @@ class PeerInRun:
         polls = round_s / usual_pause_s(run, round_s) * 0.8
         lanes = sum(map(bool, self._shares)) if participants <= MAX_GROUP_PEERS else 1
         # A question is two frames, with its hello. So are a lane's opening and a join.
-        called = min(MAX_SHOWN, dialable - self.is_dialable)
+        called = min(MAX_NOTARIES_PER_ROUND, dialable - self.is_dialable)
         frames = 2 * (polls + lanes - bool(self.owned) + 1) + 3 * called + self._announcements(round_s)
         clocks = min(MAX_ASKED, participants - 1) * round_s / CHECK_EVERY_S
         if not self.is_dialable:
@@ -215,8 +215,8 @@ class PeerInRun:
     def _partners(self) -> float:
         """Exchanges of heads and receipts in a round. Every peer calls dialable ones."""
         others = self.company.dialable - self.is_dialable
-        callers = (self.company.participants - 1) * min(1.0, MAX_SHOWN / max(1, self.company.dialable))
-        return min(MAX_SHOWN, others) + self.is_dialable * callers
+        callers = (self.company.participants - 1) * min(1.0, MAX_NOTARIES_PER_ROUND / max(1, self.company.dialable))
+        return min(MAX_NOTARIES_PER_ROUND, others) + self.is_dialable * callers
 
     def _announcements(self, round_s: float) -> float:
         return 1 + round_s / max(5.0, rest_s(self._run))

@@ -87,7 +87,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.AuditVerdict(has_passed=True):
             return [(f"after round {event.round}: …{event.peer[-8:]} has passed its audits, and counts in full", "")]
         case events.AuditVerdict():
-            return [(warnings.failed_audits(event.peer), "bold red")]
+            return [(warnings.failed_spot_checks(event.peer), "bold red")]
         case events.TooSlow():
             return [(warnings.too_slow("this machine", event.step_s, event.limit_s), "bold yellow")]
         case events.HandOverBegan():

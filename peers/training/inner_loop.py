@@ -40,7 +40,7 @@ from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
 from swarm.errors import NetworkError, StateError
-from swarm.node.spot_checks.trainer_side import AuditFiles
+from swarm.node.spot_checks.trainer_side import SpotCheckFiles
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Busy, HeldOut, Skipped, Warned
 from swarm.storage import write_budget
@@ -182,7 +182,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
             starved = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
             feed = own = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
             if run.provided is not None and run.charter.admits_volunteers:  # an amendment may bring audits
-                auditing = SpotChecker(Run(run.charter), step, AuditFiles(run.scratch), run.provided.starts)
+                auditing = SpotChecker(Run(run.charter), step, SpotCheckFiles(run.scratch), run.provided.starts)
 
             def before_update() -> None:
                 save_position(place.keep, own.taken, run.charter)

@@ -27,7 +27,7 @@ from swarm.chain.run import Run
 from swarm.clock import process_s
 from swarm.diloco.buffers import vector_by_config
 from swarm.net import wire
-from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, Audit, AuditFiles
+from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, SpotCheck, SpotCheckFiles
 from swarm.vector.flatten import TensorSpan, places
 from swarm.vector.grid import Vector
 
@@ -39,7 +39,7 @@ _COVARIANCE_PASSES = 16
 class SpotChecker:
     """Of the first rank."""
 
-    def __init__(self, run: Run, step: InnerStep, files: AuditFiles, starts: deque[SequenceStart | None]) -> None:
+    def __init__(self, run: Run, step: InnerStep, files: SpotCheckFiles, starts: deque[SequenceStart | None]) -> None:
         """`starts` gets the place of every sequence that is drawn."""
         self._run, self._step, self._files, self._starts = run, step, files, starts
         self._claimed = 0
@@ -71,7 +71,7 @@ class SpotChecker:
             if not (isinstance(error, NoMemoryError) or is_out_of_memory(error)):
                 raise
 
-    def _passes(self, audit: Audit) -> Iterator[None]:
+    def _passes(self, audit: SpotCheck) -> Iterator[None]:
         step, rows, began_s = self._step, list[tuple[float, ...]](), process_s()
         spans = places(vector_by_config(step.model, self._run.charter.model)[0])
         pieces = [

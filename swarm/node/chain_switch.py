@@ -22,7 +22,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.rollbacks import donors_in_term, say_rollback
+from swarm.node.rollbacks import donors_in_term, report_rollback
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.storage.checkpoints import Checkpoints
@@ -72,7 +72,7 @@ class ChainSwitch:
     checkpoints: Checkpoints
     restorer: Restorer
     sink: events.Sink
-    has_gone_back: bool = field(default=False, init=False)
+    has_rolled_back: bool = field(default=False, init=False)
     """Whether founders have taken back this peer's base. The engine clears it when the trainer's work is dropped."""
     _said: Restart | None = field(default=None, init=False)
     _awaited: Restart | None = field(default=None, init=False)
@@ -80,7 +80,7 @@ class ChainSwitch:
     _ignored_until_s: dict[PeerId, float] = field(default_factory=dict[PeerId, float], init=False)
 
     @property
-    def may_part(self) -> bool:
+    def may_fork(self) -> bool:
         """Whether chains may fork by themselves in this run. Where a majority decides, only founders fork them."""
         return self.ctx.run.charter.quorum.kind == "available"
 
@@ -93,7 +93,7 @@ class ChainSwitch:
         for look in itertools.count():
             # A lost bootstrap node returns with an empty DHT: only its former peers can tell it.
             peers = {*ctx.peer.announced(), *(ctx.peer.seeds if ctx.voter_set.term else ())} - {ctx.me}
-            if self.may_part:  # peers that were cut off are not in the electorate
+            if self.may_fork:  # peers that were cut off are not in the electorate
                 peers -= ctx.voter_set.peers
             roster = ctx.aggregator.reduction and ctx.aggregator.reduction.roster
             if roster and roster is not seen and not ctx.run.charter.training.round_seconds:
@@ -116,7 +116,7 @@ class ChainSwitch:
         if status.term < ctx.voter_set.term and status.phase != "bootstrap":
             await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
         ctx.receive_status(peer, status)
-        if not self.may_part or ctx.inbox.better_chain_peer is not None:
+        if not self.may_fork or ctx.inbox.better_chain_peer is not None:
             return
         load_record = ctx.replica.store.load_record
         if status.head <= ctx.head.round and stored_digest(load_record, status.head) == status.head_digest:
@@ -135,7 +135,7 @@ class ChainSwitch:
 
     # --- going over ---------------------------------------------------------------------------------------------------
 
-    async def go_over(self, donors: Sequence[PeerId]) -> bool:
+    async def switch_chain(self, donors: Sequence[PeerId]) -> bool:
         """Follows the founders' restart or a better chain that this peer knows of. Returns whether its head moved."""
         ctx = self.ctx
         if ctx.replica.is_restart_due:
@@ -152,7 +152,7 @@ class ChainSwitch:
             return False
         if self._said != newest:
             self._said = newest
-            say_rollback(ctx.run, ctx.inbox.restarts, self.sink)
+            report_rollback(ctx.run, ctx.inbox.restarts, self.sink)
         mark = stored_position(ctx.run, ctx.replica.store.load_record, newest.round)
         if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
             if await self._go_towards(newest, donors):  # a donor may have the chain with that unknown record
@@ -267,7 +267,7 @@ class ChainSwitch:
             # Perhaps only this process has the state, and a restart on disk is followed for good.
             with suppress(StateError):  # `_move` may free room, and tries again
                 await store.save_snapshot(head.round, head.vectors)
-        if self.may_part:
+        if self.may_fork:
             await ctx.replica.acceptor.start_over()
         elif term > ctx.voter_set.term:
             if start.voter_set.restarts:
@@ -275,7 +275,7 @@ class ChainSwitch:
             # Votes that founders take back must not decide again.
             await ctx.replica.acceptor.begin_term(at.round, term)
         if term > ctx.voter_set.term and at.round < ctx.head.round:
-            self.has_gone_back = True
+            self.has_rolled_back = True
             store.drop_residual()
             ctx.aggregator.forget_updates()
             await ctx.aggregator.masks.forget_spent()

@@ -45,7 +45,7 @@ _REMIND_EVERY_S = 300.0
 _LONE_ROUND_VECTORS = 2
 """While others follow a lone peer, its rounds last so many times as long as their results take on the slowest link."""
 _FOLLOWED_FOR_S = 60.0
-EnterAnew = Callable[[int], Awaitable[Sequence[PeerId]]]
+Reconnect = Callable[[int], Awaitable[Sequence[PeerId]]]
 """Dials some remembered peers, others for every number, and returns those that answered."""
 
 
@@ -65,7 +65,7 @@ def choose_donors(
     return chosen
 
 
-async def let_others_follow(ctx: Context, gave_s: float) -> None:
+async def wait_for_slower_peers(ctx: Context, gave_s: float) -> None:
     """Slows down a lone peer whose rounds have no least time. It would make results faster than others can fetch them.
 
     Args:
@@ -105,7 +105,7 @@ class ChainSync:
     _reminded_s: float = field(default=-math.inf, init=False)
     _tries: int = field(default=0, init=False)
 
-    async def arrive(self, seeds: Sequence[PeerId], enter_anew: EnterAnew) -> Head:
+    async def arrive(self, seeds: Sequence[PeerId], reconnect: Reconnect) -> Head:
         """Returns the swarm's head, from disk or from other peers. Enters the DHT again until a peer gives it.
 
         A stale head is returned too, so that this peer can serve it, and can take a founders' restart.
@@ -137,7 +137,7 @@ class ChainSync:
                 if fruitless == CATCH_UP_TRIES:
                     raise
             pause = self._wait_for(last) if is_waiting else asyncio.sleep(_RETRY_S)
-            _, answered = await asyncio.gather(pause, enter_anew(attempt))
+            _, answered = await asyncio.gather(pause, reconnect(attempt))
             met += [peer for peer in answered if peer not in met]
         else:
             raise AssertionError("the tries have no end")
@@ -191,7 +191,9 @@ class ChainSync:
     async def _go_over(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
         """Tries to leave this chain for as long as it is known to have lost. Returns whether the head has moved."""
         # The seeds include the bootstrap node: only it keeps state 0 for ever, and founders may restart there.
-        while not await chains.go_over([*await self._donors(sorted(ctx.voter_set.peers), ctx.head.mark), *self.seeds]):
+        while not await chains.switch_chain(
+            [*await self._donors(sorted(ctx.voter_set.peers), ctx.head.mark), *self.seeds]
+        ):
             if not _must_leave_chain(ctx):
                 return False
             stop_training()

@@ -27,17 +27,17 @@ from swarm.net.tasks import first_of
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
-from swarm.node.chain_sync import ChainSync, EnterAnew
+from swarm.node.chain_sync import ChainSync, Reconnect
 from swarm.node.discovery.announcements import LONGEST_REST_S
 from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.presence import LookupTransport, Presence
 from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
-from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observer_service import Observatory
-from swarm.node.rollbacks import say_rollback, serve_rollback
-from swarm.node.round_loop import BytesOut, RoundLoop, TrainerRounds
-from swarm.node.spot_checks.trainer_side import AuditedTrainer, serve_audit
+from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.observer_service import ObserverService
+from swarm.node.rollbacks import report_rollback, serve_rollback
+from swarm.node.round_loop import RoundLoop, TrafficReporter, TrainerRounds
+from swarm.node.spot_checks.trainer_side import CheckedTrainer, serve_spot_check
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
 from swarm.round.acceptor import Acceptor
@@ -85,8 +85,8 @@ class Engine:
         is_dialable: bool = True,
         is_part_time: bool = False,
         downloads: Path | None = None,
-        evidence: Evidence | None = None,
-        observatory: Observatory | None = None,
+        evidence: EvidenceExchange | None = None,
+        observer_service: ObserverService | None = None,
         throttle: Throttle | None = None,
         ends: relay.Forwarder | None = None,
         history: History | None = None,
@@ -118,8 +118,8 @@ class Engine:
         self._wall_clock = wall_clock
         self._relay = relay.Relay(ends)
         audited = AuditedDHT(dht, ledger, gate.protocol_permit)
-        self._shelf = DocumentStore(store, seen)
-        self._rulebook = Rulebook(run, self._shelf)
+        self._document_store = DocumentStore(store, seen)
+        self._rulebook = Rulebook(run, self._document_store)
         own = self.passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
         self._presence = Presence(self._rulebook, identity, own, audited, wall_clock, self._open_round, self._say)
         self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
@@ -130,7 +130,7 @@ class Engine:
         gate.follow_charter(lambda: self.run_now.border)
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
         self._donor = StateServer(run, store, self._upload)
-        self.giver = CorpusServer(gate, self._upload, self._say)
+        self.corpus_server = CorpusServer(gate, self._upload, self._say)
         """Gives shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
         self.hosted: HostedCorpora | None = None
         """Takes corpora from members, in a member's auxiliary peer."""
@@ -141,14 +141,14 @@ class Engine:
         self._following = ChainSync(
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
         )
-        self._bytes_out = BytesOut(ledger, self._presence.region, self._sink)
-        self.keeping: list[asyncio.Task[None]] = []
+        self._bytes_out = TrafficReporter(ledger, self._presence.region, self._sink)
+        self.background_tasks: list[asyncio.Task[None]] = []
         """Tasks that run beside the rounds. One ends by itself only after an error that a person must mend."""
         self.ctx: Context | None = None
         self.membership = Membership(self._rulebook, wall_clock)
         self.naming: Naming | None = None
         """Keeps names for the public page; without it, this peer keeps none."""
-        self.audited: AuditedTrainer | None = None
+        self.checked_trainer: CheckedTrainer | None = None
         self.server = Server(
             transport=self._transport,
             charter=run.charter,
@@ -157,14 +157,14 @@ class Engine:
             dispatch=self._dispatch,
             sink=sink,
             wall_clock=wall_clock,
-            observe=None if observatory is None else observatory.answer,
+            observe=None if observer_service is None else observer_service.answer,
             judge=self.membership.judge,
-            documents=lambda: self._shelf.held,
+            documents=lambda: self._document_store.held,
         )
 
     # --- life ---------------------------------------------------------------------------------------------------------
 
-    async def start(self, seeds: Sequence[PeerId], enter_anew: EnterAnew = _knows_no_others) -> Head:
+    async def start(self, seeds: Sequence[PeerId], reconnect: Reconnect = _knows_no_others) -> Head:
         """Starts to serve other peers, catches up with the swarm's head, and announces this peer.
 
         Args:
@@ -175,12 +175,12 @@ class Engine:
             NetworkError: no peer could give a verified state.
             StateError: the state folder cannot be used.
         """
-        await self._shelf.save(self._shelf.look(self.run_info.rules))
+        await self._document_store.save(self._document_store.look(self.run_info.rules))
         await self._transport.serve(self.server.handle)
         await self._presence.look()
         acceptor = Acceptor(self._store)
         known = load_restarts(self._store) if self._store.snapshots() else None
-        head = await self._following.arrive(seeds, enter_anew)
+        head = await self._following.arrive(seeds, reconnect)
         peer = LocalPeer(
             identity=self._identity,
             passport=self.passport,
@@ -200,13 +200,13 @@ class Engine:
             self.ctx, self._presence, self._following, self._chains, self.checkpoints, self._donor, self.history
         )
         self.membership.ctx, self._donor.on_damage = self.ctx, self.ctx.inbox.suspect_state
-        await lost_votes.settle(self.ctx.peer, self.ctx.replica)
+        await lost_votes.review_suspension(self.ctx.peer, self.ctx.replica)
         taken = load_restarts(self._store)
         if taken:
             self.restart(taken)
             if known not in (None, taken):  # it has slept through a rollback to a round that it had not reached
-                say_rollback(self.run_info, taken, self._sink)
-        self.keeping = [
+                report_rollback(self.run_info, taken, self._sink)
+        self.background_tasks = [
             asyncio.create_task(self._presence.keep_looking(self._leads_soon, self._looked)),
             asyncio.create_task(self._presence.keep_announcing()),
             asyncio.create_task(self.checkpoints.run()),
@@ -216,10 +216,10 @@ class Engine:
         ]
         if self.history is not None:
             self._sink(self.history.budget)
-            self.keeping.append(asyncio.create_task(self.history.keep(lambda: self.run_now)))
+            self.background_tasks.append(asyncio.create_task(self.history.keep(lambda: self.run_now)))
         return head
 
-    async def come_up(self) -> None:
+    async def catch_up(self) -> None:
         """Follows rounds committed since `start`: trainers import for seconds, and steps on an old base are wasted."""
         await self._following.follow(self._context, self._chains)
 
@@ -229,7 +229,7 @@ class Engine:
         Without a trainer this is an auxiliary peer.
         """
         if self._following.is_stale:
-            await self.come_up()
+            await self.catch_up()
         ctx, loop = self._context, self._loop
         ctx.last_round, self._is_running = max_rounds, True
         try:
@@ -242,7 +242,7 @@ class Engine:
         finally:
             self._is_running = False
 
-    async def until_taken_back(self) -> None:
+    async def wait_for_restart(self) -> None:
         """Stays in a finished run until founders restart it. Its phase tells them that this peer can vote again."""
         await self.run(None, None)
         self._presence.enter("auxiliary")
@@ -287,7 +287,7 @@ class Engine:
             if self._evidence is not None:
                 await self._evidence.finish(self.caller)
         finally:
-            for task in self.keeping:
+            for task in self.background_tasks:
                 task.cancel()
         if self.ctx is not None:
             self.ctx.close()
@@ -296,7 +296,7 @@ class Engine:
         """Notes the trainer's progress in this round, for the next announcement."""
         self._presence.mine.tokens, self._presence.mine.tokens_per_s = tokens, tokens_per_s
 
-    def stand(self, reach: Reach) -> None:
+    def set_reach(self, reach: Reach) -> None:
         """Sets how other peers reach this one from now on."""
         mine = self._presence.mine
         mine.is_dialable, mine.addresses, mine.relays = reach.is_dialable, reach.addresses, reach.relays
@@ -351,9 +351,9 @@ class Engine:
             case wire.TellName() | wire.GetNames():
                 await (self.naming.answer(stream, request, passport) if self.naming else stream.send(wire.Missing()))
             case wire.GetCorpus() | wire.GetCorpusPieces():
-                await self.giver.answer(stream, request, self.run_now.charter.shared)
+                await self.corpus_server.answer(stream, request, self.run_now.charter.shared)
             case wire.GetClaim() | wire.OpenAudit() | wire.GetCosines():
-                await serve_audit(self.run_now, self.audited, stream, request, passport)
+                await serve_spot_check(self.run_now, self.checked_trainer, stream, request, passport)
             case wire.GiveCorpus() if self.hosted is not None:
                 await self.hosted.take(stream, request)
             case wire.Park() | wire.RelayTo() | wire.ForwardTo() | wire.ForwardFrom():
@@ -383,7 +383,7 @@ class Engine:
 
     def _looked(self) -> None:
         if self.training is not None:
-            self.training.heed_announcements()
+            self.training.check_token_target()
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))

@@ -22,7 +22,7 @@ async def suspend(store: Store) -> None:
     await Acceptor(store).begin_term(0, 1)
 
 
-async def settle(local: LocalPeer, replica: Replica) -> None:
+async def review_suspension(local: LocalPeer, replica: Replica) -> None:
     """Lifts a suspension if other voters decide with this one. Call it before the first round."""
     # Restarts begin far higher terms (`ballot_term`), so the next term is never a real one.
     suspended = replica.voter_set.term + 1

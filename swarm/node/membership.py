@@ -98,4 +98,4 @@ class Membership:
         return self.wall_clock() >= self._run_end_s()
 
     def _run_end_s(self) -> int:
-        return newest_of(self.rulebook.run.rules, self.rulebook.shelf.held).charter.run.expires
+        return newest_of(self.rulebook.run.rules, self.rulebook.document_store.held).charter.run.expires

@@ -28,7 +28,9 @@ def open_board(engine: Engine, path: Path | None) -> Board:
     assert ctx is not None, "it has started"
 
     def now() -> tuple[Rules, int]:
-        return newest_of(ctx.head.rules, ctx.replica.rulebook.shelf.held), next_term(ctx.run, ctx.voter_set.term)
+        return newest_of(ctx.head.rules, ctx.replica.rulebook.document_store.held), next_term(
+            ctx.run, ctx.voter_set.term
+        )
 
     board = engine.server.proposals = Board(now, ctx.peer.wall_clock, path)
     return board
@@ -48,7 +50,7 @@ async def keep_sharing(engine: Engine, board: Board) -> NoReturn:
         others = {peer for peer, entry in present.items() if entry.dialable and members[peer] != OPEN_MEMBER} - {ctx.me}
         asked = (others if turn % 2 else set(ctx.peer.seeds)) or others.union(ctx.peer.seeds)
         for peer in sample_peers(sorted(asked - ctx.attendance.outdated()), 1, f"{ctx.me}/{turn}"):
-            answer, held = await board.exchange(engine.caller, peer), ctx.replica.rulebook.shelf.held
+            answer, held = await board.exchange(engine.caller, peer), ctx.replica.rulebook.document_store.held
             if answer is not None and answer.documents < len(held):  # a new member waits there for its amendment
                 await engine.caller.try_ask(peer, wire.PushDocuments(held), wire.Missing, wire.KIB, SHORT_CALL_S)
         board.take()

@@ -87,7 +87,7 @@ async def donors_in_term(
     return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors
 
 
-def say_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> None:
+def report_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> None:
     """Reports the newest of these restarts, if it is a rollback."""
     restart = read_restarts(documents, run)
     if restart.undoes:

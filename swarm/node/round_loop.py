@@ -15,7 +15,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import tasks
 from swarm.net.audited import DIRECTORY, is_service
 from swarm.node.chain_switch import ChainSwitch
-from swarm.node.chain_sync import ChainSync, let_others_follow
+from swarm.node.chain_sync import ChainSync, wait_for_slower_peers
 from swarm.node.discovery.presence import Presence
 from swarm.node.training.interface import Trainer
 from swarm.node.training.messages import Account
@@ -36,7 +36,7 @@ from swarm.storage.residual import LeftOver, Residual
 from swarm.storage.stored_chain import Archive
 from swarm.sync.donor import StateServer
 
-MAX_RECIPIENTS_TOLD = 64
+MAX_REPORTED_RECIPIENTS = 64
 """Recipients listed in one event; in a larger swarm the ledger has the rest."""
 
 
@@ -112,7 +112,7 @@ class TrainerRounds:
         if round_number <= self._ctx.head.round:
             self.held_out = HeldOutScore(self._ctx.voter_set.term, round_number, loss)
 
-    def heed_announcements(self) -> None:
+    def check_token_target(self) -> None:
         """Ends the inner steps, whatever their plan, when other peers say that the round has its tokens."""
         ctx = self._ctx
         target = ctx.run.charter.training.target_tokens
@@ -162,7 +162,7 @@ class TrainerRounds:
         offer = await bring(head)
         if (peer := self._ctx.peer).back_s is not None and offer.tokens > self.updates.carried_tokens:
             peer.back_s, peer.is_idle, self.updates.is_idle = None, False, False
-        await let_others_follow(self._ctx, self._donor.gave_s)
+        await wait_for_slower_peers(self._ctx, self._donor.gave_s)
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
         has_score = self.held_out is not None and self.held_out.round == head.round
@@ -221,7 +221,7 @@ class RoundLoop:
         await training.save()
 
     def _drop_if_taken_back(self, training: TrainerRounds) -> bool:
-        has_gone_back, self.switch.has_gone_back = self.switch.has_gone_back, False
+        has_gone_back, self.switch.has_rolled_back = self.switch.has_rolled_back, False
         if has_gone_back:
             training.updates.give_up(self.ctx.head.round, self.presence.mine.tokens)
         return has_gone_back
@@ -261,7 +261,7 @@ class RoundLoop:
 
 
 @dataclass
-class BytesOut:
+class TrafficReporter:
     """One peer's byte counts."""
 
     ledger: Ledger
@@ -285,7 +285,7 @@ class BytesOut:
                 round=round_number,
                 by_kind={kind.value: count for kind, count in self.ledger.totals.items()},
                 peers=presence.total if presence.is_sampled else len(presence.known),
-                sent_to=tuple(sent_to[:MAX_RECIPIENTS_TOLD]),
+                sent_to=tuple(sent_to[:MAX_REPORTED_RECIPIENTS]),
                 inside_bytes=sum(each.bytes for each in sent_to if each.region == self.region),
                 across_bytes=sum(each.bytes for each in sent_to if each.region not in ("", self.region)),
             )

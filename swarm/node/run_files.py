@@ -28,7 +28,7 @@ from swarm.net.tasks import all_of, first_of
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
-from swarm.node.spot_checks.trainer_side import AuditFiles
+from swarm.node.spot_checks.trainer_side import SpotCheckFiles
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
@@ -46,7 +46,7 @@ _MAX_DONORS = 8
 _NOBODY = "start a peer that has them, or give `--adopt FOLDER` to this peer or to the bootstrap node"
 
 
-def labelled(config: NodeConfig, charter: Charter) -> NodeConfig:
+def with_corpus_policy(config: NodeConfig, charter: Charter) -> NodeConfig:
     """The settings, with the restrictions of the run's corpora if this peer trains on them.
 
     Raises:
@@ -95,7 +95,7 @@ def _policy(corpora: Sequence[Corpus], charter: Charter) -> str:
     return tomli_w.dumps({"version": POLICY_VERSION, "dataset": tables})
 
 
-def begin(config: NodeConfig, charter: Charter) -> None:
+def reset_model_offers(config: NodeConfig, charter: Charter) -> None:
     """Takes back an earlier node's word on the model's files, before the trainer starts. Raises StateError."""
     if model_files.digest_of(charter):
         mailbox.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=False)
@@ -104,7 +104,7 @@ def begin(config: NodeConfig, charter: Charter) -> None:
         _end_turn(Path(config.state))
 
 
-def works(
+def make_tasks(
     config: NodeConfig,
     engine: Engine,
     seeds: Sequence[PeerId],
@@ -117,14 +117,14 @@ def works(
         relabel: gets the new settings when an amendment has added a corpus, before the trainer sees any of it.
     """
     downloads = Downloads(config, engine, seeds, sink)
-    engine.audited = AuditFiles(Path(config.state) / SCRATCH_NAME) if config.corpora_bytes else None
+    engine.checked_trainer = SpotCheckFiles(Path(config.state) / SCRATCH_NAME) if config.corpora_bytes else None
 
     async def supply(config: NodeConfig) -> None:
         while True:
             supplies = _supplies(config, engine, downloads)
             await first_of(all_of(*(each.run() for each in supplies)), _until_more_text(config, engine))
             charter = engine.head.rules.charter
-            config = labelled(config, charter)
+            config = with_corpus_policy(config, charter)
             relabel(config)
             named = ", ".join(f"{corpus.name} ({' AND '.join(corpus.licences)})" for corpus in charter.data.corpora)
             sink(events.Note(text=f"the run has changed its text: this peer now trains on {named}", is_warning=True))
@@ -149,7 +149,7 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
     """Makes the supplies of this peer's trainer, one for each share, and reports that it waits for the first shard.
 
     Args:
-        config: as `labelled` returns it.
+        config: as `with_corpus_policy` returns it.
     """
     digests, state = {used.digest for used in config.data}, Path(config.state)
 
@@ -175,7 +175,7 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
         ShardSupply(
             run_id=engine.run_info.id,
             caller=engine.caller,
-            giver=engine.giver,
+            giver=engine.corpus_server,
             node=node,
             folder=state / CORPORA_NAME,
             scratch=folder,
@@ -231,8 +231,8 @@ class Downloads:
                 text = f"nobody gives the model's tokenizer so far ({why}): {remedy}"
                 self.sink(events.Note(text=text, is_warning=True, holds_up="files" if self.config.has_trainer else ""))
             await asyncio.sleep(_ASK_AGAIN_S)
-        if not self.engine.giver.has(folder.digest):  # a tokenizer must not take the place of its whole corpus
-            self.engine.giver.offer(folder)
+        if not self.engine.corpus_server.has(folder.digest):  # a tokenizer must not take the place of its whole corpus
+            self.engine.corpus_server.offer(folder)
         mailbox.offer_model_files(state / SCRATCH_NAME, are_whole=True)
 
     async def frozen_weights(self) -> None:
@@ -246,7 +246,7 @@ class Downloads:
         """
         state = Path(self.config.state)
         folder = frozen.folder_in(state, self.engine.run_info.charter.model.adapter)
-        self.engine.giver.offer(folder)
+        self.engine.corpus_server.offer(folder)
         if not self.config.needs_frozen:
             return
         liars, named, why, warn_s = set[PeerId](), set[PeerId](), "no peer has it", monotonic_s() + PATIENCE_S

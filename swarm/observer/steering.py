@@ -69,7 +69,7 @@ class Steering:
         self._announced = entrance.known
         self._say = say
         self._chain = VisitorChain(self._genesis, entrance.caller, self._say_of_chain, entrance.records)
-        self._shelf = DocumentStore(MemoryStore())
+        self._document_store = DocumentStore(MemoryStore())
         self._delivered: tuple[bytes, ...] = ()
 
     @property
@@ -80,12 +80,12 @@ class Steering:
     @property
     def rules(self) -> Rules:
         """The rules once all documents that peers hold are on record."""
-        return newest_of(self.end.rules, self._shelf.held)
+        return newest_of(self.end.rules, self._document_store.held)
 
     @property
     def awaits_amendment(self) -> bool:
         """Whether an amendment waits for a later round. No newer one can count before it."""
-        return in_force_now(self.end.rules, self._shelf.held, self.end.round + 1).epoch < self.rules.epoch
+        return in_force_now(self.end.rules, self._document_store.held, self.end.round + 1).epoch < self.rules.epoch
 
     @property
     def next_term(self) -> int:
@@ -98,7 +98,7 @@ class Steering:
             raise NetworkError("no node of the run answers this key's visit: try again, or give another invite")
         await self._follow()  # the last record names the voters
         for peer in self._in_order()[:_MAX_ASKED]:
-            self._shelf.take(self.end.rules, await self._entrance.documents_of(peer))
+            self._document_store.take(self.end.rules, await self._entrance.documents_of(peer))
 
     async def peers(self) -> dict[PeerId, str]:
         """The peers that are online or in a recent record, each with its member's name."""
@@ -155,7 +155,7 @@ class Steering:
         else:
             raise CharterError("no node that stays in the run has taken the document: nothing is known to have changed")
         self._delivered = tuple(documents)
-        self._shelf.take(self.end.rules, documents)
+        self._document_store.take(self.end.rules, documents)
         others = sorted({*staying, *sample_peers(sorted(shut_out), _MAX_VOTERS, "")})
         await self._entrance.dial(others)
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in others))

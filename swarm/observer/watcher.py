@@ -28,7 +28,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting.observer_service import EVERY_S, MAX_RECORDS, MAX_SUMMARY_BYTES, TOO_OFTEN
+from swarm.node.reporting.observer_service import MAX_RECORDS, MAX_SUMMARY_BYTES, MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import remarker, run_seen
 from swarm.storage.documents import DocumentStore
@@ -46,7 +46,7 @@ MAX_ASKED = 32
 MAX_RELAYED = 4
 """Peers behind NATs that are asked at each look: each answer costs a relay twice its bytes."""
 _ASK_LIMIT_S = 4.0
-_ASK_AGAIN_S = 1.2 * EVERY_S
+_ASK_AGAIN_S = 1.2 * MIN_INTERVAL_S
 _FOLLOW_LIMIT_S = 30.0
 """For one peer's records and the search for a fork, so that a slow peer does not hold up the next look for long."""
 _LONGEST_TEXT = 80
@@ -75,7 +75,7 @@ class Watcher:
 
     def __post_init__(self) -> None:
         self._chain = ObservedChain(self.run, self._take_of_chain)
-        self._shelf = DocumentStore(MemoryStore())
+        self._document_store = DocumentStore(MemoryStore())
         """Amendments and revocations that peers gave: an observer without records learns of them only here."""
         self._heads: dict[PeerId, int] = {}
         """The newest round of which each answering peer has a record."""
@@ -94,7 +94,7 @@ class Watcher:
         """The run under the rules in force. Without records no round is known: the newest amendment counts."""
         mark = self._chain.mark
         open_round = mark.round + 1 if mark.round else None
-        return self.run.under(in_force_now(mark.rules, self._shelf.held, open_round))
+        return self.run.under(in_force_now(mark.rules, self._document_store.held, open_round))
 
     async def keep_watching(self, looks: int | None = None) -> None:
         """Looks again and again: so many times, or until cancelled."""
@@ -110,7 +110,7 @@ class Watcher:
             door, most_bytes = doors[number // DOCUMENTS_EVERY % len(doors)], wire.MAX_CONTROL_BYTES
             answer = await self.caller.try_ask(door, wire.GetDocuments(), wire.DocumentsAre, most_bytes, _ASK_LIMIT_S)
             if answer:  # a peer that does not answer, or holds nothing valid, is no obstacle
-                self._shelf.take(self.run.rules, answer.documents)
+                self._document_store.take(self.run.rules, answer.documents)
         await self._read_dht()
         few = sample_peers(self._doors, MAX_ASKED, f"{self.caller.peer_id}/{number}")
         hidden = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]

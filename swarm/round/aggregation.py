@@ -123,7 +123,7 @@ class Aggregator:
         self.reduction: Reduction | None = None
         """This peer's reduction of the latest attempt with a roster. It serves other peers until the next one."""
         self.masks = SecurePeerState(replica.store, replica.archive)
-        self.examiner: SpotChecker | None = None
+        self.spot_checks: SpotChecker | None = None
         self.slow_round: int | None = None
         """The last round in which this peer's link held others up."""
         self.forget_updates()
@@ -184,7 +184,7 @@ class Aggregator:
         run = self._replica.run
         if run.secure is None:
             given = await self._contribution(roster, plan, offer)
-            keep = None if self.examiner is None else self.examiner.keeper(roster, plan)
+            keep = None if self.spot_checks is None else self.spot_checks.keeper(roster, plan)
             sums = GuardedOpenSums(run, roster, self.judge, limits, keep) if run.is_guarded else OpenSums(run, roster)
             return PlainSums(Delivery(run, given, self._replica.residuals), sums)
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())

@@ -203,13 +203,13 @@ class Context:
 
     def adopt_rules(self) -> None:
         """Puts the held documents in force that govern the open round. Joins made under other rules are sent back."""
-        shelf, since = self.replica.rulebook.shelf, self.head.rules.since
-        if since != shelf.carried_since:
+        document_store, since = self.replica.rulebook.document_store, self.head.rules.since
+        if since != document_store.carried_since:
             # Documents on record are stored too: newcomers ask for documents before they can ask for records.
-            shelf.carried_since = since
-            if new := shelf.hold(carried_documents(self.replica.store.load_record, since)):
-                self.peer.in_background(shelf.save(new))
-            shelf.drop_outvoted(self.head.rules)
+            document_store.carried_since = since
+            if new := document_store.hold(carried_documents(self.replica.store.load_record, since)):
+                self.peer.in_background(document_store.save(new))
+            document_store.drop_outvoted(self.head.rules)
             before = self.replica.rulebook.run.rules  # a rollback goes to an earlier epoch, and calls no end off
             if self.head.rules.last_round or (before.finish_from and self.head.rules.epoch >= before.epoch):
                 self.sink(events.RunFinishing(round=since, last_round=self.head.rules.last_round))
@@ -220,7 +220,7 @@ class Context:
         self.attendance.unadmitted = self._outlaws()
         if is_changed:
             rules = self.run.rules
-            self.followers.dismiss_under_other_rules(rules.in_force, wire.DocumentsAre(shelf.held))
+            self.followers.dismiss_under_other_rules(rules.in_force, wire.DocumentsAre(document_store.held))
             self.sink(events.RulesInForce(round=self.round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
 
     def _outlaws(self) -> frozenset[PeerId]:

@@ -59,7 +59,7 @@ def make_signed_join(
             held_out_age=held_out_age,
             is_spent=_is_spent(ctx),
             release=stated_release(ctx.run.charter),
-            verdicts=None if ctx.aggregator.examiner is None else ctx.aggregator.examiner.verdicts(),
+            verdicts=None if ctx.aggregator.spot_checks is None else ctx.aggregator.spot_checks.verdicts(),
         )
     )
 

@@ -144,9 +144,9 @@ async def _help_voter(ctx: Context, peer: PeerId, status: wire.Status) -> None:
 
 def receive_documents(ctx: Context, documents: Sequence[bytes]) -> list[bytes]:
     """Takes amendments and revocations from another peer; returns those that are valid and new."""
-    taken = ctx.replica.rulebook.shelf.take(ctx.head.rules, documents)
+    taken = ctx.replica.rulebook.document_store.take(ctx.head.rules, documents)
     if taken:
-        ctx.peer.in_background(ctx.replica.rulebook.shelf.save(taken))
+        ctx.peer.in_background(ctx.replica.rulebook.document_store.save(taken))
         if not ctx.is_in_group:
             ctx.adopt_rules()
         ctx.inbox.changed.fire()

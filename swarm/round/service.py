@@ -122,7 +122,7 @@ async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed)
     if join.rules != ctx.run.rules.in_force:
         await ask_documents(ctx, stream.remote)
         if join.rules != ctx.run.rules.in_force:
-            return wire.DocumentsAre(ctx.replica.rulebook.shelf.held)
+            return wire.DocumentsAre(ctx.replica.rulebook.document_store.held)
     _check_ballot(ctx, join.ballot)
     if join.ballot.leader != ctx.me:
         raise ProtocolError("a join for another leader")

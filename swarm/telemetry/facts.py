@@ -180,7 +180,7 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.OwnerBarred():
             return apply(facts, Remark(subject=f"owner {event.peer}", at=at, text=warnings.owner_barred(event.peer)))
         case events.AuditVerdict():
-            text = "" if event.has_passed else warnings.failed_audits(event.peer)
+            text = "" if event.has_passed else warnings.failed_spot_checks(event.peer)
             return apply(facts, Remark(subject=f"audits {event.peer}", at=at, text=text))
         case events.TooSlow():
             text = warnings.too_slow(f"…{peer[-8:]}", event.step_s, event.limit_s)

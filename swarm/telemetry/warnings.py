@@ -61,7 +61,7 @@ def owner_barred(peer: str) -> str:
     return f"…{peer[-8:]} has signed a wrong mean, and owns no chunks for now if another peer can. {_ban([peer])}"
 
 
-def failed_audits(peer: str) -> str:
+def failed_spot_checks(peer: str) -> str:
     return (
         f"{ALARM} …{peer[-8:]} has failed its audits: its updates do not come from the text that it claims. It has no "
         f"weight, vote or credit until it passes again. Its owner should run `tapestry doctor`. {_ban([peer])}"

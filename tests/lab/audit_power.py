@@ -29,7 +29,7 @@ from peers.training.step import InnerStep, model_for
 from swarm.chain.run import Run
 from swarm.charter.manifest import Recipe, Reduce, Training
 from swarm.net import wire
-from swarm.node.spot_checks.trainer_side import Audit, AuditFiles, most_chunks, places_of
+from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk_slices, max_sampled_chunks
 from swarm.node.spot_checks.verdicts import SEQUENCES, t_statistics
 from swarm.vector.flatten import gather, named_parameters
 from tests.lab.languages.updates import MODEL, fortunes
@@ -63,14 +63,14 @@ def measure(
         updates.append(base_N - after(tokens_SL))
     load_vector(model, base_N - np.mean(updates, axis=0))
     peers = [*zip(texts, read, strict=True), (texts[0], drawn(texts[0], SEQUENCES))]
-    chunks = sorted(random.permutation(run.grid.chunks)[: most_chunks(run)].tolist())
+    chunks = sorted(random.permutation(run.grid.chunks)[: max_sampled_chunks(run)].tolist())
     rows = [row for text, own in peers for row in (*drawn(text, SEQUENCES), *random.permutation(own)[:SEQUENCES])]
-    parts = [tuple(bytes(run.codec.encode(each[at])) for at in places_of(run, 1, chunks)) for each in updates]
+    parts = [tuple(bytes(run.codec.encode(each[at])) for at in chunk_slices(run, 1, chunks)) for each in updates]
     with tempfile.TemporaryDirectory() as folder:
-        auditing = SpotChecker(run, step, files := AuditFiles(Path(folder)), deque())
+        auditing = SpotChecker(run, step, files := SpotCheckFiles(Path(folder)), deque())
         order = random.permutation(len(rows))
         sequences = [rows[row].astype("<u2").tobytes() for row in order]
-        files.give(Audit(wire.OpenAudit(1, 1, tuple(chunks), 4, len(rows)), [*parts, parts[0]], sequences))
+        files.give(SpotCheck(wire.OpenAudit(1, 1, tuple(chunks), 4, len(rows)), [*parts, parts[0]], sequences))
         while not files.cosines().id:
             auditing.advance()
         *honest, copy = t_statistics(np.array(files.cosines().rows)[np.argsort(order)], [2 * SEQUENCES] * 4)

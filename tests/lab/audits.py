@@ -48,7 +48,7 @@ def main() -> int:
             server.happened(events.Audited),
             [Counter(one.happened(events.BytesOut)[-1].by_kind) for one in peers],
         )
-        audit_bytes = sent[0]["audited"] + sent[0]["corpus"] - before["corpus"]
+        spot_check_bytes = sent[0]["audited"] + sent[0]["corpus"] - before["corpus"]
         figures = {
             "rounds": server.round,
             "trainers_s": len(pcs) * took_s,
@@ -57,7 +57,7 @@ def main() -> int:
             "checked_on_the_page": sum(each["checked_tokens"] > 0 for each in credit),
             "first_two_audits_s": sum(each.seconds for each in audits[:2]),
             "time_share": sum(each.seconds for each in audits[2:]) / (len(pcs) * took_s),
-            "bytes_share": audit_bytes / sum(each["update"] + each["result"] for each in sent),
+            "bytes_share": spot_check_bytes / sum(each["update"] + each["result"] for each in sent),
         }
     print(figures)
     write_summary(given.out, machine, "python -m tests.lab.audits", figures)

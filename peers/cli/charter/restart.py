@@ -179,9 +179,9 @@ def _marks(rules: Charter, state: Path, round_number: int | None) -> "tuple[Chai
             found = last
     if round_number is not None and found.round != round_number:
         raise StateError(f"the records in {state} end at round {last.round}: round {round_number} is not among them")
-    shelf = DocumentStore(DiskStore(state, read_only=True), lambda event: None)
+    document_store = DocumentStore(DiskStore(state, read_only=True), lambda event: None)
     if (state / "governance").is_dir():
-        shelf.look(last.rules)
-    newest = newest_of(last.rules, shelf.held)
+        document_store.look(last.rules)
+    newest = newest_of(last.rules, document_store.held)
     check_not_expired(newest.charter, unix_s())
     return found, last, newest, next_term(Run(rules), last.voter_set.term)

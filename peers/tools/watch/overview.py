@@ -32,7 +32,7 @@ def overview(facts: Facts, figures: Figures | None, now_s: float) -> Overview:
         alarm = Remark(subject="held-out loss", at=now_s, text=_alarm(figures))
         facts = replace(facts, remarks=facts.remarks | {alarm.subject: alarm})
     failing = [each.peer for each in credit if each.has_failed and each.is_training][:_MAX_FAILING]
-    remarks = (Remark(subject=f"audits {peer}", at=now_s, text=warnings.failed_audits(peer)) for peer in failing)
+    remarks = (Remark(subject=f"audits {peer}", at=now_s, text=warnings.failed_spot_checks(peer)) for peer in failing)
     facts = replace(facts, remarks=facts.remarks | {each.subject: each for each in remarks})
     seen = view(facts, now_s)
     names: dict[str, str] = {each.peer: each.name for each in credit if each.name and each.peer in facts.peers}

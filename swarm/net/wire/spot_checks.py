@@ -7,7 +7,7 @@ import msgspec
 from swarm.net.wire.frame import KIB, Frame
 
 MAX_CLAIM_BYTES = 1024 * KIB
-MAX_AUDITED_PEERS, MAX_AUDITED_SEQUENCES = 4, 256
+MAX_CHECKED_PEERS, MAX_CHECKED_SEQUENCES = 4, 256
 TokenBytes = Literal[1, 2, 4]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**50)]
 
@@ -41,8 +41,8 @@ class OpenAudit(Frame, frozen=True):
     id: int
     round: _Number
     chunks: tuple[_Number, ...]
-    peers: Annotated[int, msgspec.Meta(ge=1, le=MAX_AUDITED_PEERS)]
-    sequences: Annotated[int, msgspec.Meta(ge=1, le=MAX_AUDITED_SEQUENCES)]
+    peers: Annotated[int, msgspec.Meta(ge=1, le=MAX_CHECKED_PEERS)]
+    sequences: Annotated[int, msgspec.Meta(ge=1, le=MAX_CHECKED_SEQUENCES)]
 
 
 class AuditedParts(Frame, frozen=True):

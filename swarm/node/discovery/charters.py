@@ -95,14 +95,14 @@ async def ask_documents(
 
 async def governed(run: Run, documents: Sequence[bytes], store: Store) -> Run:
     """The run under the amendments and revocations in `documents` and in the store, which keeps the new ones."""
-    shelf = DocumentStore(store)  # the engine reports what it takes from the folder
-    shelf.look(run.rules)
+    document_store = DocumentStore(store)  # the engine reports what it takes from the folder
+    document_store.look(run.rules)
     # This peer may have left with an amendment that then lost to another. The others have built on the winner.
     theirs = newest_of(run.rules, DocumentStore(MemoryStore()).take(run.rules, documents))
-    if theirs.epoch > newest_of(run.rules, shelf.held).epoch:
-        shelf.drop_outvoted(theirs)
-    await shelf.save(shelf.take(run.rules, documents))
-    return run.under(newest_of(run.rules, shelf.held))
+    if theirs.epoch > newest_of(run.rules, document_store.held).epoch:
+        document_store.drop_outvoted(theirs)
+    await document_store.save(document_store.take(run.rules, documents))
+    return run.under(newest_of(run.rules, document_store.held))
 
 
 async def ask_run(caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None) -> Run:

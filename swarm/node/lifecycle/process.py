@@ -60,11 +60,11 @@ from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
 from swarm.node.reporting.event_log import EventLog, print_event
-from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.observer_service import Observatory, PeerStatus
+from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.observer_service import ObserverService, PeerStatus
 from swarm.node.run_files import Hosting
 from swarm.node.sinks.services import Services
-from swarm.node.spot_checks.coordinator import Examiner
+from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import Account
 from swarm.node.training.reports import Reports
@@ -146,9 +146,9 @@ class Node:
         run = Run(charter)
         documents = await ask_documents(Caller(door), self._entries, self._say)
         self._run_at_start = await governed(run, documents, DiskStore(self._state))
-        self._config = run_files.labelled(self._config, self._run_at_start.charter)
+        self._config = run_files.with_corpus_policy(self._config, self._run_at_start.charter)
         self._config = session.placed(self._config, charter, self._sink)
-        run_files.begin(self._config, charter)
+        run_files.reset_model_offers(self._config, charter)
         credentials.config = self._config  # the charter may have added the data that this peer trains on
         passport = credentials.passport(self._run_at_start, outlasts_run=self._hosting is not None)
         config, link = self._config, None
@@ -215,7 +215,7 @@ class Node:
         relayed.lost = reaching.doubt
         self._stack.push_async_callback(relayed.close)
         self._portrait = PeerStatus(run, self._identity)
-        observatory = Observatory(
+        observer_service = ObserverService(
             run=run,
             gate=gate,
             head=lambda: 0 if engine.ctx is None else engine.head.round,
@@ -238,7 +238,7 @@ class Node:
             sink=self._sink,
             wall_clock=unix_s,
             downloads=self._state / "download",
-            evidence=Evidence(
+            evidence=EvidenceExchange(
                 run_id=run.id,
                 identity=self._identity,
                 ledger=self._ledger,
@@ -246,7 +246,7 @@ class Node:
                 sink=self._sink,
                 wall_clock=unix_s,
             ),
-            observatory=observatory,
+            observer_service=observer_service,
             throttle=Throttle(self._config.upload_bps) if self._config.upload_bps else None,
             is_part_time=self._config.is_part_time,
             ends=relayed,
@@ -257,7 +257,7 @@ class Node:
             store.keeps_zero = engine.membership.outlasts_run = True
             has_model_files = self._hosting.keep_tokenizer(run_now().charter, self._state)
             for corpus in self._hosting.corpora:
-                engine.giver.offer(corpus)
+                engine.corpus_server.offer(corpus)
         self._sink(
             events.NodeStarted(
                 peer=self._identity.peer_id,
@@ -273,7 +273,7 @@ class Node:
             )
         )
         relayed.announced = engine.announced
-        engine.stand(reach)
+        engine.set_reach(reach)
         contacts = Contacts(
             transport=transport, dht=dht, engine=engine, book=self._book, joins=self._joins, sink=self._sink
         )
@@ -288,7 +288,7 @@ class Node:
         asking = self._clocks.keep_checking(Caller(strangers_door(transport, self._ledger)), contacts.everybody)
 
         def stand(reach: Reach) -> None:
-            engine.stand(reach)
+            engine.set_reach(reach)
             relayed.park_at(reach.relays, reach.host)
 
         standing = reaching.keep(contacts.dialable, stand, contacts.undialable)
@@ -298,14 +298,16 @@ class Node:
         if payload.member != OPEN_MEMBER:
             works.append(proposals.keep_sharing(engine, proposals.open_board(engine, self._state / BOARD_NAME)))
         if not has_model_files:
-            works += run_files.works(
+            works += run_files.make_tasks(
                 self._config, engine, seeds, self._sink, partial(self._relabel, gate, store, payload)
             )
         if not self._config.has_trainer and payload.member != OPEN_MEMBER:
-            engine.hosted = HostedCorpora(self._state / HOSTED_NAME, engine.giver, lambda: run_now().rules, self._say)
+            engine.hosted = HostedCorpora(
+                self._state / HOSTED_NAME, engine.corpus_server, lambda: run_now().rules, self._say
+            )
             works.append(engine.hosted.keep())
             assert engine.ctx is not None, "it has started"
-            works.append(Examiner(engine.ctx, engine.giver, SystemRandom()).run())
+            works.append(SpotCheckCoordinator(engine.ctx, engine.corpus_server, SystemRandom()).run())
         if self._hosting is not None and self._hosting.watch is not None:
             works.append(self._hosting.watch(engine))
         for work in works:
@@ -332,13 +334,13 @@ class Node:
         assert engine.ctx is not None, "it has started"
         if self._hosting is not None and handover.is_over(engine.ctx):
             self._say(f"the run has finished with round {engine.head.round}: this node gives its model until Ctrl+C")
-            await engine.until_taken_back()
+            await engine.wait_for_restart()
         if link is not None and not handover.is_over(engine.ctx):
             charter = engine.run_info.genesis.charter
             link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
             link.account = lambda: Account() if engine.training is None else engine.training.account()
             await link.hello
-        await engine.come_up()
+        await engine.catch_up()
         if self._private is not None:
             await self._private.recover_from_records(engine.load_record, engine.head.round, self._identity.peer_id)
         await engine.run(link, self._config.max_rounds)

@@ -68,7 +68,7 @@ class Stopping:
         rounds = asyncio.create_task(taking_part)
         told = asyncio.create_task(self._asked.wait())
         tasks = (listening, rounds, told)
-        keeping = (watching, *engine.keeping, *works)
+        keeping = (watching, *engine.background_tasks, *works)
         try:
             await asyncio.wait((*tasks, *keeping), return_when=asyncio.FIRST_COMPLETED)
             ended = None

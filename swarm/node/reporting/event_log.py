@@ -26,8 +26,8 @@ def print_event(at: float, event: events.AnyEvent) -> None:
 class EventLog:
     """The sink of a node: each event goes to `tell`, and as one line into the state folder."""
 
-    def __init__(self, folder: Path, tell: Callable[[float, events.AnyEvent], None] = print_event) -> None:
-        self._tell = tell
+    def __init__(self, folder: Path, forward: Callable[[float, events.AnyEvent], None] = print_event) -> None:
+        self._tell = forward
         self._path = folder / LOG_NAME
         self._started = b""
         with disk_errors(self._path, "write"):

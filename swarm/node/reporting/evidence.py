@@ -29,7 +29,7 @@ from swarm.sovereignty.notary import Notary, describe_fork
 from swarm.sovereignty.receipts import MAX_RECEIPTS_PER_FRAME, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
 
-MAX_SHOWN = 16
+MAX_NOTARIES_PER_ROUND = 16
 """Peers that are shown a head each round, others the next time: a fork has to fool all of them for ever."""
 CALL_LIMIT_S = 10.0
 LAST_CALL_LIMIT_S = 0.4
@@ -39,7 +39,7 @@ MAX_EVIDENCE_BYTES = MAX_RECEIPTS_PER_FRAME * (MAX_RECEIPT_BYTES + wire.KIB)
 
 
 @dataclass(kw_only=True, eq=False)
-class Evidence:
+class EvidenceExchange:
     """One peer's side of this exchange."""
 
     run_id: str
@@ -68,7 +68,9 @@ class Evidence:
     def round_ended(self, round_number: int, peers: Collection[PeerId]) -> None:
         """Notes that a head is due; `peers` can be asked to keep it."""
         self._round = round_number
-        self._peers = tuple(sample_peers(sorted(set(peers) - {self._me}), MAX_SHOWN, f"{self._me}/{round_number}"))
+        self._peers = tuple(
+            sample_peers(sorted(set(peers) - {self._me}), MAX_NOTARIES_PER_ROUND, f"{self._me}/{round_number}")
+        )
         self._is_due.set()
 
     async def run(self, caller: Caller) -> None:

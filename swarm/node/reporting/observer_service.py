@@ -27,7 +27,7 @@ from swarm.telemetry.facts import Facts, PeerFacts, apply, value_of
 from swarm.telemetry.seen import Logged, Recipient
 from swarm.versioning import serialization
 
-EVERY_S = 0.5
+MIN_INTERVAL_S = 0.5
 """An observer that asks more often is told to wait."""
 MAX_ANSWERS_PER_S = 32
 MAX_RECORDS = 64
@@ -37,8 +37,8 @@ MAX_SUMMARY_BYTES = 64 * wire.KIB
 TOO_OFTEN = "too_often"
 _REMEMBERED = 1024
 _TELLS_HELD_OUT = "0.4"
-ROUNDS_TOLD = 12
-ROUNDS_KEPT = 2 * ROUNDS_TOLD
+ROUNDS_PUBLISHED = 12
+ROUNDS_KEPT = 2 * ROUNDS_PUBLISHED
 """Rounds without this peer are kept as well, but not published."""
 
 
@@ -73,7 +73,7 @@ class PeerStatus:
         elif isinstance(event, events.RoundCommitted) and self._identity.peer_id in event.trained:
             self._too_slow_s = None
 
-    def sealed(self, now_s: float, *, may_tell_loss: bool, with_links: bool) -> wire.Sealed:
+    def sealed(self, now_s: float, *, may_publish_loss: bool, with_links: bool) -> wire.Sealed:
         """The signed summary as of now."""
         mine = self._facts.peers.get(self._identity.peer_id, PeerFacts())
         links: tuple[Recipient, ...] = value_of(mine, "links", tuple, ()) if with_links else ()
@@ -87,11 +87,11 @@ class PeerStatus:
                 reduce_s=part.reduce_s,
                 inside_bytes=part.inside_bytes,
                 across_bytes=part.across_bytes,
-                loss=part.loss if may_tell_loss else None,
+                loss=part.loss if may_publish_loss else None,
                 tokens=part.tokens,
-                held_out=part.held_out if may_tell_loss and self._tells_held_out else None,
+                held_out=part.held_out if may_publish_loss and self._tells_held_out else None,
             )
-            for number in sorted(self._facts.rounds)[-ROUNDS_TOLD:]
+            for number in sorted(self._facts.rounds)[-ROUNDS_PUBLISHED:]
             if (part := self._facts.rounds[number].parts.get(self._identity.peer_id)) is not None and part.committed
         )
         summary = wire.Summary(
@@ -101,7 +101,7 @@ class PeerStatus:
             isolation=value_of(mine, "isolation", str, ""),
             reach=value_of(mine, "reach", str, ""),
             tokens_per_s=value_of(mine, "tokens_per_s", float, 0.0),
-            loss=value_of(mine, "loss", float, None) if may_tell_loss else None,
+            loss=value_of(mine, "loss", float, None) if may_publish_loss else None,
             sent=tuple(wire.KindSent(kind, count) for kind, count in by_kind.items()),
             refused=mine.refused,
             denied=mine.denied,
@@ -110,7 +110,7 @@ class PeerStatus:
             epsilon=value_of(mine, "epsilon", float, None),
             delta=value_of(mine, "delta", float, 0.0),
             fault=self._fault,
-            too_slow_s=self._too_slow_s if may_tell_loss else None,  # a step's seconds follow its records
+            too_slow_s=self._too_slow_s if may_publish_loss else None,  # a step's seconds follow its records
             rounds=rounds,
             links=tuple(wire.SentTo(PeerId(link.peer), link.region, link.bytes) for link in links),
         )
@@ -118,7 +118,7 @@ class PeerStatus:
 
 
 @dataclass(kw_only=True, eq=False)
-class Observatory:
+class ObserverService:
     """One node's answers to observers."""
 
     run: Run
@@ -151,13 +151,13 @@ class Observatory:
             await stream.send(wire.Refusal(permit.code, permit.reason))
             return
         if not self._has_turn(stream.remote):
-            await stream.send(wire.Refusal(TOO_OFTEN, f"at most once in {EVERY_S:g} s"))
+            await stream.send(wire.Refusal(TOO_OFTEN, f"at most once in {MIN_INTERVAL_S:g} s"))
             return
         head, sent_bytes = self.head(), 0
         sealed = None
         if self.portrait is not None:
             sealed = self.portrait.sealed(
-                self.wall_clock(), may_tell_loss=self.gate.may_publish_loss, with_links=is_admitted
+                self.wall_clock(), may_publish_loss=self.gate.may_publish_loss, with_links=is_admitted
             )
         await stream.send(wire.Observed(sealed, head, serialization.CURRENT_RELEASE), permit)
         if request.first:
@@ -175,7 +175,7 @@ class Observatory:
         if int(now_s) != self._second:
             self._second, self._answered = int(now_s), 0
         last_s = self._asked_s.get(peer)
-        if self._answered >= MAX_ANSWERS_PER_S or (last_s is not None and now_s - last_s < EVERY_S):
+        if self._answered >= MAX_ANSWERS_PER_S or (last_s is not None and now_s - last_s < MIN_INTERVAL_S):
             return False
         self._answered += 1
         self._asked_s[peer] = now_s

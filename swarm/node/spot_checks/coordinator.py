@@ -34,15 +34,21 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer, StreamLostError
-from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, TRANSFER_LIMIT_S, claimed_rounds, most_chunks, places_of
+from swarm.node.spot_checks.trainer_side import (
+    MAX_CLAIMED,
+    TRANSFER_LIMIT_S,
+    chunk_slices,
+    claimed_rounds,
+    max_sampled_chunks,
+)
 from swarm.node.spot_checks.verdicts import (
     KEPT_FINDINGS,
     SEQUENCES,
     Finding,
-    findings,
-    only_decay,
+    decide_standing,
+    find_decay_only_peers,
+    make_findings,
     t_statistics,
-    verdict,
 )
 from swarm.reduce.open_sums import KeepPart
 from swarm.reduce.plan import ReducePlan
@@ -50,7 +56,7 @@ from swarm.round.context import Context
 from swarm.sovereignty.permit import Permit
 from swarm.vector.turns import in_thread
 
-SHARE = 0.025
+BUDGET_SHARE = 0.025
 """Of the trainers' time and of their bytes, audits take at most this."""
 _MAX_SLOWDOWN = 8
 """An auditor that states a longer time must not use up the audits of hours."""
@@ -65,7 +71,7 @@ _STATING_ALL = 2
 _MAX_CASES = 4 * wire.MAX_PEERS
 
 
-class Text(Protocol):
+class ShardReader(Protocol):
     """The tokens of the run's shards, as bytes."""
 
     def shard_bytes(self, corpus: str, shard: int) -> int:
@@ -113,15 +119,15 @@ class _Sample(NamedTuple):
         return {peer: tuple(parts[chunk] for chunk in self.chunks) for peer, parts in came}
 
 
-def audit_bytes(run: Run, chunks: int) -> float:
-    text_bytes = wire.MAX_AUDITED_SEQUENCES * 4 * run.charter.training.sequence_length
-    return wire.MAX_AUDITED_PEERS * chunks * run.part_bytes(0) + text_bytes
+def spot_check_bytes(run: Run, chunks: int) -> float:
+    text_bytes = wire.MAX_CHECKED_SEQUENCES * 4 * run.charter.training.sequence_length
+    return wire.MAX_CHECKED_PEERS * chunks * run.part_bytes(0) + text_bytes
 
 
-class Examiner:
+class SpotCheckCoordinator:
     """`swarm.round.aggregation.SpotChecker`. `run` lasts as long as the node."""
 
-    def __init__(self, ctx: Context, text: Text, random: Random) -> None:
+    def __init__(self, ctx: Context, text: ShardReader, random: Random) -> None:
         self._ctx, self._text, self._random = ctx, text, random
         self._cases = defaultdict[PeerId, _Case](lambda: _Case(ctx.round))
         self._verdicts: dict[bytes, Verdict] = {}
@@ -131,7 +137,7 @@ class Examiner:
         self._allowed = float(_FIRST_AUDITS)
         """Audits that the rounds so far have paid for."""
         self._last: Roster | None = None
-        ctx.aggregator.examiner = self
+        ctx.aggregator.spot_checks = self
 
     def verdicts(self) -> bytes | None:
         ctx = self._ctx
@@ -199,10 +205,10 @@ class Examiner:
         )
         if len(givers) < MIN_TRAINERS_FOR_CHECKS or next(examiners, None) != own:
             return None
-        chunks = self._random.sample(owned := plan.owned(own), min(len(owned), most_chunks(ctx.run)))
+        chunks = self._random.sample(owned := plan.owned(own), min(len(owned), max_sampled_chunks(ctx.run)))
         self._random.shuffle(givers)
         givers.sort(key=lambda participant: self._cases[roster.peers[participant]].due_round)
-        parts = {participant: dict[int, bytes]() for participant in givers[: 2 * _AT_ONCE * wire.MAX_AUDITED_PEERS]}
+        parts = {participant: dict[int, bytes]() for participant in givers[: 2 * _AT_ONCE * wire.MAX_CHECKED_PEERS]}
         tokens = {
             roster.peers[participant]: count
             for participant in givers
@@ -234,8 +240,8 @@ class Examiner:
     async def _screen(self, sample: _Sample) -> None:
         run, parts = self._ctx.run, sample.whole()
         with suppress(StateError):  # the rounds report a broken disk
-            weights = [self._ctx.head.base_N[at].copy() for at in places_of(run, sample.roster.round, sample.chunks)]
-            idle = await in_thread(only_decay, run.codec, parts, weights)
+            weights = [self._ctx.head.base_N[at].copy() for at in chunk_slices(run, sample.roster.round, sample.chunks)]
+            idle = await in_thread(find_decay_only_peers, run.codec, parts, weights)
             for peer, case in ((peer, self._cases[peer]) for peer in parts):
                 case.decays = case.decays + 1 if peer in idle else 0
                 if case.decays >= _IN_A_ROW:
@@ -249,7 +255,9 @@ class Examiner:
         run = self._ctx.run.of_round(sample.roster.round)
         sequences = sum(sample.tokens.values()) / run.charter.training.sequence_length
         sent_bytes = len(sample.tokens) * (run.part_bytes_total + run.encoded_bytes_total)
-        return SHARE * min(sequences / wire.MAX_AUDITED_SEQUENCES, sent_bytes / audit_bytes(run, len(sample.chunks)))
+        return BUDGET_SHARE * min(
+            sequences / wire.MAX_CHECKED_SEQUENCES, sent_bytes / spot_check_bytes(run, len(sample.chunks))
+        )
 
     def _household(self, roster: Roster, peer: PeerId) -> frozenset[PeerId]:
         """Peers at this machine's own address are its owner's, and each of them counts for itself."""
@@ -273,7 +281,7 @@ class Examiner:
         auditor = self._random.choices(free, [sample.tokens[peer] ** 2 for peer in free])[0]
         home = self._household(roster, auditor)
         waiting = [peer for peer in waiting if peer not in home]
-        peers = waiting[: wire.MAX_AUDITED_PEERS - 1]
+        peers = waiting[: wire.MAX_CHECKED_PEERS - 1]
         # The last place goes to a peer that is likely to pass, since only then does a failure count.
         peers += sorted(waiting[len(peers) :], key=lambda peer: (cases[peer].is_doubtful, -self._standing(peer)))[:1]
         if len(peers) < 2:
@@ -300,9 +308,9 @@ class Examiner:
                         tokens.append(max(SEQUENCES * ctx.run.charter.training.sequence_length, sum(claimed)))
                     else:
                         self._take(peer, None)
-            self._allowed += 1 - able.can_audit * len(texts) / wire.MAX_AUDITED_PEERS
+            self._allowed += 1 - able.can_audit * len(texts) / wire.MAX_CHECKED_PEERS
             if able.can_audit and texts and (statistics := await self._statistics(sample, auditor, texts)):
-                found = findings(self._household(roster, auditor), statistics, tokens)
+                found = make_findings(self._household(roster, auditor), statistics, tokens)
             for peer, finding in zip(texts, found, strict=False):
                 self._take(peer, finding)
             if texts and not found:
@@ -366,7 +374,7 @@ class Examiner:
                 statistics = t_statistics(np.array(answer.rows)[np.argsort(order)], [*map(len, texts.values())])
                 # Single sequences pass more slowly than a compiled batch, by a factor that depends on the device.
                 slowdown = min(_MAX_SLOWDOWN, max(1, answer.seconds * pace / len(rows)))
-                self._allowed -= (slowdown - 1) * len(rows) / wire.MAX_AUDITED_SEQUENCES
+                self._allowed -= (slowdown - 1) * len(rows) / wire.MAX_CHECKED_SEQUENCES
                 shown = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
                 ctx.sink(events.Audited(round=roster.round, auditor=auditor, t=shown, seconds=answer.seconds))
                 return statistics
@@ -380,7 +388,7 @@ class Examiner:
             self._close(peer, Standing.UNCHECKED if case.silences >= _IN_A_ROW and not case.decays else before)
             return
         case.found.append(finding)
-        if (after := verdict(list(case.found), before)) is not None:
+        if (after := decide_standing(list(case.found), before)) is not None:
             case.found.clear()
             self._close(peer, after)
         else:  # doubtful peers come before newcomers, but not for ever

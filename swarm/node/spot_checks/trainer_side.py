@@ -28,7 +28,7 @@ from swarm.vector.turns import in_thread
 
 MAX_CLAIMED = 16_384
 """Sequences of one round."""
-AUDITED_ELEMENTS = 2**22
+MAX_SAMPLED_ELEMENTS = 2**22
 TRANSFER_LIMIT_S = 120.0
 _MAX_ROUNDS = 8
 Request = wire.GetClaim | wire.OpenAudit | wire.GetCosines
@@ -39,17 +39,17 @@ def claimed_rounds(run: Run, round_number: int) -> range:
     return range(max(0, round_number - min(_MAX_ROUNDS, run.fragments.count)) + 1, round_number + 1)
 
 
-def most_chunks(run: Run) -> int:
-    return max(1, AUDITED_ELEMENTS // run.grid.chunk_elements)
+def max_sampled_chunks(run: Run) -> int:
+    return max(1, MAX_SAMPLED_ELEMENTS // run.grid.chunk_elements)
 
 
-def places_of(run: Run, round_number: int, chunks: Sequence[int]) -> list[slice]:
+def chunk_slices(run: Run, round_number: int, chunks: Sequence[int]) -> list[slice]:
     """Where chunks of a round lie in the whole vector."""
     numbers = run.fragments.chunks(run.fragments.of_round(round_number))
     return [run.fragments.whole.bounds(numbers[chunk]) for chunk in chunks]
 
 
-class Audit(msgspec.Struct, frozen=True):
+class SpotCheck(msgspec.Struct, frozen=True):
     """An auditor's work."""
 
     opened: wire.OpenAudit
@@ -57,7 +57,7 @@ class Audit(msgspec.Struct, frozen=True):
     sequences: list[bytes]
 
     def places(self, run: Run) -> list[slice]:
-        return places_of(run, self.opened.round, self.opened.chunks)
+        return chunk_slices(run, self.opened.round, self.opened.chunks)
 
     def updates(self, run: Run) -> Vector:
         """Each peer's parts as a row."""
@@ -69,15 +69,15 @@ class Audit(msgspec.Struct, frozen=True):
         return found_Pn
 
 
-class AuditedTrainer(Protocol):
+class CheckedTrainer(Protocol):
     def claim(self, round_number: int) -> wire.Claim: ...
 
-    def give(self, audit: Audit) -> None: ...
+    def give(self, audit: SpotCheck) -> None: ...
 
     def cosines(self) -> wire.Cosines: ...
 
 
-class AuditFiles:
+class SpotCheckFiles:
     """Both ends of the files. A full disk only makes audits fall out."""
 
     def __init__(self, scratch: Path) -> None:
@@ -90,11 +90,11 @@ class AuditFiles:
         kept = self._read(f"claim-{round_number % (2 * _MAX_ROUNDS)}", tuple[int, wire.Claim])
         return kept[1] if kept and kept[0] == round_number else wire.Claim()
 
-    def give(self, audit: Audit) -> None:
+    def give(self, audit: SpotCheck) -> None:
         self._write("audit", audit)
 
-    def take(self) -> Audit | None:
-        if (audit := self._read("audit", Audit)) is not None:
+    def take(self) -> SpotCheck | None:
+        if (audit := self._read("audit", SpotCheck)) is not None:
             with suppress(OSError):
                 (self._scratch / "audit.msgpack").unlink()
         return audit
@@ -114,8 +114,8 @@ class AuditFiles:
             return wire.decode(read_file(self._scratch / f"{name}.msgpack") or b"", expected)
 
 
-async def serve_audit(
-    run: Run, trainer: AuditedTrainer | None, stream: AuditedStream, request: Request, asker: Passport
+async def serve_spot_check(
+    run: Run, trainer: CheckedTrainer | None, stream: AuditedStream, request: Request, asker: Passport
 ) -> None:
     """Answers an examiner. Raises ProtocolError."""
     if asker.member == OPEN_MEMBER or not run.charter.weights.audited:
@@ -132,10 +132,10 @@ async def serve_audit(
     await stream.send(trainer.cosines() if trainer else wire.Cosines())
 
 
-async def _receive(run: Run, stream: AuditedStream, opened: wire.OpenAudit) -> Audit:
-    chunks, audit = opened.chunks, Audit(opened, [], [])
-    if not 1 <= len(chunks) <= most_chunks(run) or max(chunks) >= run.grid.chunks:
-        raise ProtocolError(f"an audit needs 1 to {most_chunks(run)} of the round's chunks")
+async def _receive(run: Run, stream: AuditedStream, opened: wire.OpenAudit) -> SpotCheck:
+    chunks, audit = opened.chunks, SpotCheck(opened, [], [])
+    if not 1 <= len(chunks) <= max_sampled_chunks(run) or max(chunks) >= run.grid.chunks:
+        raise ProtocolError(f"an audit needs 1 to {max_sampled_chunks(run)} of the round's chunks")
     most_bytes = len(chunks) * (run.part_bytes(0) + wire.MAX_CHUNK_OVERHEAD_BYTES)
     for _ in range(opened.peers):
         audit.parts.append(parts := (await stream.receive(wire.AuditedParts, most_bytes)).parts)

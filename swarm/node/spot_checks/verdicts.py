@@ -55,7 +55,7 @@ def t_statistics(cosines_SP: NDArray[np.float64], rows: Sequence[int]) -> list[f
     return found
 
 
-def findings(household: frozenset[PeerId], statistics: Sequence[float], tokens: Sequence[int]) -> list[Finding]:
+def make_findings(household: frozenset[PeerId], statistics: Sequence[float], tokens: Sequence[int]) -> list[Finding]:
     found: list[Finding] = []
     for peer, own in enumerate(statistics):
         # Each sequence is a smaller share of an update with more tokens.
@@ -69,7 +69,9 @@ def findings(household: frozenset[PeerId], statistics: Sequence[float], tokens: 
     return found
 
 
-def only_decay(codec: Codec, parts: Mapping[PeerId, Sequence[bytes]], weights: Sequence[Vector]) -> set[PeerId]:
+def find_decay_only_peers(
+    codec: Codec, parts: Mapping[PeerId, Sequence[bytes]], weights: Sequence[Vector]
+) -> set[PeerId]:
     """The peers whose parts are all zero or a multiple of the chunks' weights; none if most peers left the chunks idle.
 
     A trainer without gradients is fast, and its many claimed sequences would leave the t-test no power.
@@ -83,7 +85,7 @@ def only_decay(codec: Codec, parts: Mapping[PeerId, Sequence[bytes]], weights: S
     return found if 2 * len(found) < len(parts) else set()
 
 
-def verdict(found: Sequence[Finding], before: Standing) -> Standing | None:
+def decide_standing(found: Sequence[Finding], before: Standing) -> Standing | None:
     """The standing that follows from the findings since the last verdict; None if it takes more.
 
     A change must follow even without the findings of any one household, so one person's auditors decide nothing.

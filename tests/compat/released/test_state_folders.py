@@ -169,11 +169,11 @@ def test_the_shared_base_is_that_of_the_last_round(stored: Stored, peer: Path) -
 
 
 def test_documents_are_good_and_bear_the_names_they_had(stored: Stored, state: Path) -> None:
-    shelf = DocumentStore(
+    document_store = DocumentStore(
         DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event)
     )
-    taken = shelf.look(stored.run.rules)
-    asyncio.run(shelf.save(taken))
+    taken = document_store.look(stored.run.rules)
+    asyncio.run(document_store.save(taken))
     assert len(taken) == 2
     assert {path.name for path in (state / "governance").iterdir()} == {
         path.name for path in (stored.folder / state.name / "governance").iterdir()

@@ -53,7 +53,7 @@ def test_an_amendment_and_a_revocation_take_effect_between_rounds_and_records_ve
         assert all(in_force(sim, number).revoked.entries for number in range(4))
         keeping = sim.peers[4].engine
         assert keeping is not None
-        ended = [task.exception() for task in keeping.keeping if task.done()]
+        ended = [task.exception() for task in keeping.background_tasks if task.done()]
         assert any(isinstance(error, PassportError) and "revoked" in str(error) for error in ended)
         refused = [event for number in range(4) for event in sim.peers[number].of(events.FrameRefused)]
         assert {event.reason for event in refused if event.peer == gone} >= {"not admitted: revoked"}
@@ -170,7 +170,7 @@ def test_a_passport_that_expires_within_a_group_serves_until_the_group_ends_and_
             for event in sim.peers[0].of(events.FrameRefused) + sim.peers[1].of(events.FrameRefused)
         )
         assert short.engine is not None
-        ended = [task.exception() for task in short.engine.keeping if task.done()]
+        ended = [task.exception() for task in short.engine.background_tasks if task.done()]
         assert any(isinstance(error, PassportError) and "expired" in str(error) for error in ended)
         sim.check()
         await sim.finish()

@@ -21,7 +21,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.spot_checks import coordinator
-from swarm.node.spot_checks.trainer_side import Audit
+from swarm.node.spot_checks.trainer_side import SpotCheck
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
@@ -78,7 +78,7 @@ class Pc:
         false = wire.Sequences("f" * 64, 0, 1, (1,)), wire.Sequences(TEXT.digest, 9, 4, (2**50,))
         return wire.Claim((wire.Sequences(TEXT.digest, 0, 1, tuple(self._starts(round_number))), *false), True)
 
-    def give(self, audit: Audit) -> None:
+    def give(self, audit: SpotCheck) -> None:
         directions_Pn = np.stack([unit(update_n) for update_n in audit.updates(self._sim.run_info)])
         places = np.r_[*audit.places(self._sim.run_info)]
         rows = [
@@ -100,10 +100,12 @@ class Town:
 
     async def start_server(self) -> None:
         engine = (await self.sim.start(0, trains=False)).engine
-        while engine.ctx is None or not engine.keeping:  # noqa: ASYNC110 - in virtual time
+        while engine.ctx is None or not engine.background_tasks:  # noqa: ASYNC110 - in virtual time
             await asyncio.sleep(0.01)
-        engine.keeping.append(asyncio.create_task(coordinator.Examiner(engine.ctx, Text(), Random(0)).run()))
-        self.examining = engine.keeping[-1]
+        engine.background_tasks.append(
+            asyncio.create_task(coordinator.SpotCheckCoordinator(engine.ctx, Text(), Random(0)).run())
+        )
+        self.examining = engine.background_tasks[-1]
 
     async def start(self, *faults: str) -> None:
         await self.start_server()
@@ -140,7 +142,7 @@ def play(story: Callable[[Town], Awaitable[None]], share: float = 2.0) -> None:
         await town.sim.finish()
 
     with memoised(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(coordinator, "SHARE", share)
+        patch.setattr(coordinator, "BUDGET_SHARE", share)
         run_virtual(main())
 
 
@@ -211,4 +213,4 @@ def test_audits_keep_to_their_share_and_leave_three_friends_alone(pcs: int, audi
         with pytest.raises((StreamLostError, ProtocolError)):  # a volunteer is no examiner
             await town.sim.peers[2].engine.caller.ask(town.sim.peers[1].id, wire.GetClaim(9), wire.Claim, 2**20, 5)
 
-    play(story, coordinator.SHARE)
+    play(story, coordinator.BUDGET_SHARE)

@@ -25,7 +25,7 @@ from swarm.net.calls import Caller
 from swarm.net.server import Server
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting import observer_service as watched
-from swarm.node.reporting.observer_service import Observatory, PeerStatus
+from swarm.node.reporting.observer_service import ObserverService, PeerStatus
 from swarm.observer.watcher import Watcher, told_by
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
@@ -67,7 +67,7 @@ class Watched:
         for seen in story():
             if not isinstance(seen.event, events.RoundCommitted):  # of other rounds than the records'
                 portrait.see(seen.at, seen.event)
-        observatory = Observatory(
+        observer_service = ObserverService(
             run=self.run,
             gate=gate,
             head=lambda: head,
@@ -84,7 +84,7 @@ class Watched:
             dispatch=self._dispatch,
             sink=self.refused.append,
             wall_clock=lambda: NOW_S,
-            observe=observatory.answer,
+            observe=observer_service.answer,
         )
         self.facts = Facts()
 
@@ -288,7 +288,7 @@ def test_who_asks_too_often_is_told_to_wait() -> None:
             stream.close()
         served = answers.count("")
         assert set(answers) == {"", watched.TOO_OFTEN}
-        assert served <= 1 + (monotonic_s() - began_s) / watched.EVERY_S
+        assert served <= 1 + (monotonic_s() - began_s) / watched.MIN_INTERVAL_S
 
     watching(script)
 

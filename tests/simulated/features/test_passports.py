@@ -31,7 +31,7 @@ async def run_of(days: int, round_s: float = ROUND_S) -> Simulation:
 def ended(sim: Simulation, number: int) -> BaseException | None:
     engine = sim.peers[number].engine
     assert engine is not None
-    return next((task.exception() for task in engine.keeping if task.done()), None)
+    return next((task.exception() for task in engine.background_tasks if task.done()), None)
 
 
 def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> None:

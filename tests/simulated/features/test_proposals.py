@@ -34,9 +34,11 @@ async def started(charter: Charter, count: int, *, behind_nat: int = -1) -> Simu
     sim = Simulation(replace(charter, needs=serialization.CURRENT_RELEASE))  # the in-memory network names no releases
     sim.training_s = lambda: 5.0
     engines = [(await sim.start(number, dialable=number != behind_nat)).engine for number in range(count)]
-    await until(lambda: all(engine.keeping and engine.announced() for engine in engines))
+    await until(lambda: all(engine.background_tasks and engine.announced() for engine in engines))
     for engine in engines:
-        engine.keeping.append(asyncio.create_task(proposals.keep_sharing(engine, proposals.open_board(engine, None))))
+        engine.background_tasks.append(
+            asyncio.create_task(proposals.keep_sharing(engine, proposals.open_board(engine, None)))
+        )
     return sim
 
 
@@ -123,7 +125,7 @@ def test_a_member_that_leaves_does_not_report_the_others_as_missing(leaving: int
         peer = sim.peers[leaving]
 
         async def hand_over() -> None:
-            await asyncio.wait(peer.engine.keeping, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(peer.engine.background_tasks, return_when=asyncio.FIRST_COMPLETED)
             await peer.engine.hand_over()
 
         await asyncio.gather(command(sim, members.leave_run, member=leaving), hand_over())
@@ -144,7 +146,9 @@ def test_members_leave_while_the_others_keep_a_quorum() -> None:
         await command(sim, members.leave_run, member=3)
         await more_rounds(sim, 2, 0, 1, 2)
         assert counted(sim, 0) == {0, 1, 2}
-        assert "m3 has left the run" in [str(task.exception()) for task in sim.peers[3].engine.keeping if task.done()]
+        assert "m3 has left the run" in [
+            str(task.exception()) for task in sim.peers[3].engine.background_tasks if task.done()
+        ]
         sim.kill(3)
         assert "training pauses" in str((await command(sim, members.leave_run, member=2)).lines)
         sim.kill(2)

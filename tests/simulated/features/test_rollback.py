@@ -297,7 +297,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
         assert restart.peers == (sim.peers[3].id,)
         revocation = Revocation(run_id=sim.run_info.id, key=restart.peers[0], peer=restart.peers[0], reason="broken")
         document = proposal.signed(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
-        context(sim, 1).replica.rulebook.shelf.hold([epochs.encode(document)])
+        context(sim, 1).replica.rulebook.document_store.hold([epochs.encode(document)])
         await founder.look()
         with pytest.raises(NetworkError, match="away or banned"):
             await founder.deliver(signed(sim, restart))

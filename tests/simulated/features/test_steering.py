@@ -43,7 +43,7 @@ def has_ended(sim: Simulation, number: int) -> bool:
 def refusal_of(sim: Simulation, number: int) -> str:
     """The error with which a peer's node would end; empty while it goes on."""
     engine = sim.peers[number].engine
-    errors = [task.exception() for task in engine.keeping if task.done()] if engine else []
+    errors = [task.exception() for task in engine.background_tasks if task.done()] if engine else []
     return next((str(error) for error in errors if isinstance(error, PassportError)), "")
 
 
@@ -131,7 +131,7 @@ def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeyi
         assert len(voters(sim, 0) & {*bad}) == 2
         obedient = sorted(bad, key=lambda number: number in voters(sim, 0))[:obeying]
         for number in {*bad} - {*obedient}:
-            context(sim, number).replica.rulebook.shelf.take = lambda rules, documents: []
+            context(sim, number).replica.rulebook.document_store.take = lambda rules, documents: []
         short = [f"…{sim.peers[number].id[-8:]}" for number in bad]
         said = await command(sim, partial(ban_peers, short, "they send noise"))
         assert said.fields["restart"]["voters"] == (sim.peers[0].id,) and "--closed" in said.lines[-1]
@@ -320,7 +320,7 @@ def test_two_founders_roll_a_finishing_run_back_and_it_ends_again(
 ) -> None:
     async def goes_on(sim: Simulation) -> None:
         """As a bootstrap node does in a finished run."""
-        await sim.peers[0].engine.until_taken_back()
+        await sim.peers[0].engine.wait_for_restart()
         await sim.peers[0].engine.run(None, None)
 
     async def main() -> None:

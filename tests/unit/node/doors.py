@@ -15,7 +15,7 @@ from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
 from swarm.node.discovery.network import strangers_door
-from swarm.node.reporting.observer_service import Observatory
+from swarm.node.reporting.observer_service import ObserverService
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
@@ -47,7 +47,7 @@ class Door:
         transport = AuditedTransport(
             self.network.transport(self.identity.peer_id), Ledger(None, lambda: 0.0), gate.protocol_permit
         )
-        observatory = Observatory(
+        observer_service = ObserverService(
             run=run,
             gate=gate,
             head=lambda: len(self.records),
@@ -58,7 +58,7 @@ class Door:
 
         async def observe(stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
             self.observed += 1
-            await observatory.answer(stream, request, is_admitted)
+            await observer_service.answer(stream, request, is_admitted)
 
         async def dispatch(stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
             raise AssertionError(f"nobody asks for {type(request).__name__} here")

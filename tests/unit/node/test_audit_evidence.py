@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from swarm.chain.participant import Standing, Verdict, newest_verdicts, pack_verdicts
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.node.spot_checks.trainer_side import AuditFiles
-from swarm.node.spot_checks.verdicts import KEPT_FINDINGS, Finding, findings, t_statistics, verdict
+from swarm.node.spot_checks.trainer_side import SpotCheckFiles
+from swarm.node.spot_checks.verdicts import KEPT_FINDINGS, Finding, decide_standing, make_findings, t_statistics
 
 
 def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> None:
@@ -43,7 +43,7 @@ def test_constant_cosines_pass_nobody(value: float) -> None:
     ],
 )
 def test_no_household_decides_alone(found: list[tuple[str, float, float]], standing: Standing | None) -> None:
-    assert verdict([Finding(frozenset(peers), *each) for peers, *each in found], Standing.UNCHECKED) is standing
+    assert decide_standing([Finding(frozenset(peers), *each) for peers, *each in found], Standing.UNCHECKED) is standing
 
 
 @pytest.mark.parametrize("slowest_t", [1.0, 3.0, 6.0, 12.0])
@@ -52,15 +52,15 @@ def test_an_honest_peer_does_not_fail_in_weeks_of_weak_or_strong_audits(slowest_
     random, found = Random(0), list[Finding]()
     for _ in range(2000):
         statistics = [random.gauss(slowest_t / math.sqrt(each)) for each in tokens]
-        found = [*found, findings(frozenset(random.choice("abcdefgh")), statistics, tokens)[0]][-KEPT_FINDINGS:]
-        standing = verdict(found, Standing.CHECKED)
+        found = [*found, make_findings(frozenset(random.choice("abcdefgh")), statistics, tokens)[0]][-KEPT_FINDINGS:]
+        standing = decide_standing(found, Standing.CHECKED)
         assert standing is not Standing.FAILED
         found = [] if standing else found
 
 
 def test_the_luck_of_others_in_weak_audits_fails_nobody() -> None:
-    found = [findings(frozenset(name), [0.5, 3.4, 1.0, 0.5], [1] * 4)[0] for name in "abcdefgh"]
-    assert verdict(found, Standing.CHECKED) is None
+    found = [make_findings(frozenset(name), [0.5, 3.4, 1.0, 0.5], [1] * 4)[0] for name in "abcdefgh"]
+    assert decide_standing(found, Standing.CHECKED) is None
 
 
 @pytest.mark.parametrize(("t", "to_pass", "to_fail"), [(4, 2, 5), (2, 5, 13)])
@@ -69,9 +69,9 @@ def test_the_median_number_of_audits_for_a_verdict(t: float, to_pass: int, to_fa
 
     def audits(own_t: float, wanted: Standing) -> int:
         found = list[Finding]()
-        while verdict(found[-KEPT_FINDINGS:], Standing.UNCHECKED) is not wanted:
+        while decide_standing(found[-KEPT_FINDINGS:], Standing.UNCHECKED) is not wanted:
             statistics = [random.gauss(each) for each in (own_t, t, t, t)]
-            found.append(findings(frozenset(random.choice("abcdefgh")), statistics, [1] * 4)[0])
+            found.append(make_findings(frozenset(random.choice("abcdefgh")), statistics, [1] * 4)[0])
         return len(found)
 
     assert np.median([audits(t, Standing.CHECKED) for _ in range(200)]) <= to_pass
@@ -99,7 +99,7 @@ def test_any_bytes_are_verdicts_or_refused(data: bytes) -> None:
 
 
 def test_an_old_or_torn_claim_is_none(tmp_path: Path) -> None:
-    files, claim = AuditFiles(tmp_path), wire.Claim((wire.Sequences("a", 0, 2, (5, 70_000)),), True)
+    files, claim = SpotCheckFiles(tmp_path), wire.Claim((wire.Sequences("a", 0, 2, (5, 70_000)),), True)
     files.keep_claim(1, claim)
     assert (files.claim(1), files.claim(17)) == (claim, wire.Claim())
     whole = (path := next(tmp_path.iterdir())).read_bytes()

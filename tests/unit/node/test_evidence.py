@@ -18,7 +18,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node.reporting.evidence import Evidence
+from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile
@@ -47,7 +47,7 @@ class Peer:
         self.transport = AuditedTransport(network.transport(identity.peer_id), self.ledger, gate.protocol_permit)
         passport = issue(MEMBER_KEYS[0], RUN.charter, identity.peer_id, "DE", CREATED_S + 10**7, float(CREATED_S))
         self.caller = Caller(self.transport, wire.Hello(RUN.id, passports.encode(passport)))
-        self.evidence = Evidence(
+        self.evidence = EvidenceExchange(
             run_id=RUN.id,
             identity=identity,
             ledger=self.ledger,

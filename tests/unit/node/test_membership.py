@@ -30,9 +30,9 @@ class Standing(Context):
 
 
 def verdict(now_s: float, ctx: Context | None, *documents: bytes) -> Admitted | Refused:
-    shelf = DocumentStore(MemoryStore(), lambda event: None)
-    shelf.take(RUN.rules, documents)
-    return Membership(Rulebook(RUN, shelf), lambda: now_s, ctx).judge(PASSPORT, PEER)
+    document_store = DocumentStore(MemoryStore(), lambda event: None)
+    document_store.take(RUN.rules, documents)
+    return Membership(Rulebook(RUN, document_store), lambda: now_s, ctx).judge(PASSPORT, PEER)
 
 
 @pytest.mark.parametrize("seated", [set[PeerId](), {PEER}])

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarm.charter.manifest import Charter, Corpus, Data
 from swarm.errors import UnlabelledDataError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.run_files import labelled
+from swarm.node.run_files import with_corpus_policy
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
@@ -28,7 +28,7 @@ def providing(*corpora: Corpus) -> Charter:
 
 def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path) -> None:
     charter = providing(LAWS, replace(LAWS, name="more", digest="d" * 64, licences=("GPL-2.0",)))
-    config = labelled(NodeConfig(join=(), state=str(tmp_path), corpora_bytes=10**9), charter)
+    config = with_corpus_policy(NodeConfig(join=(), state=str(tmp_path), corpora_bytes=10**9), charter)
     bound = config.restrictions
     assert (bound.label, bound.uses, bound.residency) == (Label.OPEN, {Use.SHARED_BASE}, None)
     assert [(used.name, used.digest, used.licence) for used in config.data] == [
@@ -45,6 +45,6 @@ def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path)
 
 def test_a_run_without_text_says_what_is_missing(tmp_path: Path) -> None:
     with pytest.raises(UnlabelledDataError, match=r"provides no text of its own: give --data"):
-        labelled(NodeConfig(join=(), state=str(tmp_path), corpora_bytes=1), providing())
+        with_corpus_policy(NodeConfig(join=(), state=str(tmp_path), corpora_bytes=1), providing())
     own = NodeConfig(join=(), state=str(tmp_path), policy="p")
-    assert labelled(own, providing(LAWS)) is own  # a peer with data of its own keeps its own label
+    assert with_corpus_policy(own, providing(LAWS)) is own  # a peer with data of its own keeps its own label

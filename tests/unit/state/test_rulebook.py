@@ -14,10 +14,10 @@ AMENDED = RUN.under(plus(RUN.rules, AMENDMENT))
 
 
 def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> None:
-    shelf = DocumentStore(MemoryStore(), lambda event: None)
-    rulebook = Rulebook(RUN, shelf)
+    document_store = DocumentStore(MemoryStore(), lambda event: None)
+    rulebook = Rulebook(RUN, document_store)
     assert not rulebook.adopt(RUN.rules, 4)
-    assert shelf.take(RUN.rules, (AMENDMENT,)) == [AMENDMENT]
+    assert document_store.take(RUN.rules, (AMENDMENT,)) == [AMENDMENT]
     assert rulebook.run is RUN, "a group ends under the rules it began with"
     assert not rulebook.adopt(RUN.rules, 4) and rulebook.run is RUN
     assert rulebook.adopt(RUN.rules, 5)
@@ -26,9 +26,9 @@ def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> N
 
 
 def test_before_there_is_a_head_all_that_is_at_hand_counts() -> None:
-    shelf = DocumentStore(MemoryStore(), lambda event: None)
-    rulebook = Rulebook(RUN, shelf)
+    document_store = DocumentStore(MemoryStore(), lambda event: None)
+    rulebook = Rulebook(RUN, document_store)
     assert rulebook.run is RUN
-    shelf.take(RUN.rules, (AMENDMENT,))
+    document_store.take(RUN.rules, (AMENDMENT,))
     assert rulebook.run is AMENDED
     assert not rulebook.adopt(RUN.rules, 1), "rules that were never in force are not left"

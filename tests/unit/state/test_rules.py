@@ -142,11 +142,11 @@ def test_what_lies_in_the_governance_folder_is_taken_and_stays(tmp_path) -> None
     document = amendment(RUN.rules, MEMBERS)
     (tmp_path / "governance" / "from a member.json").write_bytes(document)
     (tmp_path / "governance" / "holiday.txt").write_bytes(b"not a document")
-    shelf = DocumentStore(store, seen.append)
+    document_store = DocumentStore(store, seen.append)
     for _ in range(2):
-        taken = shelf.look(RUN.rules)
-        asyncio.run(shelf.save(taken))
-    assert shelf.held == (document,)
+        taken = document_store.look(RUN.rules)
+        asyncio.run(document_store.save(taken))
+    assert document_store.held == (document,)
     assert sorted(type(event).__name__ for event in seen) == ["DocumentRefused", "DocumentTaken"], "each is said once"
     later = DocumentStore(DiskStore(tmp_path), seen.append)
     later.look(RUN.rules)

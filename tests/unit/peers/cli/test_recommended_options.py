@@ -96,7 +96,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),
-    "swarm.node.run_files.labelled": ("bootstrap",),
+    "swarm.node.run_files.with_corpus_policy": ("bootstrap",),
 }
 """Definitions whose advice these commands reach by name, but never print."""
 _OF_PIP = (

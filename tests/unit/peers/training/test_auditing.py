@@ -21,7 +21,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Reduce, Training
 from swarm.corpora import mailbox
 from swarm.net import wire
-from swarm.node.spot_checks.trainer_side import Audit, AuditFiles, places_of
+from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk_slices
 from swarm.node.spot_checks.verdicts import PASSING_T, SEQUENCES, t_statistics
 from swarm.vector.flatten import gather, named_parameters
 from tests.long import LONG
@@ -47,7 +47,7 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
     run = Run(
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )
-    step, files = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode)), AuditFiles(tmp_path)
+    step, files = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode)), SpotCheckFiles(tmp_path)
     mailbox.write_offer(
         tmp_path, mailbox.ShardOffer(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),))
     )
@@ -65,9 +65,9 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
 
     starts = [*np.random.default_rng(0).integers(len(tokens_T) - 33, size=SEQUENCES), *read.starts]
     opened = wire.OpenAudit(7, 40, (0, 2, 3, 4), 2, len(starts) + 1)
-    places, updates = places_of(run, opened.round, opened.chunks), -np.diff(weights_RN[-3:], axis=0)
+    places, updates = chunk_slices(run, opened.round, opened.chunks), -np.diff(weights_RN[-3:], axis=0)
     parts = [tuple(bytes(run.codec.encode(update_N[at])) for at in places) for update_N in updates]
-    files.give(Audit(opened, parts, [*(tokens_T[at : at + 33].tobytes() for at in starts), b"\xff" * 4 * 33]))
+    files.give(SpotCheck(opened, parts, [*(tokens_T[at : at + 33].tobytes() for at in starts), b"\xff" * 4 * 33]))
     for _ in range(20):
         assert files.cosines() == wire.Cosines(), "half a batch at a time"
         auditing.advance()
@@ -84,10 +84,12 @@ def test_gradients_that_are_zero_or_have_overflowed_give_cosines_of_zero(tmp_pat
     run = Run(
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )
-    auditing = SpotChecker(run, InnerStep(model, TRAINING, probe()), files := AuditFiles(tmp_path), deque())
+    auditing = SpotChecker(run, InnerStep(model, TRAINING, probe()), files := SpotCheckFiles(tmp_path), deque())
     for parameter in model.parameters():
         parameter.register_hook(lambda gradient: torch.full_like(gradient, value))
-    parts = tuple(bytes(run.codec.encode(np.ones(at.stop - at.start, np.float32))) for at in places_of(run, 1, (0, 1)))
-    files.give(Audit(wire.OpenAudit(7, 1, (0, 1), 1, 1), [parts], [bytes(33)]))
+    parts = tuple(
+        bytes(run.codec.encode(np.ones(at.stop - at.start, np.float32))) for at in chunk_slices(run, 1, (0, 1))
+    )
+    files.give(SpotCheck(wire.OpenAudit(7, 1, (0, 1), 1, 1), [parts], [bytes(33)]))
     auditing.advance()
     assert files.cosines().rows == ((0.0,),)

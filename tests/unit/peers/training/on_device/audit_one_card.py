@@ -14,18 +14,18 @@ from peers.training.spot_checks import SpotChecker
 from peers.training.step import StepOptions
 from swarm.chain.run import Run
 from swarm.net import wire
-from swarm.node.spot_checks.trainer_side import Audit, AuditFiles, places_of
+from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk_slices
 from tests.unit.peers.training.on_device.common import TOKENS_BL, TRAINING, failing, step_on
 
 
 def test_an_audit_gives_the_cosines_of_the_cpu_and_is_dropped_without_memory(tmp_path: Path) -> None:
     def audit(device: Device, failing_allocation: int | None = None) -> tuple[wire.Cosines, list[str]]:
         (folder := tmp_path / f"{device.kind}-{failing_allocation}").mkdir()
-        step, files = step_on(device, StepOptions(precision="fp32")), AuditFiles(folder)
+        step, files = step_on(device, StepOptions(precision="fp32")), SpotCheckFiles(folder)
         run = Run(replace(draft(step.model.num_parameters()), training=TRAINING))
-        (place,) = places_of(run, 1, (0,))
+        (place,) = chunk_slices(run, 1, (0,))
         part = bytes(run.codec.encode(np.random.default_rng(0).standard_normal(place.stop, np.float32)))
-        files.give(Audit(wire.OpenAudit(7, 1, (0,), 1, 1), [(part,)], [bytes(TOKENS_BL[0].tolist())]))
+        files.give(SpotCheck(wire.OpenAudit(7, 1, (0,), 1, 1), [(part,)], [bytes(TOKENS_BL[0].tolist())]))
         auditing = SpotChecker(run, step, files, deque())
         with failing(failing_allocation) as callers:
             auditing.advance()
