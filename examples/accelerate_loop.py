@@ -2,7 +2,7 @@
 
 Start it as the trainer of a peer, once on each machine. It reads the peer's data folder and has no network:
 
-    tapestry peer --join MULTIADDR --data text/ --identity peer.key --passport peer.pass --state state-1 \\
+    tapestry join --join MULTIADDR --data text/ --identity peer.key --passport peer.pass --state state-1 \\
         --trainer "python examples/accelerate_loop.py --config model.json --text text/"
 
 `model.json` is the config the charter was made with (`tapestry charter new --config model.json`); tokens are bytes.

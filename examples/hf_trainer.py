@@ -2,7 +2,7 @@
 
 Start it as the trainer of a peer, once on each machine. It reads the peer's data folder and has no network:
 
-    tapestry peer --join MULTIADDR --data text/ --identity peer.key --passport peer.pass --state state-1 \\
+    tapestry join --join MULTIADDR --data text/ --identity peer.key --passport peer.pass --state state-1 \\
         --trainer "python examples/hf_trainer.py --config model.json --text text/"
 
 `model.json` is the config the charter was made with (`tapestry charter new --config model.json`). Tokens are bytes, as
@@ -66,7 +66,7 @@ def main() -> None:
         logging_steps=1,
         save_steps=100,
         save_total_limit=1,
-        report_to="none",  # a trainer without network cannot report: see `tapestry peer --sink`
+        report_to="none",  # a trainer without network cannot report: see `tapestry join --sink`
         disable_tqdm=True,
         seed=options.seed,
     )

@@ -95,7 +95,7 @@ class TapestryCallback(TrainerCallback):
         """
         Args:
             run: this script's place in a run, left when training ends. By default `swarm.join()`, which takes the place
-                that `tapestry peer --trainer` has kept.
+                that `tapestry join --trainer` has kept.
         """
         self._run = run
         self._optimizer: SwarmOptimizer | None = None

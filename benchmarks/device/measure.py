@@ -43,7 +43,7 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int
     dtypes: tuple[str, ...]
     chosen_dtype: str
-    """The precision that `tapestry peer` would compute in."""
+    """The precision that `tapestry join` would compute in."""
 
 
 class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):

@@ -33,7 +33,7 @@ spec:
       containers:
         - name: gateway
           image: tapestry
-          args: [peer, $(INVITE), --cluster, /cluster, --data, /data, --state, /state/peer]
+          args: [join, $(INVITE), --verbose, --cluster, /cluster, --data, /data, --state, /state/peer]
           env:
             - {name: INVITE, valueFrom: {secretKeyRef: {name: tapestry, key: invite}}}
           resources: {requests: {cpu: "8"}, limits: {memory: 96Gi}}

@@ -9,11 +9,14 @@ from peers.cli.name_clashes import describe_name_clash
 
 
 def main() -> None:
-    """Entry point of the installed command."""
+    """Run the `tapestry` command. This is the entry point of the installed program."""
     open_standard_streams()
-    atexit.register(_before_last_collections)
-    if clash := describe_name_clash("swarm"):  # every command imports it
+    atexit.register(_skip_final_garbage_collection)
+
+    clash = describe_name_clash("swarm")  # Every command imports this package.
+    if clash:
         sys.exit(f"tapestry: {clash}")
+
     # These are imported here, after the check and so that `import peers.cli` stays fast.
     from swarm.runtime.hub_code import forbid_hub_kernels
 
@@ -23,8 +26,11 @@ def main() -> None:
     app()
 
 
-def _before_last_collections() -> None:
-    """Skips them, since they take a second after torch was imported. But Triton would print its objects as leaks."""
+def _skip_final_garbage_collection() -> None:
+    """Skip the garbage collection at exit, which takes a second once torch has been imported.
+
+    With Triton loaded the collection has to run, because Triton would otherwise report its objects as leaks.
+    """
     if "triton" in sys.modules:
         gc.unfreeze()
     else:
@@ -32,7 +38,7 @@ def _before_last_collections() -> None:
 
 
 def open_standard_streams() -> None:
-    """Opens an empty stream in place of each closed standard stream, as some old daemons leave them.
+    """Open the null device in place of each closed standard stream, as some old daemons leave them.
 
     Otherwise the next opened file would get the stream's number, and output would be written into that file.
     """

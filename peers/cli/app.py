@@ -1,12 +1,13 @@
-"""Lists every command of `tapestry`, grouped by who needs it.
+"""Assembles the `tapestry` command from all its subcommands.
 
-This is the only module of the core that knows the tools, the demo and the benchmarks.
+This is the only module of the core that imports the tools, the demo and the benchmarks.
 
-Command modules import torch, transformers, hivemind and other slow modules inside their functions. So `--help` and the
-document commands answer at once; a test checks that.
+Command modules import torch, transformers, hivemind and other slow modules inside their functions, so that `--help` and
+the commands that only handle documents answer at once. A test checks this.
 """
 
 import inspect
+import textwrap
 from collections.abc import Callable, Iterator
 from functools import partial, update_wrapper
 from typing import Annotated, Any, cast
@@ -25,35 +26,53 @@ from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineag
 from peers.tools.cli.export import final_model
 from swarm.errors import TapestryError, first_line
 
+MAIN_COMMANDS = {
+    "demo": "watch a whole run on this machine",
+    "doctor": "check what this machine can train",
+    "join": "take part in a run, in this terminal",
+    "service install": "take part in a run, in the background",
+    "status": "see what this machine is doing and has contributed",
+    "corpus pack": "prepare text for a run",
+    "found": "create a new run",
+    "bootstrap": "start the server through which peers find a run",
+    "run finish": "end a run",
+    "export": "save a run's model",
+}
+"""The commands that most people need, with their purposes. `--help` and the reference manual begin with them."""
+
 _HELP = """Usage: tapestry COMMAND [OPTIONS]
 
 Train one language model with others, and keep your data at home.
 
-  tapestry join INVITE              take part in a run, in this terminal
-  tapestry service install INVITE   take part in the background
-  tapestry status                   see what this machine does and has given
-  tapestry demo                     watch a whole run on this machine
+{main_commands}
 
-{groups}
+{other_commands}
 
 `tapestry COMMAND --help` explains a command.
 Other options: --version, --install-completion, --show-completion"""
+_HELP_COLUMNS = 79
 
 
 class _Root(TapestryGroup):
+    """The top-level command, whose help fits on one screen."""
+
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         for command in _all_commands(self):
             add_old_spellings(command)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        groups = (f"{group + ':':18}{', '.join(commands)}" for group, commands in COMMAND_GROUPS.items())
-        formatter.write(_HELP.format(groups="\n".join(groups)))
+        main_lines = [f"  tapestry {name:17}{purpose}" for name, purpose in MAIN_COMMANDS.items()]
+        other_names = [name for group in COMMAND_GROUPS.values() for name in group if name not in MAIN_COMMANDS]
+        other_lines = textwrap.fill(f"More commands: {', '.join(sorted(other_names))}", _HELP_COLUMNS)
+        formatter.write(_HELP.format(main_commands="\n".join(main_lines), other_commands=other_lines))
 
     def invoke(self, ctx: Any) -> Any:
-        for command in _all_commands(self):  # Typer would show `<bool>` beside a flag, as if it took a value
+        # Typer would show `<bool>` beside a flag, as if it took a value.
+        for command in _all_commands(self):
             for option in command.get_params(ctx):
-                option.metavar = "" if getattr(option, "is_flag", False) else option.metavar
+                if getattr(option, "is_flag", False):
+                    option.metavar = ""
         return super().invoke(ctx)
 
 
@@ -64,16 +83,16 @@ def _all_commands(command: Any) -> Iterator[Any]:
         yield from _all_commands(subcommand)
 
 
-def _exporting(command: Callable[..., None]) -> Callable[..., None]:
-    """Binds the export tool to a command that writes the final model when its run ends."""
+def _with_exporter(command: Callable[..., None]) -> Callable[..., None]:
+    """Bind the export tool to the first parameter of a command that writes the final model when its run ends."""
     bound = partial(command, final_model)
-    options = inspect.signature(bound)
+    signature = inspect.signature(bound)
     update_wrapper(bound, command)
-    cast(Any, bound).__signature__ = options  # Typer reads it
+    cast(Any, bound).__signature__ = signature  # Typer reads the options from it.
     return bound
 
 
-def _bench() -> typer.Typer:
+def _load_bench() -> typer.Typer:
     """Return the `bench` commands, or a stand-in that explains why they cannot be loaded.
 
     Many projects have a package named `benchmarks`, and it must not break the other commands.
@@ -86,7 +105,7 @@ def _bench() -> typer.Typer:
     else:
         return bench
 
-    def refuse(words: Annotated[list[str] | None, typer.Argument(hidden=True)] = None) -> None:
+    def refuse(argv: Annotated[list[str] | None, typer.Argument(hidden=True)] = None) -> None:
         """Measure this machine and the engine."""
         raise TapestryError(cause)
 
@@ -96,9 +115,9 @@ def _bench() -> typer.Typer:
 
 
 COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
-    "To try it": {"demo": demo, "doctor": doctor.doctor, "bench": _bench()},
+    "To try it": {"demo": demo, "doctor": doctor.doctor, "bench": _load_bench()},
     "For volunteers": {
-        "join": _exporting(peer.join),
+        "join": _with_exporter(peer.join),
         "service": service.app,
         "status": service.status,
         "pause": pause.pause,
@@ -106,20 +125,14 @@ COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
     },
     "For founders": {
         "found": found.found,
-        "bootstrap": _exporting(bootstrap.bootstrap),
+        "bootstrap": _with_exporter(bootstrap.bootstrap),
         "invite": invite.invite,
         "run": run.app,
         "page": page.page,
         "corpus": corpus.app,
     },
     "For members": {"admit": passport.admit, "keys": keys.app, "charter": charter.app, "passport": passport.app},
-    "For operators": {
-        "peer": _exporting(peer.peer),
-        "watch": watch.watch,
-        "dashboard": watch.dashboard,
-        "data": data.app,
-        "exit": exit.app,
-    },
+    "For operators": {"watch": watch.watch, "dashboard": watch.dashboard, "data": data.app, "exit": exit.app},
     "For model users": {
         "export": export.export,
         "sample": export.sample,
@@ -128,15 +141,18 @@ COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
     },
     "For auditors": {"audit": audit.app, "lineage": lineage.app},
 }
+"""All visible commands, grouped by who needs them."""
 
 app = typer.Typer(
     name="tapestry", cls=_Root, pretty_exceptions_enable=False, context_settings={"help_option_names": ["-h", "--help"]}
 )
-service.app.command("run", hidden=True)(_exporting(service.run))
+# `peer` is the older form of `join --verbose`, and `service run` is what an installed service executes.
+app.command("peer", hidden=True)(_with_exporter(peer.peer))
+service.app.command("run", hidden=True)(_with_exporter(service.run))
 
 
-def _print_version(is_typed: bool) -> None:
-    if is_typed:
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
         from swarm.version import running_version
 
         print(f"tapestry {running_version()}")
@@ -150,9 +166,12 @@ def options(
 ) -> None:
     if context.invoked_subcommand == "bench":
         pin_benchmarks_for_workers()
+
     # No other command imports the server's package.
-    if context.invoked_subcommand == "bootstrap" and (clash := describe_name_clash("bootstrap")):
-        raise TapestryError(clash)
+    if context.invoked_subcommand == "bootstrap":
+        clash = describe_name_clash("bootstrap")
+        if clash:
+            raise TapestryError(clash)
 
 
 for commands in COMMAND_GROUPS.values():

@@ -1,4 +1,7 @@
-"""Turns typed text into typed values. A wrong value is a UsageError that quotes it."""
+"""Parses and checks the values of command-line options that several commands share.
+
+A wrong value raises a `UsageError` that quotes it. The parameter `option` is the option's name for that message.
+"""
 
 import json
 import re
@@ -22,20 +25,20 @@ from swarm.sovereignty.entry import Tier
 
 DAY_S = 86_400
 _QUOTES = "\"'“”„«»\u2018\u2019"
+_THOUSANDS_SEPARATOR = re.compile(r"[,_ '](?=\d{3}(?:[,_ ']\d{3})*$)")
+_NUMBER_AND_SUFFIX = re.compile(r"(\d{1,20}(?:\.\d{1,9}(?=\D))?(?:e\+?\d{1,2})?) ?([kmbgt]?)")
+_SUFFIX_FACTORS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
+
 TierOption = Annotated[str, typer.Option(help="Who the data sets are shown to: public or consortium.")]
-"""For commands that sign a statement; `parse_tier` reads the option."""
+"""An option of the commands that sign a statement. `parse_tier` parses it."""
 CountryOption = Annotated[
     str, typer.Option(metavar="COUNTRY", help="The country whose law applies to its data: a name or an ISO 3166 code.")
 ]
-"""For commands that sign a passport."""
+"""An option of the commands that sign a passport."""
 
 
 def parse_peer(text: str, option: str) -> PeerId:
-    """Parses a peer id.
-
-    Raises:
-        UsageError: the text is no peer id.
-    """
+    """Parse a peer id."""
     try:
         return parse_peer_id(text)
     except ValueError as error:
@@ -43,11 +46,7 @@ def parse_peer(text: str, option: str) -> PeerId:
 
 
 def parse_name_value(text: str, option: str) -> tuple[str, str]:
-    """`NAME=VALUE` as its two halves.
-
-    Raises:
-        UsageError: the text has no `=`, or an empty half.
-    """
+    """Split `NAME=VALUE` into its two halves, neither of which may be empty."""
     name, _, value = text.partition("=")
     if not name.strip() or not value.strip():
         raise UsageError(f"{option}: {text!r} is not of the form NAME=VALUE")
@@ -55,35 +54,25 @@ def parse_name_value(text: str, option: str) -> tuple[str, str]:
 
 
 def parse_voting_peer(text: str, option: str) -> tuple[str, PeerId]:
-    """`MEMBER=PEER` or `PEER` as the member ("" if missing) and the peer id.
-
-    Raises:
-        UsageError: a half is empty, or the peer id is none.
-    """
-    member, peer = parse_name_value(text, option) if "=" in text else ("", text)
+    """Parse `MEMBER=PEER` or `PEER` into the member's name, which is empty if it is missing, and the peer id."""
+    if "=" not in text:
+        return "", parse_peer(text, option)
+    member, peer = parse_name_value(text, option)
     return member, parse_peer(peer, option)
 
 
-def parse_count(text: str, option: str, most: int) -> int:
-    """A large number as people write it: 20B, 1.5M, 2e9, 500,000 or 500_000.
-
-    Raises:
-        UsageError: the text is no whole number from 1 to `most`.
-    """
-    plain = re.sub(r"[,_ '](?=\d{3}(?:[,_ ']\d{3})*$)", "", text.strip().lower())
-    found = re.fullmatch(r"(\d{1,20}(?:\.\d{1,9}(?=\D))?(?:e\+?\d{1,2})?) ?([kmbgt]?)", plain)
-    number = Decimal(found[1]) * 1000 ** " kmbt".index(found[2].replace("g", "b")) if found else 0
-    if not 1 <= number <= most or number != int(number):
-        raise UsageError(f"{option}: {text!r} is no count from 1 to {most:.0e}: write it as 500000, 1.5M or 20B")
+def parse_count(text: str, option: str, maximum: int) -> int:
+    """Parse a whole number from 1 to `maximum` as people write it: 20B, 1.5M, 2e9, 500,000 or 500_000."""
+    without_separators = _THOUSANDS_SEPARATOR.sub("", text.strip().lower())
+    match = _NUMBER_AND_SUFFIX.fullmatch(without_separators)
+    number = Decimal(match[1]) * _SUFFIX_FACTORS[match[2]] if match else 0
+    if not 1 <= number <= maximum or number != int(number):
+        raise UsageError(f"{option}: {text!r} is no count from 1 to {maximum:.0e}: write it as 500000, 1.5M or 20B")
     return int(number)
 
 
 def require_new_file(path: Path) -> Path:
-    """Checks that a path is free, in a folder that exists.
-
-    Raises:
-        UsageError: the folder is missing, or the file already exists (it is never overwritten).
-    """
+    """Return `path` after checking that its folder exists and that writing it would overwrite nothing."""
     if not path.parent.is_dir():
         raise UsageError(f"folder {path.parent} does not exist")
     if path.exists():
@@ -92,77 +81,65 @@ def require_new_file(path: Path) -> Path:
 
 
 def require_existing(path: Path, option: str) -> Path:
-    """Checks that a path exists.
-
-    Raises:
-        UsageError: it does not exist.
-    """
+    """Return `path` after checking that it exists."""
     if not path.exists():
         raise UsageError(f"{option}: {path} does not exist")
     return path
 
 
 def signing_key_path(state: Path | None, identity: Path | None) -> Path:
-    """The key file that signs for a peer: `identity` if given, else the key in its state folder.
-
-    Raises:
-        UsageError: neither exists.
-    """
+    """Return the key file that signs for a peer: `identity` if it is given, or else the key in the state folder."""
     if identity is not None:
         return identity
     if state is None:
         raise UsageError("give --identity, the key file that signs, or a peer's state folder")
-    own = state / IDENTITY_NAME
-    if not own.exists():
+
+    key_file = state / IDENTITY_NAME
+    if not key_file.exists():
         raise UsageError(
             f"{state} holds no {IDENTITY_NAME}: give --identity, the key file that its peer was started with"
         )
-    return own
+    return key_file
 
 
-def parse_choice(text: str, words: Sequence[str], option: str) -> str:
-    """Checks that a text is one of a few words.
-
-    Raises:
-        UsageError: it is another word.
-    """
-    if text not in words:
-        raise UsageError(f"{option}: {text!r} is none of {', '.join(words)}")
+def parse_choice(text: str, choices: Sequence[str], option: str) -> str:
+    """Return `text` after checking that it is one of `choices`."""
+    if text not in choices:
+        raise UsageError(f"{option}: {text!r} is none of {', '.join(choices)}")
     return text
 
 
 def parse_tier(text: str) -> Tier:
-    """The tier that may see a statement's data sets.
-
-    Raises:
-        UsageError: the text is neither "public" nor "consortium".
-    """
+    """Parse `--tier`, which says who may see a statement's data sets: "public" or "consortium"."""
     return Tier(parse_choice(text, [Tier.PUBLIC.value, Tier.CONSORTIUM.value], "--tier"))
 
 
 def read_model_config(config: Path | None, adopt: Path | None) -> str:
-    """The JSON of `--config`; empty without that option. Raises as `read_compact_json`."""
-    if config is not None and adopt is not None:
+    """Return the compact JSON of the file that `--config` names, or an empty string without that option."""
+    if config is None:
+        return ""
+    if adopt is not None:
         raise UsageError("give either --config or --adopt")
-    return "" if config is None else read_compact_json(config, "--config")
+    return read_compact_json(config, "--config")
 
 
 def read_compact_json(path: Path, option: str) -> str:
-    """The JSON in a file without its white space.
+    """Return the JSON in a file without its white space.
 
     Raises:
         UsageError: `path` does not exist.
-        ModelError: the file cannot be read, is too long, or is not JSON.
+        ModelError: The file cannot be read, is too long, or is not JSON.
     """
-    text = read_document(require_existing(path, option), MAX_CONFIG_BYTES, ModelError).decode().removesuffix("\n")
+    content = read_document(require_existing(path, option), MAX_CONFIG_BYTES, ModelError)
+    text = content.decode().removesuffix("\n")
     try:
         return msgspec.json.format(text, indent=-1)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise ModelError(f"{path}{_line_of_fault(text)} is not JSON: {error}") from None
+        raise ModelError(f"{path}{_format_error_line(text)} is not JSON: {error}") from None
 
 
-def _line_of_fault(text: str) -> str:
-    """The line of the error: msgspec names only a byte."""
+def _format_error_line(text: str) -> str:
+    """Return ", line N," for the syntax error in a JSON text, because msgspec reports only a byte offset."""
     try:
         json.loads(text)
     except json.JSONDecodeError as error:
@@ -173,29 +150,36 @@ def _line_of_fault(text: str) -> str:
 
 
 def is_typed(context: typer.Context | None, name: str) -> bool:
-    """Whether the user has typed a parameter of the running command."""
+    """Return whether the user gave this parameter on the command line, as opposed to leaving it at its default."""
     source = None if context is None else context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
 
 
 def parse_region(text: str) -> Region:
-    """Parses `NAME=COUNTRY,...`. Raises UsageError."""
-    name, codes = parse_name_value(text, "--region")
-    return Region(name=name, jurisdictions=tuple(code_of(code, "--region") for code in codes.split(",")))
+    """Parse `NAME=COUNTRY,...`."""
+    name, countries = parse_name_value(text, "--region")
+    return Region(name=name, jurisdictions=tuple(code_of(country, "--region") for country in countries.split(",")))
 
 
 def parse_member_country(text: str, option: str) -> tuple[str, str]:
-    """Parses `NAME=COUNTRY`. Raises TapestryError."""
-    name, place = parse_name_value(text, option)
-    if "=" in place:
+    """Parse `NAME=COUNTRY` into a member's name and an ISO 3166 code.
+
+    Raises:
+        TapestryError: The form, the name or the country is invalid.
+    """
+    name, country = parse_name_value(text, option)
+    if "=" in country:
         raise UsageError(f"{option}: {text!r} has several `=`: give one NAME=COUNTRY at a time")
-    if name[0] in _QUOTES and place[-1] in _QUOTES:  # a shell passes on those of a word processor
+    # A shell does not remove the curly quotes of text that was pasted from a word processor.
+    if name[0] in _QUOTES and country[-1] in _QUOTES:
         name = name.strip(_QUOTES).strip()
     check_name(f"{option}: the name", name)
-    return name, parse_country(place, option)
+    return name, parse_country(country, option)
 
 
 def parse_country(text: str, option: str = "country") -> str:
-    if (code := code_of(text, option)) not in all_codes():
+    """Parse a country's name or code into its ISO 3166 code."""
+    code = code_of(text, option)
+    if code not in all_codes():
         raise UsageError(f"{option}: {text!r} is no country: type a name or an ISO 3166 code")
     return code

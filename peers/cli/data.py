@@ -38,7 +38,7 @@ _MAX_LISTED = 20
 
 @app.command("show")
 def show_data(
-    folder: Annotated[Path, typer.Argument(help="Data folder, as for `tapestry peer --data`.")],
+    folder: Annotated[Path, typer.Argument(help="Data folder, as for `tapestry join --data`.")],
     policy: Annotated[
         Path | None, typer.Option(help="Policy file that labels the data, instead of the folder's.")
     ] = None,

@@ -97,7 +97,9 @@ def found(
     tokens: Annotated[
         str | None, _recipe("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
     ] = None,
-    days: Annotated[int, _recipe("N", "Days of the run; a plan for --peers gets up to 15 % more.", 1, 36_500)] = 90,
+    valid_days: Annotated[
+        int, _recipe("N", "Days of the run; a plan for --peers gets up to 15 % more.", 1, 36_500)
+    ] = 90,
     sequence_length: Annotated[int | None, _recipe("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_BYTES)] = None,
     batch_size: Annotated[int | None, _recipe("N", "Sequences a step and peer.", 1, rules.MAX_BATCH_SEQUENCES)] = None,
     inner_optimizer: Annotated[
@@ -167,7 +169,7 @@ def found(
         threshold=1,
         genesis=Genesis(peers=(node.peer_id,), members=(_MEMBER,)),
         is_open=open_,
-        valid_days=days,
+        valid_days=valid_days,
         config_json=arguments.read_model_config(config, adopt),
         adopt=adopt,
         lora=lora,
@@ -203,7 +205,7 @@ def found(
     with interrupt_on_signals(), hidden_beside(folder, "tapestry found") as hidden, ProgressReporter() as doing:
         node.save(hidden / BOOTSTRAP_KEY_NAME)
         charter, warnings = write_charter(
-            hidden / CHARTER_NAME, options, members.preset_for_members(preset) if invited else preset, doing.say
+            hidden / CHARTER_NAME, options, members.preset_for_members(preset) if invited else preset, doing.report
         )
         if invited:
             save_invitees(hidden / CHARTER_NAME, [Invitee(name=name, country=country) for name, country in invited])

@@ -17,11 +17,11 @@ REINSTALL = "install Tapestry again in an environment of its own, for example wi
 
 
 def describe_name_clash(package: str) -> str | None:
-    """Return the cause and the remedy if something hides this package of Tapestry's, and else None."""
-    found = _hidden_by(package)
-    if found is None:
+    """Return the cause and the remedy if something hides this package of Tapestry's, or None if nothing does."""
+    impostor = _hidden_by(package)
+    if impostor is None:
         return None
-    return f"{found} hides Tapestry's package `{package}`: {_remedy(found.parent)}"
+    return f"{impostor} hides Tapestry's package `{package}`: {_remedy(impostor.parent)}"
 
 
 def pin_benchmarks() -> None:
@@ -47,11 +47,17 @@ def _hidden_by(package: str) -> Path | None:
     spec = PathFinder.find_spec(package)
     if spec is None:  # an editable installation has a finder of its own
         return None
+
     folders = list(spec.submodule_search_locations or ())
-    found = Path(folders[0] if folders else spec.origin or package)
-    if folders and not any(found.glob("*.py")):  # a folder of data, such as a server's state, hides no module
-        return None
-    return None if found.resolve() == (_ROOT / package).resolve() else found
+    if folders:
+        location = Path(folders[0])
+        if not any(location.glob("*.py")):  # a folder of data, such as a server's state, hides no module
+            return None
+    else:
+        location = Path(spec.origin or package)
+
+    is_ours = location.resolve() == (_ROOT / package).resolve()
+    return None if is_ours else location
 
 
 def _python_path() -> list[str]:
@@ -60,7 +66,7 @@ def _python_path() -> list[str]:
 
 
 def _remedy(folder: Path) -> str:
-    """Say how to take a folder out of Python's search path."""
+    """Return advice on how to take a folder out of Python's search path."""
     if folder.resolve() in [Path(entry).resolve() for entry in _python_path()]:
         return "run this command without that folder in PYTHONPATH"
     if folder.resolve() == Path.cwd().resolve():

@@ -4,8 +4,11 @@
     exit 1    a TapestryError, an error of the system, or Ctrl+C before a command had ended
     exit 2    wrong syntax, or a path that does not exist
 
-A failure is one line on stderr, `tapestry: cause`, never a traceback. The error's notes, such as text to paste, stand
+A failure is one line on stderr, `tapestry: cause`, never a traceback. The error's notes, such as text to paste, appear
 above it. With `--json` a command prints exactly one JSON document on stdout. Everything for people then goes to stderr.
+
+The root command also repairs the command line before parsing it: an invite that was pasted with spaces or line breaks
+in it becomes one argument again, and `~` is expanded where the shell has not done so.
 """
 
 import os
@@ -24,54 +27,57 @@ from peers.terminal.wrapping import wrap_for_terminal
 from swarm.errors import TapestryError, UsageError
 from swarm.text.escaping import one_line, printable
 
-_PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
-"""A word that may be a part of an invite, also behind `--option=`."""
-_FEWEST_LETTERS = 100
-"""Every invite has more."""
-_MAX_WORDS = 64
+_INVITE_PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
+"""Matches an argument that could be a piece of an invite, also after `--option=`."""
+_MIN_INVITE_LENGTH = 100
+"""Every invite has more characters than this."""
+_MAX_INVITE_PIECES = 64
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout; logs go to stderr.")]
 
 FAILED = 1
 WRONG_USAGE = 2
 INTERRUPTED = 130
 """Typer's own exit code for Ctrl+C."""
-_NO_NUMBER = {
+_NUMBER_REMEDIES = {
     "Input should be a valid number": "write a number with a point and without a unit, such as 0.5 or 1e-4",
     "Input should be a valid integer": "write a whole number in digits alone, such as 1200",
 }
-"""Typer's words for `0,5` or `10m`, and the remedy."""
+"""Maps Typer's complaints about values such as `0,5` or `10m` to the advice that replaces them."""
 
 
-def rejoin_invites(words: Sequence[str]) -> list[str]:
-    """The words of a command line, with each invite as one. Its checksum tells which words belong to it."""
-    whole: list[str] = []
-    for may_be_invite, group in groupby(words, _is_piece):
-        left = list(group)
-        while left:
-            count = _words_of_invite(left) if may_be_invite else 1
-            whole.append(" ".join(left[:count]))
-            del left[:count]
-    return whole
+def rejoin_invites(argv: Sequence[str]) -> list[str]:
+    """Return the arguments with the pieces of each invite joined. An invite's checksum shows where it ends."""
+    joined: list[str] = []
+    for may_be_invite, group in groupby(argv, _is_invite_piece):
+        remaining = list(group)
+        while remaining:
+            count = _count_invite_pieces(remaining) if may_be_invite else 1
+            joined.append(" ".join(remaining[:count]))
+            del remaining[:count]
+    return joined
 
 
-def _is_piece(word: str) -> bool:
-    return "/" not in word and _PIECE.fullmatch(word) is not None
+def _is_invite_piece(argument: str) -> bool:
+    return "/" not in argument and _INVITE_PIECE.fullmatch(argument) is not None
 
 
-def _is_long(words: Sequence[str]) -> bool:
-    return len(words) > 1 and sum(map(len, words)) > _FEWEST_LETTERS
+def _could_be_split_invite(pieces: Sequence[str]) -> bool:
+    return len(pieces) > 1 and sum(map(len, pieces)) > _MIN_INVITE_LENGTH
 
 
-def _words_of_invite(words: Sequence[str]) -> int:
-    """The number of words of the invite that begins with the first one; 1 if none begins there."""
-    if not _is_long(words):
+def _count_invite_pieces(pieces: Sequence[str]) -> int:
+    """Return how many of the leading pieces make up an invite, or 1 if no invite begins with the first."""
+    if not _could_be_split_invite(pieces):
         return 1
     from swarm.net.invite import decode_any  # multiaddr loads slowly
 
-    first = words[0].partition("=")[2] if words[0].startswith("--") else words[0]
-    for count in range(1, min(len(words), _MAX_WORDS) + 1):
+    first = pieces[0]
+    if first.startswith("--"):
+        first = first.partition("=")[2]
+
+    for count in range(1, min(len(pieces), _MAX_INVITE_PIECES) + 1):
         try:
-            decode_any(" ".join((first, *words[1:count])))
+            decode_any(" ".join((first, *pieces[1:count])))
         except UsageError:
             continue
         return count
@@ -79,7 +85,7 @@ def _words_of_invite(words: Sequence[str]) -> int:
 
 
 class TapestryGroup(TyperGroup):
-    """The root command group: maps every expected failure to one line and an exit code."""
+    """The root command group, which turns every expected failure into one line and an exit code."""
 
     def main(
         self,
@@ -90,49 +96,68 @@ class TapestryGroup(TyperGroup):
         windows_expand_args: bool = True,
         **extra: Any,  # the base class's signature; only its test runner fills it
     ) -> NoReturn:
-        typed = [_expand_home(word) for word in rejoin_invites(sys.argv[1:] if args is None else args)]
+        raw_argv = sys.argv[1:] if args is None else args
+        argv = [_expand_home(argument) for argument in rejoin_invites(raw_argv)]
         try:
             code: object = super().main(
-                typed, prog_name or "tapestry", complete_var, False, windows_expand_args, **extra
+                argv, prog_name or "tapestry", complete_var, False, windows_expand_args, **extra
             )
         except (KeyboardInterrupt, Abort):
             code = INTERRUPTED
         except TyperException as error:
-            command = getattr(getattr(error, "ctx", None), "command_path", "tapestry")
-            cause = error.format_message().rstrip(".")
-            for words, remedy in _NO_NUMBER.items():
-                cause = cause.partition(words)[0] + remedy if words in cause else cause
-            pieces = (list(group) for is_piece, group in groupby(typed, _is_piece) if is_piece)
-            if "extra argument" in cause and any(map(_is_long, pieces)):
-                cause = "too many words: if they are parts of an invite, it is cut or has a wrong letter; copy it again"
-            _fail(f"{cause} (see `{command} --help`)", error.exit_code)
+            _fail(_explain_syntax_error(error, argv), error.exit_code)
         except TapestryError as error:
             for note in getattr(error, "__notes__", ()):
                 for line in note.splitlines():
                     print_message(line)
             _fail(str(error), WRONG_USAGE if isinstance(error, UsageError) else FAILED)
         except OSError as error:
-            place = f": {error.filename}" if error.filename else ""
-            _fail(f"{error.strerror or error}{place}", FAILED)
+            location = f": {error.filename}" if error.filename else ""
+            _fail(f"{error.strerror or error}{location}", FAILED)
+
         if code == INTERRUPTED:
             _fail("interrupted", FAILED)
         # Commands return nothing. An int is the code of typer's own exits, such as that of --help.
         sys.exit(code if isinstance(code, int) else 0)
 
 
-def _expand_home(word: str) -> str:
-    """Expands `~/` in `--state=~/x` as in `--state ~/x`: most shells expand only the second form."""
-    option, equals, path = word.partition("=") if word.startswith("--") else ("", "", word)
-    return option + equals + os.path.expanduser(path) if path.startswith("~/") or path == "~" else word  # noqa: PTH111
+def _explain_syntax_error(error: TyperException, argv: Sequence[str]) -> str:
+    """Return Typer's message about a wrong command line, with better advice for two common mistakes."""
+    command = getattr(getattr(error, "ctx", None), "command_path", "tapestry")
+    cause = error.format_message().rstrip(".")
+    for complaint, remedy in _NUMBER_REMEDIES.items():
+        if complaint in cause:
+            cause = cause.partition(complaint)[0] + remedy
+
+    runs_of_pieces = (list(group) for is_piece, group in groupby(argv, _is_invite_piece) if is_piece)
+    if "extra argument" in cause and any(map(_could_be_split_invite, runs_of_pieces)):
+        cause = "too many words: if they are parts of an invite, it is cut or has a wrong letter; copy it again"
+    return f"{cause} (see `{command} --help`)"
+
+
+def _expand_home(argument: str) -> str:
+    """Expand `~` in `--state=~/x` as well as in `--state ~/x`, because most shells expand only the second form."""
+    prefix = ""
+    path = argument
+    if argument.startswith("--"):
+        option, equals, path = argument.partition("=")
+        prefix = option + equals
+
+    if path == "~" or path.startswith("~/"):
+        return prefix + os.path.expanduser(path)  # noqa: PTH111
+    return argument
 
 
 def print_result(document: Mapping[str, Any], text: str, *, as_json: bool) -> None:
-    """Prints a command's result: the document for programs, or the text for people."""
-    print(msgspec.json.encode(document).decode() if as_json else wrap_for_terminal(text, sys.stdout), flush=True)
+    """Print a command's result on stdout: the document for programs, or the text for people."""
+    if as_json:
+        print(msgspec.json.encode(document).decode(), flush=True)
+    else:
+        print(wrap_for_terminal(text, sys.stdout), flush=True)
 
 
 def print_message(text: str) -> None:
-    """Prints a line for people on stderr, without control characters: it may quote other peers."""
+    """Print a line for people on stderr. Control characters are removed, because the text may quote other peers."""
     print(wrap_for_terminal(printable(text), sys.stderr), file=sys.stderr, flush=True)
 
 

@@ -1,4 +1,4 @@
-"""Chooses the files of a data folder that a peer trains on, for `tapestry peer` and `tapestry data show`."""
+"""Chooses the files of a data folder that a peer trains on, for `tapestry join` and `tapestry data show`."""
 
 import os
 import re

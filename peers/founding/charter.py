@@ -1,6 +1,8 @@
-"""Makes a new run's charter and state 0 from a founder's options, for `tapestry found` and `tapestry charter new`.
+"""Writes a new run's charter and initial weights, for `tapestry found` and `tapestry charter new`.
 
-`draft_charter` has all that is known without the weights. `write_charter` adds the model's facts and a preset's choices.
+This takes two steps, so that a mistyped option fails before the slow part begins. `draft_charter` builds and checks
+everything that is known without the weights. `write_charter` then creates the weights, and lets a preset complete the
+draft to suit the model.
 """
 
 import json
@@ -72,7 +74,7 @@ OPTION_BY_KEY = {
     "weights.policy": "--weights",
     "weights.cap_percent": "--cap-percent",
     "quorum.kind": "--quorum",
-    "quorum.island": "--island",
+    "quorum.island": "--train-partitioned",
     "quality.kind": "--quality",
     "quality.tolerance_percent": "--quality-tolerance",
     "quality.silence": "--quality-silence",
@@ -87,18 +89,22 @@ OPTION_BY_KEY = {
     "genesis": "--genesis",
     "genesis.witnesses": "--witness",
 }
-"""The charter's keys, and the options that set them: errors about a charter name its keys only."""
+"""Maps the charter's keys to the options that set them, because errors about a charter name only its keys."""
 
 
 def initial_weights_path(charter_file: Path) -> Path:
+    """Return the file beside a charter that holds the run's initial weights."""
     return charter_file.with_name(f"{charter_file.stem}.state0.safetensors")
 
 
-def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") -> tuple[manifest.Charter, list[str]]:
-    """Writes an unsigned charter and its state 0, or none of them. Returns the charter, and warnings on its model.
+def write_charter(out: Path, options: RunOptions, preset: Preset, report: "Say") -> tuple[manifest.Charter, list[str]]:
+    """Write an unsigned charter and its initial weights: either both files or neither.
+
+    Returns:
+        The charter, and warnings about its model.
 
     Raises:
-        TapestryError: the options break a rule, the model cannot be made or trained, or the disk refuses.
+        TapestryError: The options break a rule, the model cannot be made or trained, or a file cannot be written.
     """
     drafted = draft_charter(options)
     lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
@@ -108,47 +114,56 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
     from swarm.chain.run import outer_rule
 
     with create_initial_state_file(initial_weights_path(out)) as file:
-        charter, start = create_initial_weights(drafted, options, lora, file.room, say)
-        charter = without_older_peers(with_spare_days(preset.complete(charter, options), options))
-        charter = for_model_files(charter, sum(map(len, start.files.values())))
+        charter, weights = create_initial_weights(drafted, options, lora, file.room, report)
+        charter = preset.complete(charter, options)
+        charter = with_spare_days(charter, options)
+        charter = without_older_peers(charter)
+        charter = for_model_files(charter, sum(map(len, weights.files.values())))
+
         if preset.tries_new_models or charter.model.checkpoint_digest:
-            say("trying a training step")
-            start.try_with(charter)
-        say("writing state 0")
-        # State 0 was hashed for the draft. A preset may have changed its chunks, or the vectors of its outer step.
+            report("trying a training step")
+            weights.try_training_step(charter)
+
+        report("writing the initial weights")
+        # The state was hashed for the draft. The preset may have changed its chunks or the outer optimizer's vectors.
         has_other_vectors = outer_rule(charter.outer).dtypes != outer_rule(drafted.outer).dtypes
         if has_other_vectors or charter.reduce.chunk_elements != drafted.reduce.chunk_elements:
             from peers.models.model import initial_state_digest  # imports torch
 
-            digest = initial_state_digest(start.base_N, charter.outer, charter.reduce, say)
+            digest = initial_state_digest(weights.base_N, charter.outer, charter.reduce, report)
             charter = replace(charter, model=replace(charter.model, state_digest=digest))
         with name_options_in_errors(OPTION_BY_KEY):
             check_charter(charter)
-        file.finish(start.files)
+
+        file.finish(weights.files)
         try:
             files.write(out, SignedCharter(charter=charter))
         except CharterError:
-            initial_weights_path(out).unlink()  # useless alone, and it would block the next attempt
+            initial_weights_path(out).unlink()  # It is useless alone, and would block the next attempt.
             raise
-    texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
-    save_locations(out, {corpus.digest: folder for corpus, folder in texts} | start.places)
-    return charter, start.warnings
+
+    locations: dict[str, Path] = {}
+    if preset.saves_corpus_locations:
+        for corpus, folder in zip(charter.data.corpora, options.corpus or (), strict=True):
+            locations[corpus.digest] = folder
+    save_locations(out, locations | weights.locations)
+    return charter, weights.warnings
 
 
 def draft_charter(options: RunOptions) -> manifest.Charter:
-    """The charter as far as it is known without the weights: a mistyped rule should not cost a minute.
+    """Return the charter as far as it is known without the weights.
 
-    Values that are left to the preset have the defaults of the charter's own fields. Raises TapestryError.
+    Values that are left to the preset have the defaults of the charter's own fields.
+
+    Raises:
+        TapestryError: The options break a rule of charters, or a corpus cannot be read.
     """
-    founders, created = options.founders, int(unix_s())
-    data = manifest.Data(licences=tuple(options.data_licence or ()), corpora=_corpora(options))
+    created = int(unix_s())
+    data = manifest.Data(licences=tuple(options.data_licence or ()), corpora=_draft_corpora(options))
     if options.is_secure:
         _refuse_contradictions(options)
-    counts_tokens = bool(options.round_seconds) and not options.is_secure
-    has_cap = len(options.members) + (options.is_open or options.mixed) >= MIN_MEMBERS_FOR_A_CAP
-    codec = options.codec or manifest.Reduce().codec
-    masked = manifest.SecureSum(across_regions=options.mask_across_regions, **_given(initial_rms=options.initial_rms))
-    masked = replace(masked, floor_rms=min(masked.floor_rms, masked.initial_rms))
+
+    more_than_two_thirds = 2 * len(options.founders) // 3 + 1
     charter = manifest.Charter(
         run=manifest.RunTable(
             name=options.name,
@@ -158,65 +173,108 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
             contact=options.contact.strip(),
             install_from=options.install_from.strip().removeprefix("git+"),
         ),
-        model=_model(options),
-        training=_training(options),
+        model=_draft_model(options),
+        training=_draft_training(options),
         lr_decay=usual_decay(options.rounds),
-        outer=manifest.Nesterov(**_given(lr=options.outer_lr, momentum=options.outer_momentum))
-        if options.outer == "nesterov"
-        else manifest.AdamW(**_given(lr=options.outer_lr)),
-        reduce=manifest.Reduce(
-            codec=codec,
-            block_elements=manifest.BLOCK_ELEMENTS.get(codec, manifest.Reduce().block_elements),
-            result_codec=options.result_codec or "",
-            chunk_elements=options.chunk_elements,
-            levels=cast(Literal[1, 2], options.levels),
-            max_rms=options.max_rms,
-            min_contributors=options.min_contributors,
-            single_update_may_cross=options.single_update_may_cross,
-        ),
-        aggregation=masked if options.is_secure else manifest.Mean(guarded=not options.no_guards),
-        weights=manifest.Weights(
-            policy=options.weights or ("tokens" if counts_tokens else "uniform"),
-            cap_percent=options.cap_percent or (50 if has_cap else 100),
-        ),
+        outer=_draft_outer(options),
+        reduce=_draft_reduce(options),
+        aggregation=_draft_aggregation(options),
+        weights=_draft_weights(options),
         deadlines=manifest.MEASURED_DEADLINES,
-        quorum=manifest.Quorum(kind=options.quorum or _usual_quorum(options), island=options.island),
-        quality=manifest.NoFloor()
-        if options.quality == "none"
-        else manifest.QualityVotes(tolerance_percent=options.quality_tolerance, silence=options.quality_silence),
-        admission=manifest.Admission(kind="open" if options.is_open else "mixed" if options.mixed else "member"),
+        quorum=manifest.Quorum(kind=options.quorum or _usual_quorum(options), island=options.train_partitioned),
+        quality=_draft_quality(options),
+        admission=_draft_admission(options),
         governance=manifest.Governance(amend_threshold=options.amend_threshold),
         privacy=manifest.Privacy(delta=options.privacy_delta),
         data=data,
         regions=options.regions,
         members=options.members,
-        founders=manifest.Founders(keys=founders, threshold=options.threshold or 2 * len(founders) // 3 + 1),
+        founders=manifest.Founders(keys=options.founders, threshold=options.threshold or more_than_two_thirds),
         genesis=options.genesis,
     )
     charter = stated(charter)
     with name_options_in_errors(OPTION_BY_KEY):
         check_charter(charter)
-    return charter if options.config_json or options.adopt else default_model.with_default_model(charter, options)
+
+    if options.config_json or options.adopt:
+        return charter
+    return default_model.with_default_model(charter, options)
 
 
-def _given(**values: Any) -> dict[str, Any]:
+def _without_none(**values: Any) -> dict[str, Any]:
+    """Return the keyword arguments that are not None, so that the other fields keep their defaults."""
     return {name: value for name, value in values.items() if value is not None}
 
 
-def _training(options: RunOptions) -> manifest.Training:
+def _draft_training(options: RunOptions) -> manifest.Training:
     training = manifest.Training(
         mode=options.mode,
         target_tokens=options.target_tokens,
         round_seconds=options.round_seconds or 0.0,
         waits=bool(options.waits) or not options.round_seconds,
         late=options.late,
-        **_given(inner_steps=options.inner_steps, inner_lr=options.inner_lr),
-        **_given(batch_size=options.batch_size, sequence_length=options.sequence_length),
+        **_without_none(inner_steps=options.inner_steps, inner_lr=options.inner_lr),
+        **_without_none(batch_size=options.batch_size, sequence_length=options.sequence_length),
     )
-    recipe = usual_optimizer_settings(
-        options.mode, options.inner_optimizer or "adamw", training.inner_steps, options.rounds
+    optimizer = options.inner_optimizer or "adamw"
+    settings = usual_optimizer_settings(options.mode, optimizer, training.inner_steps, options.rounds)
+    return replace(training, recipe=settings)
+
+
+def _draft_outer(options: RunOptions) -> manifest.Outer:
+    if options.outer == "nesterov":
+        return manifest.Nesterov(**_without_none(lr=options.outer_lr, momentum=options.outer_momentum))
+    return manifest.AdamW(**_without_none(lr=options.outer_lr))
+
+
+def _draft_reduce(options: RunOptions) -> manifest.Reduce:
+    defaults = manifest.Reduce()
+    codec = options.codec or defaults.codec
+    return manifest.Reduce(
+        codec=codec,
+        block_elements=manifest.BLOCK_ELEMENTS.get(codec, defaults.block_elements),
+        result_codec=options.result_codec or "",
+        chunk_elements=options.chunk_elements,
+        levels=cast(Literal[1, 2], options.levels),
+        max_rms=options.max_rms,
+        min_contributors=options.min_contributors,
+        single_update_may_cross=options.single_update_may_cross,
     )
-    return replace(training, recipe=recipe)
+
+
+def _draft_aggregation(options: RunOptions) -> manifest.SecureSum | manifest.Mean:
+    if not options.is_secure:
+        return manifest.Mean(guarded=not options.no_guards)
+    secure_sum = manifest.SecureSum(
+        across_regions=options.mask_across_regions, **_without_none(initial_rms=options.initial_rms)
+    )
+    return replace(secure_sum, floor_rms=min(secure_sum.floor_rms, secure_sum.initial_rms))
+
+
+def _draft_weights(options: RunOptions) -> manifest.Weights:
+    counts_tokens = bool(options.round_seconds) and not options.is_secure
+    usual_policy = "tokens" if counts_tokens else "uniform"
+
+    members = len(options.members)
+    if options.is_open or options.mixed:
+        members += 1  # All volunteers together count as one member.
+    usual_cap_percent = 50 if members >= MIN_MEMBERS_FOR_A_CAP else 100
+
+    return manifest.Weights(
+        policy=options.weights or usual_policy, cap_percent=options.cap_percent or usual_cap_percent
+    )
+
+
+def _draft_quality(options: RunOptions) -> manifest.NoFloor | manifest.QualityVotes:
+    if options.quality == "none":
+        return manifest.NoFloor()
+    return manifest.QualityVotes(tolerance_percent=options.quality_tolerance, silence=options.quality_silence)
+
+
+def _draft_admission(options: RunOptions) -> manifest.Admission:
+    if options.is_open:
+        return manifest.Admission(kind="open")
+    return manifest.Admission(kind="mixed" if options.mixed else "member")
 
 
 def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "available"]:
@@ -228,19 +286,23 @@ def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "avai
 
 
 def _refuse_contradictions(options: RunOptions) -> None:
-    """Raises CharterError for typed options that secure sums cannot follow."""
-    weights = options.weights
-    for is_typed, option, why in (
-        (weights == "tokens", "--weights tokens", "they have uniform weights, since token counts do not fit 16 bits"),
+    """Raise a `CharterError` if the founder typed an option that secure sums cannot follow."""
+    conflicts = (
+        (
+            options.weights == "tokens",
+            "--weights tokens",
+            "they have uniform weights, since token counts do not fit 16 bits",
+        ),
         (options.wait is False, "--no-wait", "their trainers wait for each round"),
         (options.quorum == "committee", "--quorum committee", "a majority commits their rounds"),
-    ):
+    )
+    for is_typed, option, reason in conflicts:
         if is_typed:
-            raise CharterError(f"{option} does not go with secure sums: {why}. Leave it out")
+            raise CharterError(f"{option} does not go with secure sums: {reason}. Leave it out")
 
 
-def _corpora(options: RunOptions) -> tuple[manifest.Corpus, ...]:
-    """The charter's entries for the corpora that the run provides."""
+def _draft_corpora(options: RunOptions) -> tuple[manifest.Corpus, ...]:
+    """Return the charter's entries for the corpora that the run provides to its peers."""
     if not options.share:
         return ()
     if not options.corpus:
@@ -249,40 +311,46 @@ def _corpora(options: RunOptions) -> tuple[manifest.Corpus, ...]:
     from peers.data.progress import show_reading
     from peers.data.shards.sharing import describe_for_charter
 
-    found: list[manifest.Corpus] = []
+    corpora: list[manifest.Corpus] = []
     for folder in options.corpus:
         with show_reading(folder) as progress:
-            found.append(describe_for_charter(folder, tuple(options.data_licence or ()), progress))
-    return with_shares(found, options.shares) if options.shares else tuple(found)
+            corpora.append(describe_for_charter(folder, tuple(options.data_licence or ()), progress))
+    return with_shares(corpora, options.shares) if options.shares else tuple(corpora)
 
 
-def _model(options: RunOptions) -> manifest.Model:
-    """As far as the model is known before its weights are made."""
-    adopt, share, corpora = options.adopt, options.share, options.corpus
-    config_json, tokenizer_digest = options.config_json, ""
-    if not config_json and adopt is None:  # it only carries the tokens until `with_first_model` has chosen a shape
+def _draft_model(options: RunOptions) -> manifest.Model:
+    """Return the model's config and tokenizer, with placeholders for the facts that depend on its weights."""
+    corpora = options.corpus
+    config_json = options.config_json
+    tokenizer_digest = ""
+    if not config_json and options.adopt is None:
+        # This config only carries the vocabulary until `with_default_model` has chosen a shape.
         config_json = json.dumps(default_model.llama_config(default_model.SHAPES[-1], 1))
+
     if corpora:
         from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
         from peers.data.tokens import config_of_tokens, read_tokenizer
 
-        if adopt is not None and not share:
+        if options.adopt is not None and not options.share:
             raise UsageError("--corpus gives a new model its tokens, and --adopt brings its own: leave one out")
-        if len(corpora) > 1 and not share:
+        if len(corpora) > 1 and not options.share:
             raise UsageError("several --corpus are for --share: one is enough to give the run its tokens")
-        packed, *others = map(read_manifest, corpora)
+
+        first, *others = map(read_manifest, corpora)
         for folder, other in zip(corpora[1:], others, strict=True):
-            if other.tokenizer != packed.tokenizer:
+            if other.tokenizer != first.tokenizer:
                 raise UsageError(
                     f"{folder} has other tokens than {corpora[0]}: pack its text again, with "
                     f"`tapestry corpus pack --tokenizer {shell_word(corpora[0] / TOKENIZER_FOLDER)}`"
                 )
-        tokenizer_digest = packed.tokenizer
-        if adopt is None:
-            fields = msgspec.json.decode(config_json, type=dict[str, Any])
+        tokenizer_digest = first.tokenizer
+
+        if options.adopt is None:  # A new model takes its vocabulary from the corpus.
+            config = msgspec.json.decode(config_json, type=dict[str, Any])
             bos = read_tokenizer(corpora[0] / TOKENIZER_FOLDER).bos
-            fields = with_tokens(fields, config_of_tokens(packed.vocabulary, packed.boundary, bos))
-            config_json = msgspec.json.encode(fields).decode()
+            config = with_tokens(config, config_of_tokens(first.vocabulary, first.boundary, bos))
+            config_json = msgspec.json.encode(config).decode()
+
     return manifest.Model(
         config_json=config_json,
         parameters=1,

@@ -1,4 +1,4 @@
-"""Chooses the rounds of a run whose peers are clusters, and says what limits them. Pure.
+"""Chooses the rounds of a run whose peers are clusters, and explains what limits them.
 
 A *pass* is one round for each fragment, so it averages every parameter once. It should hold about 100 inner steps, but
 lasts longer if the link or the node's processor cannot move the model in that time. All times are predictions.
@@ -28,31 +28,43 @@ from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_INNER_STEPS, MAX_ROUND_S
 from swarm.charter.sizes import part_bytes
 
 MAX_CHUNK_ELEMENTS = 2**22
-_CHUNKS_AN_OWNER = 4
+_CHUNKS_PER_OWNER = 4
 _PASS_STEPS = 100
-_SPARE = 1.25
-"""Links and nodes also serve newcomers, and rest while a round is formed and voted on."""
+_HEADROOM = 1.25
+"""Links and nodes also serve newcomers, and are idle while a round is formed and voted on."""
 _SLOWEST_SHARE = 0.5
 """Rounds wait for a link with this share of the stated rate."""
+_LIMIT_EXPLANATIONS = {
+    "steps": "link and node keep up with the steps",
+    "link": "the link limits how often members sync: give its true rate with --link-mbit",
+    "node": "the node limits how often members sync, so a faster link would not help",
+}
 
 
 def with_cluster_rounds(charter: Charter, options: RunOptions) -> Charter:
-    """Adds chunks, fragments, codec, inner steps, the round's seconds and deadlines to a charter with a batch."""
+    """Return a draft, whose batch is chosen, with its chunks, fragments, codec, steps, round length and deadlines."""
     step_s = _step_seconds(charter, options)
     fragments = min(fragments_by_size(charter), options.inner_steps or MAX_INNER_STEPS)
-    wanted = chunk_elements(charter.model.parameters // fragments, options.peers or USUAL_CLUSTERS)
-    charter = replace(
-        charter, reduce=replace(charter.reduce, chunk_elements=max(wanted, charter.reduce.chunk_elements))
-    )
-    round_s = options.round_seconds or step_s * max(1, round((options.inner_steps or _PASS_STEPS) / fragments))
+    wanted_elements = chunk_elements(charter.model.parameters // fragments, options.peers or USUAL_CLUSTERS)
+    reduce = replace(charter.reduce, chunk_elements=max(wanted_elements, charter.reduce.chunk_elements))
+    charter = replace(charter, reduce=reduce)
+
+    wanted_round_steps = max(1, round((options.inner_steps or _PASS_STEPS) / fragments))
+    round_s = options.round_seconds or step_s * wanted_round_steps
+
+    # Fall back to two-bit updates if the link is slower than both the node and the steps.
     charter = with_codec(charter, options.codec or "int8")
-    is_slow = link_seconds(charter, options) > max(node_seconds(charter, options), round_s * fragments / _SPARE)
-    if is_slow and not (options.codec or options.is_secure or options.rounds):
+    link_budget_s = max(node_seconds(charter, options), round_s * fragments / _HEADROOM)
+    is_link_slow = link_seconds(charter, options) > link_budget_s
+    if is_link_slow and not (options.codec or options.is_secure or options.rounds):
         charter = with_codec(charter, "int2")
+
+    # Lengthen the round, in whole steps, until link and node can keep up.
     if not options.round_seconds:
-        least_s = max(MIN_ROUND_S, _SPARE * _moving_seconds(charter, options) / fragments)
-        round_s = min(MAX_ROUND_S, max(round_s, step_s * math.ceil(least_s / step_s)))
+        min_round_s = max(MIN_ROUND_S, _HEADROOM * _sync_seconds(charter, options) / fragments)
+        round_s = min(MAX_ROUND_S, max(round_s, step_s * math.ceil(min_round_s / step_s)))
     round_steps = min(max(1, round(round_s / step_s)), MAX_INNER_STEPS // fragments)
+
     training = replace(
         charter.training,
         fragments=fragments,
@@ -60,82 +72,108 @@ def with_cluster_rounds(charter: Charter, options: RunOptions) -> Charter:
         inner_steps=options.inner_steps or round_steps * fragments,
         round_seconds=options.round_seconds or float(math.ceil(round_s)),
     )
+    return replace(charter, training=training, deadlines=_deadlines(charter, options))
+
+
+def _deadlines(charter: Charter, options: RunOptions) -> Deadlines:
     link_bps = options.link_mbit * 1e6
-    # A node fills no link faster than this.
+    # A node cannot fill any link faster than this.
     node_bps = 8 * part_bytes(charter.reduce) * charter.model.parameters / node_seconds(charter, options)
-    deadlines = Deadlines(
+    return Deadlines(
         slowest_bps=int(round_to_two_digits(min(_SLOWEST_SHARE * link_bps, node_bps))),
         fastest_bps=max(Deadlines().fastest_bps, int(link_bps)),
     )
-    return replace(charter, training=training, deadlines=deadlines)
 
 
 def chunk_elements(round_elements: int, peers: float) -> int:
-    """The largest chunks of which each peer can own a few: signatures, frames and ledger lines are per chunk."""
-    elements, least_chunks = Reduce().chunk_elements, max(CHUNKS_A_FRAGMENT, _CHUNKS_AN_OWNER * peers)
-    while elements < MAX_CHUNK_ELEMENTS and round_elements >= 2 * elements * least_chunks:
+    """Return the largest chunk size at which each peer still owns a few chunks.
+
+    Large chunks are cheaper, because every chunk has its own signatures, frames and ledger lines.
+    """
+    elements = Reduce().chunk_elements
+    min_chunks = max(CHUNKS_A_FRAGMENT, _CHUNKS_PER_OWNER * peers)
+    while elements < MAX_CHUNK_ELEMENTS and round_elements >= 2 * elements * min_chunks:
         elements *= 2
     return elements
 
 
 def predict_pass(charter: Charter, options: RunOptions) -> dict[str, Any]:
-    """The predicted pass, for `--json`."""
-    training, step_s = charter.training, _step_seconds(charter, options)
-    link_s, node_s = link_seconds(charter, options), node_seconds(charter, options)
-    steps_s, moving_s = (
-        training.round_seconds * training.fragments or training.inner_steps * step_s,
-        max(link_s, node_s),
-    )
-    wanted_s = (options.round_seconds or 0) * training.fragments or (options.inner_steps or _PASS_STEPS) * step_s
+    """Return the predicted times of a pass, and what limits it, as fields for `--json`."""
+    training = charter.training
+    step_s = _step_seconds(charter, options)
+    link_s = link_seconds(charter, options)
+    node_s = node_seconds(charter, options)
+    sync_s = max(link_s, node_s)
+
+    if training.round_seconds:
+        training_s = training.round_seconds * training.fragments
+    else:
+        training_s = training.inner_steps * step_s
+
+    if options.round_seconds:
+        wanted_s = options.round_seconds * training.fragments
+    else:
+        wanted_s = (options.inner_steps or _PASS_STEPS) * step_s
+
+    if _HEADROOM * sync_s <= wanted_s:
+        limit = "steps"
+    elif link_s > node_s:
+        limit = "link"
+    else:
+        limit = "node"
+
     return {
         "fragments": training.fragments,
         "active_parameters": active_parameters(charter.model),
         "step_s": step_s,
-        "pass_s": steps_s + moving_s if training.waits else max(steps_s, moving_s),
+        "pass_s": training_s + sync_s if training.waits else max(training_s, sync_s),
         "link_s": link_s,
         "node_s": node_s,
-        "limit": "steps" if _SPARE * moving_s <= wanted_s else "link" if link_s > node_s else "node",
+        "limit": limit,
     }
 
 
 def format_prediction(charter: Charter, options: RunOptions) -> list[str]:
-    """The same in words."""
-    plan = predict_pass(charter, options)
-    limit = {
-        "steps": "link and node keep up with the steps",
-        "link": "the link limits how often members sync: give its true rate with --link-mbit",
-        "node": "the node limits how often members sync, so a faster link would not help",
-    }
-    said = [
+    """Return the prediction of `predict_pass` as lines for people."""
+    prediction = predict_pass(charter, options)
+    fragments = format_count(prediction["fragments"], "fragment")
+    pass_time = format_duration(prediction["pass_s"])
+    link_time = format_duration(prediction["link_s"])
+    node_time = format_duration(prediction["node_s"])
+    lines = [
         "predicted for clusters; no real cluster has run it:",
-        f"  a step takes {plan['step_s']:.3g} s, with {plan['active_parameters']:,} active parameters",
-        f"  a pass over {format_count(plan['fragments'], 'fragment')} takes {format_duration(plan['pass_s'])}: the link needs "
-        f"{format_duration(plan['link_s'])} of it, and a node with {NODE_CORES} cores {format_duration(plan['node_s'])}",
-        f"  {limit[plan['limit']]}",
+        f"  a step takes {prediction['step_s']:.3g} s, with {prediction['active_parameters']:,} active parameters",
+        f"  a pass over {fragments} takes {pass_time}: the link needs "
+        f"{link_time} of it, and a node with {NODE_CORES} cores {node_time}",
+        f"  {_LIMIT_EXPLANATIONS[prediction['limit']]}",
     ]
     if charter.training.waits:
-        share = _moving_seconds(charter, options) / plan["pass_s"]
-        said.append(f"  jobs wait for rounds {share:.0%} of the time: longer rounds lower that share")
-    return said
+        share = _sync_seconds(charter, options) / prediction["pass_s"]
+        lines.append(f"  jobs wait for rounds {share:.0%} of the time: longer rounds lower that share")
+    return lines
 
 
 def round_warnings(charter: Charter, options: RunOptions) -> list[str]:
-    """Typed values that do not fit such rounds."""
-    from swarm.storage.tokens import counted as on_record  # numpy
+    """Return warnings about typed values that do not suit the rounds of clusters."""
+    from swarm.storage.tokens import counted as tokens_on_record  # imports numpy
 
-    training, found = charter.training, list[str]()
-    needed_s = _moving_seconds(charter, options) / training.fragments
+    training = charter.training
+    warnings: list[str] = []
+    needed_s = _sync_seconds(charter, options) / training.fragments
     if 0 < training.round_seconds < needed_s:
-        found.append(f"link and node need rounds of {math.ceil(needed_s):,} s: raise --round-seconds")
+        warnings.append(f"link and node need rounds of {math.ceil(needed_s):,} s: raise --round-seconds")
+
     steps = int(training.round_seconds / _step_seconds(charter, options))
-    if on_record(charter, [tokens := steps * training.batch_size * training.sequence_length]) < tokens:
-        found.append(f"a round holds {steps:,} steps, more than its record counts: raise --inner-steps")
-    return found
+    tokens = steps * training.batch_size * training.sequence_length
+    if tokens_on_record(charter, [tokens]) < tokens:
+        warnings.append(f"a round holds {steps:,} steps, more than its record counts: raise --inner-steps")
+    return warnings
 
 
 def _step_seconds(charter: Charter, options: RunOptions) -> float:
     return max(MIN_STEP_S, peer_step_seconds(charter, options))
 
 
-def _moving_seconds(charter: Charter, options: RunOptions) -> float:
+def _sync_seconds(charter: Charter, options: RunOptions) -> float:
+    """Return the time to average every parameter once, which the slower of link and node decides."""
     return max(link_seconds(charter, options), node_seconds(charter, options))

@@ -1,4 +1,4 @@
-"""A founder's corpora and their shares of the mixture."""
+"""Parses a founder's `--corpus DIR=SHARE` options, and works out each corpus's share of the training mixture."""
 
 import math
 from collections.abc import Sequence
@@ -11,9 +11,9 @@ from swarm.charter.manifest import Corpus
 from swarm.errors import UsageError
 
 REPLAY_SHARE = 0.25
-"""Of general text beside a new language. A new domain needs less."""
-_ROUNDING = 0.011
-"""Three times 33 % is the whole."""
+"""The share of general text when a model learns a new language. A new domain needs less."""
+_SUM_TOLERANCE = 0.011
+"""This lets three times 33 % count as the whole."""
 
 
 @dataclass(frozen=True)
@@ -24,30 +24,43 @@ class CorpusOption:
     share: float | None = None
 
 
-def parse_corpus_option(typed: Path, option: str, otherwise: float | None = None) -> CorpusOption:
-    """`DIR`, `DIR=25%` or `DIR=0.25`. Raises UsageError."""
+def parse_corpus_option(typed: Path, option: str, default_share: float | None = None) -> CorpusOption:
+    """Parse `DIR`, `DIR=25%` or `DIR=0.25`. An existing folder may have `=` in its name.
+
+    Raises:
+        UsageError: The share is not a number above 0 and up to 100 %.
+    """
     folder, equals, text = str(typed).rpartition("=")
     if not equals or typed.exists():
-        return CorpusOption(typed, otherwise)
+        return CorpusOption(typed, default_share)
+
     try:
         number = float(text.removesuffix("%").replace(",", "."))
     except ValueError:
         number = math.nan
-    share = number / 100 if text.endswith("%") or number > 1 else number
+    is_percent = text.endswith("%") or number > 1
+    share = number / 100 if is_percent else number
     if not 0 < share <= 1:
         raise UsageError(f"{option}: {text!r} is no share: write DIR=25%, above 0 and up to 100")
     return CorpusOption(Path(folder), share)
 
 
 def with_shares(corpora: Sequence[Corpus], shares: Sequence[float | None]) -> tuple[Corpus, ...]:
-    """Corpora without a typed share divide the rest by their tokens. Raises UsageError unless all make a whole."""
+    """Return the corpora with their shares. Those without a typed share divide the rest in proportion to their tokens.
+
+    Raises:
+        UsageError: The shares cannot add up to 100 %.
+    """
     pairs = list(zip(corpora, shares, strict=True))
     rest = 1 - math.fsum(share for share in shares if share is not None)
-    free_tokens = sum(corpus.tokens for corpus, share in pairs if share is None)
-    if pairs and (rest <= 0 if free_tokens else abs(rest) > _ROUNDING):
+    unassigned_tokens = sum(corpus.tokens for corpus, share in pairs if share is None)
+
+    is_invalid = rest <= 0 if unassigned_tokens else abs(rest) > _SUM_TOLERANCE
+    if pairs and is_invalid:
         raise UsageError(
             f"the shares of the corpora add up to {1 - rest:.0%}: make them 100%, or less beside a --corpus without one"
         )
     return tuple(
-        msgspec.structs.replace(corpus, share=share or rest * corpus.tokens / free_tokens) for corpus, share in pairs
+        msgspec.structs.replace(corpus, share=share or rest * corpus.tokens / unassigned_tokens)
+        for corpus, share in pairs
     )

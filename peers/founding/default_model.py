@@ -1,7 +1,9 @@
-"""The first model of a run whose founder names none: the largest that a gaming PC holds with ease.
+"""Chooses the model of a run whose founder names none: the largest Llama that a gaming PC holds with ease.
 
-The PC has a GPU of `--gpu-gb`, and gives 5/8 of the memory that is usual beside it. It neither streams layers nor
-keeps vectors in files. Links decide only the length of rounds. `planned_llama_runs` are runs of all sizes, for predictions.
+That PC has a GPU of `--gpu-gb`, and gives 5/8 of the main memory that is usual beside such a card. It neither streams
+layers nor keeps vectors in files. The links play no part, since they decide only the length of rounds.
+
+The `planned_*` functions build the charters that `tapestry found` would write, so that tools can predict their needs.
 """
 
 import json
@@ -28,16 +30,18 @@ from swarm.errors import ModelError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.placement import IN_MEMORY
 
-_USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
-"""Of a gaming PC, by the least GB of its card."""
-_MIN_LEAN = 10**8
-"""Parameters. Smaller models are for trials on a CPU, where float32 is faster."""
-_PEERS = 8
-"""Peers in the assumed run. In a larger run a peer sends hardly more."""
 Optimizer = Literal["adamw", "muon"]
+
+_USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
+"""Maps the minimum GB of a gaming PC's card to the usual GB of its main memory."""
+_MIN_PARAMETERS_FOR_LEAN = 10**8
+"""Smaller models are for trials on a CPU, where float32 is faster than the lean memory mode."""
+_ASSUMED_PEERS = 8
+"""In a larger run, a peer sends hardly more."""
 LENGTH = 2048
-_DAYS_S = 90 * 86_400
-_WORDS = 32_000
+"""The sequence length of planned runs."""
+_PLANNED_RUN_S = 90 * 86_400
+_LLAMA_2_VOCABULARY = 32_000
 _WIDTHS = range(128, 16_384, 32)
 _MAX_LAYERS = 1000
 """Ten times those of the deepest open models. transformers would take minutes to build many more."""
@@ -45,15 +49,18 @@ _MAX_LAYERS = 1000
 
 @dataclass(frozen=True)
 class Shape:
-    """Sizes of a llama with tied embeddings and heads of 64 elements."""
+    """The sizes of a Llama with tied embeddings and heads of 64 elements."""
 
     width: int
     inner_width: int
     layers: int
 
-    def parameters(self, words: int) -> int:
-        of_layer = 4 * self.width**2 + 3 * self.width * self.inner_width + 2 * self.width
-        return words * self.width + self.layers * of_layer + self.width
+    def parameters(self, vocabulary: int) -> int:
+        """Return the number of parameters for a vocabulary of this size."""
+        attention = 4 * self.width**2
+        feed_forward = 3 * self.width * self.inner_width
+        norms = 2 * self.width
+        return vocabulary * self.width + self.layers * (attention + feed_forward + norms) + self.width
 
 
 SHAPES = (
@@ -73,10 +80,11 @@ SHAPES = (
     Shape(256, 688, 6),
     Shape(128, 344, 3),
 )
+"""The candidates for the default model, the largest first."""
 
 
 def llama_config(shape: Shape, sequence_length: int) -> dict[str, object]:
-    """A config for transformers, with a token for each byte."""
+    """Return a config for transformers, with a token for each byte."""
     heads = shape.width // 64
     return {
         "model_type": "llama",
@@ -95,45 +103,54 @@ def llama_config(shape: Shape, sequence_length: int) -> dict[str, object]:
 
 
 def with_default_model(charter: Charter, options: RunOptions) -> Charter:
-    """The draft of a charter with the largest shape that fits. The tokens of the draft's model stay as they are."""
-    before, drafts = json.loads(charter.model.config_json), list[Charter]()
-    tokens = {name: before[name] for name in ("vocab_size", "bos_token_id", "eos_token_id")}
+    """Return the draft with the largest shape that fits, or else the smallest. The model's vocabulary is kept."""
+    placeholder = json.loads(charter.model.config_json)
+    token_settings = {name: placeholder[name] for name in ("vocab_size", "bos_token_id", "eos_token_id")}
+
+    drafts: list[Charter] = []
     for shape in SHAPES:
-        parameters = shape.parameters(tokens["vocab_size"])
-        config = llama_config(shape, options.sequence_length or usual_sequence_length(parameters)) | tokens
+        parameters = shape.parameters(token_settings["vocab_size"])
+        config = llama_config(shape, options.sequence_length or usual_sequence_length(parameters)) | token_settings
         model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
         drafts.append(msgspec.structs.replace(charter, model=model))
-    if is_for_cpus(options):  # their time runs out before their memory
-        in_time = [
-            one for one in drafts if possible_tokens(one, options) >= TOKENS_PER_PARAMETER * one.model.parameters
-        ]
-        drafts = in_time or drafts[-1:]
+
+    if is_for_cpus(options):  # CPUs run out of time before they run out of memory.
+        trainable = [draft for draft in drafts if _can_train_in_time(draft, options)]
+        drafts = trainable or drafts[-1:]
+
     pc = described(options.gpu_gb, usual_memory_gb(options.gpu_gb) * 5 / 8)
     for draft in drafts:
         run = with_home_link_settings(draft, options)
-        ways = [pc.on("float32"), *([pc.on("lean")] if run.model.parameters >= _MIN_LEAN else [])]
-        if any(way.fit(run) is Fit.GOOD and way.needs(run).placement == IN_MEMORY for way in ways):
+        setups = [pc.on("float32")]
+        if run.model.parameters >= _MIN_PARAMETERS_FOR_LEAN:
+            setups.append(pc.on("lean"))
+        if any(setup.fit(run) is Fit.GOOD and setup.needs(run).placement == IN_MEMORY for setup in setups):
             return draft
     return drafts[-1]
 
 
+def _can_train_in_time(draft: Charter, options: RunOptions) -> bool:
+    return possible_tokens(draft, options) >= TOKENS_PER_PARAMETER * draft.model.parameters
+
+
 def with_assumed_peers(charter: Charter) -> Charter:
-    """The run with several peers, which a new charter does not name."""
-    genesis = msgspec.structs.replace(charter.genesis, peers=charter.genesis.peers[:1] * _PEERS, members=())
+    """Return the charter as if several peers took part, for predictions about a run that has none yet."""
+    genesis = msgspec.structs.replace(charter.genesis, peers=charter.genesis.peers[:1] * _ASSUMED_PEERS, members=())
     return msgspec.structs.replace(charter, genesis=genesis)
 
 
 def usual_memory_gb(gpu_gb: float) -> int:
-    return max(memory_gb for least_gb, memory_gb in _USUAL_MEMORY_GB.items() if gpu_gb >= least_gb)
+    """Return the main memory that a gaming PC with this card usually has."""
+    return max(memory_gb for min_gpu_gb, memory_gb in _USUAL_MEMORY_GB.items() if gpu_gb >= min_gpu_gb)
 
 
 def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw") -> Charter:
-    """The run that `tapestry found` would write, at `LENGTH` tokens among `REFERENCE_PEERS` peers on home links.
+    """Return the charter that `tapestry found` would write for `REFERENCE_PEERS` peers on home links.
 
-    It is for predictions, and has no weights and no keys.
+    It is only for predictions, and has no weights and no keys.
     """
     draft = Charter(
-        run=RunTable(name="planned", created=0, expires=_DAYS_S),
+        run=RunTable(name="planned", created=0, expires=_PLANNED_RUN_S),
         model=Model(config_json=config_json, parameters=parameters, schema_digest="0" * 64, state_digest="0" * 64),
         regions=(),
         members=(),
@@ -144,7 +161,11 @@ def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw
 
 
 def planned_run_for_config(config_json: str, optimizer: Optimizer) -> Charter:
-    """The same with the parameters as transformers counts them. Imports torch. Raises ModelError."""
+    """Return `planned_run` for a config, with its parameters as transformers counts them. This imports torch.
+
+    Raises:
+        ModelError: No model can be built from the config, or it is too large.
+    """
     fields = json.loads(config_json)
     layers = text_config(fields).get("num_hidden_layers") if isinstance(fields, dict) else None
     if isinstance(layers, int) and not 0 < layers <= _MAX_LAYERS:
@@ -156,7 +177,7 @@ def planned_run_for_config(config_json: str, optimizer: Optimizer) -> Charter:
 
     with torch.device("meta"):
         model = build(config_json)
-    parameters = sum(each.numel() for each in model.parameters())
+    parameters = sum(parameter.numel() for parameter in model.parameters())
     if not 0 < parameters <= MAX_PARAMETERS:
         raise ModelError(f"the config makes {parameters:,} parameters, and a run has 1 to {MAX_PARAMETERS:,}")
     # A file may leave out the sizes that are its class's defaults.
@@ -165,10 +186,11 @@ def planned_run_for_config(config_json: str, optimizer: Optimizer) -> Charter:
 
 @cache
 def planned_llama_runs(optimizer: Optimizer = "adamw") -> tuple[Charter, ...]:
-    """Runs of all sizes, the smallest first, with the proportions and the vocabulary of Llama 2."""
+    """Return planned runs of all sizes, the smallest first, with the proportions and the vocabulary of Llama 2."""
     runs: list[Charter] = []
     for width in _WIDTHS:
         shape = Shape(width, inner_width=width * 43 // 16, layers=round(width / 128))
-        config = llama_config(shape, LENGTH) | {"vocab_size": _WORDS, "tie_word_embeddings": False}
-        runs.append(planned_run(json.dumps(config), shape.parameters(_WORDS) + _WORDS * width, optimizer))
+        config = llama_config(shape, LENGTH) | {"vocab_size": _LLAMA_2_VOCABULARY, "tie_word_embeddings": False}
+        output_layer = _LLAMA_2_VOCABULARY * width  # `Shape` assumes that it is tied to the embeddings.
+        runs.append(planned_run(json.dumps(config), shape.parameters(_LLAMA_2_VOCABULARY) + output_layer, optimizer))
     return tuple(runs)

@@ -1,4 +1,8 @@
-"""A Hugging Face data set as text for `tapestry corpus pack`: its files at one commit, and labels from its card."""
+"""Reads a Hugging Face data set as text for `tapestry corpus pack`.
+
+`find_dataset` pins the data set to one commit, selects the files of its training split, and takes the licence and the
+language from its card. The files are not saved to disk: `HubFile` fetches byte ranges as the packer reads them.
+"""
 
 import io
 import re
@@ -40,10 +44,10 @@ from swarm.text.escaping import shell_word
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-_SPLIT = re.compile(r"(?<![a-z])(train|training|test|testing|validation|valid|val|dev|eval)(?![a-z])")
-_TRAIN = {"train", "training"}
-_NAMED = 8
-_FORM = "hf://datasets/OWNER/NAME[@REVISION][/PATH]"
+_SPLIT_NAME = re.compile(r"(?<![a-z])(train|training|test|testing|validation|valid|val|dev|eval)(?![a-z])")
+_TRAIN_SPLITS = {"train", "training"}
+_MAX_LISTED_NAMES = 8
+_ADDRESS_FORM = "hf://datasets/OWNER/NAME[@REVISION][/PATH]"
 
 
 class _Split(msgspec.Struct, frozen=True):
@@ -61,86 +65,117 @@ class DatasetConfig(msgspec.Struct, frozen=True):
 
     @property
     def patterns(self) -> list[str]:
-        """Those of the training split, or of all splits if none is called so."""
+        """The file patterns of the training split, or of all splits if none is called `train`."""
         entries = [self.data_files] if isinstance(self.data_files, str) else self.data_files
-        entries = [each for each in entries if isinstance(each, _Split) and each.split == "train"] or entries
-        paths = [each.path if isinstance(each, _Split) else each for each in entries]
-        found = [each for path in paths for each in ([path] if isinstance(path, str) else path)]
-        return [Path(self.data_dir, each).as_posix() for each in found]
+        train_entries = [entry for entry in entries if isinstance(entry, _Split) and entry.split == "train"]
+
+        patterns: list[str] = []
+        for entry in train_entries or entries:
+            paths = entry.path if isinstance(entry, _Split) else entry
+            patterns += [paths] if isinstance(paths, str) else paths
+        return [Path(self.data_dir, pattern).as_posix() for pattern in patterns]
 
     def covers(self, name: str) -> bool:
-        # Unlike a policy's patterns, these have brackets, and a star of fnmatch crosses folders.
-        return any(
-            fnmatchcase(name, each.replace("**/", "*")) and ("**" in each or name.count("/") == each.count("/"))
-            for each in self.patterns
-        )
+        """Return whether a file matches one of the patterns. Unlike a policy's patterns, these may have brackets."""
+        for pattern in self.patterns:
+            # A star of fnmatch crosses folders, which here only `**` may do.
+            has_right_depth = "**" in pattern or name.count("/") == pattern.count("/")
+            if has_right_depth and fnmatchcase(name, pattern.replace("**/", "*")):
+                return True
+        return False
 
 
 def select_config(path: str, card: Mapping[str, Any], address: str) -> DatasetConfig | None:
-    """The config that a typed path names, or the default one for an empty path. None for a folder or a pattern.
+    """Return the config that a typed path names, the default one for an empty path, or None for a folder or pattern.
 
     Raises:
-        UsageError: the card has several configs, and no default.
+        UsageError: The card has several configs, and no default.
     """
     try:
         configs = msgspec.convert(card.get("configs") or [], list[DatasetConfig], strict=False)
     except msgspec.ValidationError:
         return None
+
     if path or not configs:
-        return next((config for config in configs if config.config_name == path), None)
-    usual = [each for each in configs if each.default or each.config_name == "default" or len(configs) == 1]
-    if not usual:
-        names = [config.config_name for config in configs]
-        raise UsageError(
-            f"{address} has {len(names):,} configs ({format_names(names)}): name one, as in {address}/{names[0]}"
-        )
-    return usual[0]
+        for config in configs:
+            if config.config_name == path:
+                return config
+        return None
+
+    for config in configs:
+        if config.default or config.config_name == "default" or len(configs) == 1:
+            return config
+    names = [config.config_name for config in configs]
+    raise UsageError(
+        f"{address} has {len(names):,} configs ({format_names(names)}): name one, as in {address}/{names[0]}"
+    )
 
 
 def common_folder(patterns: list[str]) -> str:
-    """The deepest folder that holds all files that the patterns can match; empty for the whole data set."""
+    """Return the deepest folder that holds all files that the patterns can match, or "" for the whole data set."""
     common: list[str] = []
     for parts in zip(*(pattern.split("/") for pattern in patterns), strict=False):
-        if len(set(parts)) > 1 or re.search(r"[*?\[]", parts[0]) or format_of(parts[0]):
+        part = parts[0]
+        has_wildcard = re.search(r"[*?\[]", part)
+        if len(set(parts)) > 1 or has_wildcard or format_of(part):
             break
-        common.append(parts[0])
+        common.append(part)
     return "/".join(common)
 
 
 def select_files(sizes: Mapping[str, int], path: str, config: DatasetConfig | None) -> tuple[list[str], list[LeftOut]]:
-    """The files to pack in order, and those that are left out although the path or the config covers them."""
+    """Return the files to pack, in order, and those that are left out although the path or the config covers them."""
     if config is not None:
         covered = sorted(filter(config.covers, sizes))
     else:
         matching = Patterns([[path or "**"]]).assign(sizes).matching
         covered = sorted(name for name in sizes if matching[name])
-    left_out = {name: why for name in covered if name != path and (why := _no_text(name, sizes[name], path))}
-    splits = {name: set(_SPLIT.findall(name.lower())) for name in covered if name not in left_out}
-    if any(_TRAIN & named for named in splits.values()):
-        why = "a test or validation split, which a pattern of its own takes"
-        left_out |= {name: LeftOut(Path(name), why) for name, named in splits.items() if named and not _TRAIN & named}
-    return [name for name in covered if name not in left_out and format_of(name)], list(left_out.values())
+
+    left_out: dict[str, LeftOut] = {}
+    for name in covered:
+        if name == path:  # A file that is named explicitly is always wanted.
+            continue
+        omission = _reason_to_leave_out(name, sizes[name], path)
+        if omission:
+            left_out[name] = omission
+
+    # If some files belong to a training split, leave out those of the other splits.
+    splits_by_file = {name: set(_SPLIT_NAME.findall(name.lower())) for name in covered if name not in left_out}
+    if any(splits & _TRAIN_SPLITS for splits in splits_by_file.values()):
+        for name, splits in splits_by_file.items():
+            if splits and not splits & _TRAIN_SPLITS:
+                left_out[name] = LeftOut(Path(name), "a test or validation split, which a pattern of its own takes")
+
+    selected = [name for name in covered if name not in left_out and format_of(name)]
+    return selected, list(left_out.values())
 
 
 def format_names(names: list[str]) -> str:
-    return ", ".join(names[:_NAMED]) + (", ..." if len(names) > _NAMED else "")
+    """Join the first few names with commas."""
+    text = ", ".join(names[:_MAX_LISTED_NAMES])
+    return f"{text}, ..." if len(names) > _MAX_LISTED_NAMES else text
 
 
-def _no_text(name: str, size_bytes: int, typed: str) -> LeftOut | None:
-    path, form = Path(name), format_of(name)
+def _reason_to_leave_out(name: str, size_bytes: int, typed_path: str) -> LeftOut | None:
+    """Return why a file is not training text, or None if it is."""
+    path = Path(name)
+    file_format = format_of(name)
     if any(part.startswith(".") for part in path.parts):
         return LeftOut(path, HIDDEN)
-    if form is None or form.kind is FileKind.TOKENS:
+    if file_format is None or file_format.kind is FileKind.TOKENS:
         return unknown_format(path, size_bytes)
-    if form.is_document and not typed.lower().endswith(path.suffix.lower()):  # such as the data set's paper
+    if file_format.is_document and not typed_path.lower().endswith(path.suffix.lower()):  # such as the set's paper
         return LeftOut(path, "its text is extracted only if the address names its ending", size_bytes)
-    return LeftOut(path, ABOUT_DATA) if metadata_keyword(path.name) else None
+    if metadata_keyword(path.name):
+        return LeftOut(path, ABOUT_DATA)
+    return None
 
 
 RETRIES = 5
-"""Of one range, with pauses that grow from one second to eight."""
-_FIRST_BYTES, _MAX_BYTES = 2**16, 2**23
-"""Ranges double from the one size to the other: a small corpus downloads little, and a large one asks seldom."""
+"""How often the request for a range is repeated, with pauses that grow from one second to eight."""
+# Ranges double in size, so that a small corpus downloads little and a large one needs few requests.
+_FIRST_RANGE_BYTES = 2**16
+_MAX_RANGE_BYTES = 2**23
 
 
 @dataclass(frozen=True)
@@ -151,8 +186,8 @@ class HubDataset:
     revision: str
 
     @contextmanager
-    def asked(self) -> Generator[None]:
-        """Turns every failure of a request into a sentence. Raises UsageError or DataError."""
+    def explain_errors(self) -> Generator[None]:
+        """Turn every failed request in the block into a `UsageError` or `DataError` that gives a remedy."""
         try:
             with quietly():
                 yield
@@ -176,18 +211,19 @@ class HubDataset:
 
 
 class HubFile(io.RawIOBase):
-    """One file, which can be read at any place. Reading raises UsageError or DataError."""
+    """A seekable file of a data set, fetched in byte ranges. Reading may raise `UsageError` or `DataError`."""
 
     def __init__(self, dataset: HubDataset, path: str, size_bytes: int, progress: OnProgress) -> None:
-        """`progress` is called with numbers of bytes, which add up to at most the file's size."""
+        """Open the file. `progress` is called with numbers of bytes, which add up to at most the file's size."""
         self._dataset = dataset
         self._path = path
         self._size_bytes = size_bytes
         self._progress = progress
-        self._at = self._start = 0
-        self._held = b""
-        self._range_bytes = _FIRST_BYTES
-        self.untold_bytes = size_bytes
+        self._position = 0
+        self._cached = b""
+        self._cached_start = 0
+        self._range_bytes = _FIRST_RANGE_BYTES
+        self.unreported_bytes = size_bytes
 
     def readable(self) -> bool:
         return True
@@ -196,23 +232,29 @@ class HubFile(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._at = max(0, offset + (0, self._at, self._size_bytes)[whence])
-        return self._at
+        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size_bytes}
+        self._position = max(0, origins[whence] + offset)
+        return self._position
 
     def readinto(self, buffer: "WriteableBuffer") -> int:
-        if self._at >= self._size_bytes:
+        if self._position >= self._size_bytes:
             return 0
-        if not 0 <= self._at - self._start < len(self._held):
-            self._fetch()
-        view, first = memoryview(buffer), self._at - self._start
-        found = memoryview(self._held)[first : first + len(view)]
-        view[: len(found)] = found
-        self._at += len(found)
-        return len(found)
+        if not 0 <= self._position - self._cached_start < len(self._cached):
+            self._fetch_range()
 
-    def _fetch(self) -> None:
-        dataset, start, end = self._dataset, self._at, min(self._size_bytes, self._at + self._range_bytes)
-        with dataset.asked():
+        target = memoryview(buffer)
+        offset = self._position - self._cached_start
+        data = memoryview(self._cached)[offset : offset + len(target)]
+        target[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+    def _fetch_range(self) -> None:
+        """Replace the cached bytes with a range that begins at the current position."""
+        dataset = self._dataset
+        start = self._position
+        end = min(self._size_bytes, start + self._range_bytes)
+        with dataset.explain_errors():
             response = http_backoff(
                 "GET",
                 hf_hub_url(dataset.repo, self._path, repo_type="dataset", revision=dataset.revision),
@@ -221,110 +263,129 @@ class HubFile(io.RawIOBase):
                 max_retries=RETRIES,
             )
             hf_raise_for_status(response)
-        if response.status_code != 206:  # a mirror may ignore the range
-            start, end = 0, self._size_bytes
+
+        if response.status_code != 206:  # A mirror may ignore the range, and send the whole file.
+            start = 0
+            end = self._size_bytes
         if len(response.content) != end - start:
             raise DataError(f"{self._path} of {dataset.repo} arrives with a wrong size: try again later")
-        self._start, self._held = start, response.content
-        self._range_bytes = min(_MAX_BYTES, 2 * self._range_bytes)
-        told = min(self.untold_bytes, end - start)
-        self.untold_bytes -= told
-        self._progress(told)
+        self._cached_start = start
+        self._cached = response.content
+        self._range_bytes = min(_MAX_RANGE_BYTES, 2 * self._range_bytes)
+
+        new_bytes = min(self.unreported_bytes, end - start)
+        self.unreported_bytes -= new_bytes
+        self._progress(new_bytes)
 
 
 @dataclass(frozen=True)
 class HubText:
-    """The chosen files of a data set."""
+    """The selected files of a data set, with what its card says about them."""
 
     dataset: HubDataset
-    """At a commit, so that all files are of one state."""
+    """The data set at a commit, so that all files belong to the same version."""
     entries: tuple[RepoFile, ...]
     accounting: Accounting
     licences: tuple[str, ...]
-    """As the card spells them."""
+    """The licences as the card spells them."""
     languages: tuple[str, ...]
     is_restricted: bool
     """Whether the data set is gated or private."""
 
     def files(self, labels: Dataset) -> list[TextFile]:
-        """The files, to be read with the settings of these labels."""
-        found: list[TextFile] = []
+        """Return the files, to be read with the settings of these labels."""
+        text_files: list[TextFile] = []
         for entry in self.entries:
             file = DataFile.at(f"hf://datasets/{self.dataset.repo}/{entry.path}", labels)
-            found.append(TextFile(file, entry.size, entry.blob_id, partial(self._parts, entry, file)))
-        return found
+            text_files.append(TextFile(file, entry.size, entry.blob_id, partial(self._read_parts, entry, file)))
+        return text_files
 
-    def _parts(self, entry: RepoFile, file: DataFile, progress: OnProgress, remarks: Remarks | None) -> Parts:
-        remote = HubFile(self.dataset, entry.path, entry.size, progress)
+    def _open(self, entry: RepoFile, progress: OnProgress) -> HubFile:
+        return HubFile(self.dataset, entry.path, entry.size, progress)
+
+    def _read_parts(self, entry: RepoFile, file: DataFile, progress: OnProgress, remarks: Remarks | None) -> Parts:
+        remote = self._open(entry, progress)
         try:
             yield from parts_in(io.BufferedReader(remote), file, remarks)
         except FieldError as error:
-            # Looking only now saves plain text a second download of its first rows.
-            if has_conversations_in(io.BufferedReader(HubFile(self.dataset, entry.path, entry.size, progress)), file):
-                raise ConversationsError(file.name, partial(self._rows, entry, file)) from None
+            # Looking for conversations only now saves plain text a second download of its first rows.
+            if has_conversations_in(io.BufferedReader(self._open(entry, progress)), file):
+                raise ConversationsError(file.name, partial(self._read_rows, entry, file)) from None
             raise DataError(
                 f"{error.lack}: name the one with the text, as in --field {shell_word(error.likely)}"
             ) from None
-        progress(remote.untold_bytes)
+        progress(remote.unreported_bytes)
 
-    def _rows(self, entry: RepoFile, file: DataFile, progress: OnProgress, remarks: Remarks | None) -> Iterator[Row]:
-        remote = HubFile(self.dataset, entry.path, entry.size, progress)
+    def _read_rows(
+        self, entry: RepoFile, file: DataFile, progress: OnProgress, remarks: Remarks | None
+    ) -> Iterator[Row]:
+        remote = self._open(entry, progress)
         yield from rows_in(io.BufferedReader(remote), file, remarks)
-        progress(remote.untold_bytes)
+        progress(remote.unreported_bytes)
 
 
 def find_dataset(typed: str) -> HubText:
-    """Asks the hub for the card and the list of files.
+    """Ask the hub for a data set's card and list of files, and select the files to pack.
 
     Raises:
-        UsageError: there is no such data set, revision or path, or a config must be named.
-        DataError: the data set is gated or has no data files, or the hub is out of reach.
+        UsageError: There is no such data set, revision or path, or a config must be named.
+        DataError: The data set is gated or has no data files, or the hub is out of reach.
     """
-    named, path = _parsed(typed)
-    with named.asked():
-        info = HfApi().dataset_info(named.repo, revision=named.revision, timeout=ANSWER_S)
+    requested, path = _parse_address(typed)
+    with requested.explain_errors():
+        info = HfApi().dataset_info(requested.repo, revision=requested.revision, timeout=ANSWER_S)
         card: dict[str, Any] = info.card_data.to_dict() if info.card_data else {}
         if not info.sha or not is_commit(info.sha):
             raise ValueError("another server has answered")
-    dataset = HubDataset(named.repo, info.sha)
-    address = f"hf://datasets/{named.repo}" + ("" if named.revision == MAIN else f"@{named.revision}")
+    dataset = HubDataset(requested.repo, info.sha)
+
+    address = f"hf://datasets/{requested.repo}"
+    if requested.revision != MAIN:
+        address += f"@{requested.revision}"
     config = select_config(path, card, address)
     folder = common_folder(config.patterns if config else [path]) or None
+
     entries: dict[str, RepoFile] = {}
-    with dataset.asked(), suppress(errors.RemoteEntryNotFoundError):  # no such folder
+    with dataset.explain_errors(), suppress(errors.RemoteEntryNotFoundError):  # no such folder
         tree = HfApi().list_repo_tree(dataset.repo, folder, recursive=True, revision=info.sha, repo_type="dataset")
         entries = {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
     names, left_out = select_files({name: entry.size for name, entry in entries.items()}, path, config)
+
     if not names and not left_out and path:
-        there = format_names(sorted({file.rfilename.partition("/")[0] for file in info.siblings or ()}))
-        raise UsageError(f"{address} has no config, folder or file {path}" + (f", but {there}" if there else ""))
+        top_level = format_names(sorted({file.rfilename.partition("/")[0] for file in info.siblings or ()}))
+        hint = f", but {top_level}" if top_level else ""
+        raise UsageError(f"{address} has no config, folder or file {path}{hint}")
     if not names:
+        causes = "; ".join([f"{address} holds no data file", *describe_left_out(left_out)])
         raise DataError(
-            f"{'; '.join([f'{address} holds no data file', *describe_left_out(left_out)])}; the hub keeps many data sets as "
-            f"Parquet too: try hf://datasets/{named.repo}@refs/convert/parquet"
+            f"{causes}; the hub keeps many data sets as "
+            f"Parquet too: try hf://datasets/{requested.repo}@refs/convert/parquet"
         )
+
     return HubText(
-        dataset,
-        tuple(entries[name] for name in names),
-        Accounting(Path(), sum(entries[name].size for name in names), left_out),
-        _words(card, "license_name") or _words(card, "license"),
-        _words(card, "language"),
-        bool(info.gated or info.private),
+        dataset=dataset,
+        entries=tuple(entries[name] for name in names),
+        accounting=Accounting(Path(), sum(entries[name].size for name in names), left_out),
+        licences=_card_values(card, "license_name") or _card_values(card, "license"),
+        languages=_card_values(card, "language"),
+        is_restricted=bool(info.gated or info.private),
     )
 
 
-def _parsed(typed: str) -> tuple[HubDataset, str]:
-    """The data set, and the path in it. An address that went through `Path` has lost a slash."""
+def _parse_address(typed: str) -> tuple[HubDataset, str]:
+    """Split an address into the data set and the path within it."""
     try:
+        # An address that went through `Path` has lost one of its two slashes.
         uri = parse_hf_uri(re.sub(r"^(\w+):/+", r"\1://", typed.strip()))
     except ValueError:
         uri = None
     if uri is None or uri.type != "dataset":
-        raise UsageError(f"{typed} names no data set of Hugging Face: write {_FORM}")
+        raise UsageError(f"{typed} names no data set of Hugging Face: write {_ADDRESS_FORM}")
     return HubDataset(uri.id, uri.revision or MAIN), uri.path_in_repo.strip("/")
 
 
-def _words(card: Mapping[str, Any], key: str) -> tuple[str, ...]:
-    found: object = card.get(key)
-    every = cast(list[object], found) if isinstance(found, list) else [found]
-    return tuple(each for each in every if isinstance(each, str) and each.strip())
+def _card_values(card: Mapping[str, Any], key: str) -> tuple[str, ...]:
+    """Return the non-empty strings under a key of the card, which may hold one value or a list."""
+    entry: object = card.get(key)
+    values = cast(list[object], entry) if isinstance(entry, list) else [entry]
+    return tuple(value for value in values if isinstance(value, str) and value.strip())

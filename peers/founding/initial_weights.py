@@ -1,4 +1,7 @@
-"""Makes the weights that a run begins from, fresh or adopted, and writes their facts into the draft of its charter."""
+"""Creates the weights that a run begins from, and records their size and digests in the draft of its charter.
+
+The weights are either seeded from a config, adopted from a language model, or read from a plain safetensors file.
+"""
 
 import json
 from dataclasses import dataclass, field
@@ -33,21 +36,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class InitialWeights:
-    """The content of a state 0 file."""
+    """The content of the file of initial weights, and what else was learnt while creating it."""
 
     base_N: np.ndarray
-    """In the room that was given for it."""
+    """The weights as one vector, in the memory that the caller has provided."""
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    """The model's small files, such as its tokenizer, by name."""
     adopted_LV: "Tensor | None" = None
     """Logits of the adopted checkpoint, for `peers.models.dry_run`."""
     adapted: Any = None
     """The frozen model with its adapter, in an adapter run."""
-    places: dict[str, Path] = field(default_factory=dict[str, Path])
-    """The folder of its frozen weights by their digest, for the run's first node."""
+    locations: dict[str, Path] = field(default_factory=dict[str, Path])
+    """The folder of an adapter's frozen weights by their digest, so that the run's first node finds them."""
     warnings: list[str] = field(default_factory=list[str])
 
-    def try_with(self, charter: Charter) -> None:
-        """Tries a training step as a peer will make it. Raises ModelError."""
+    def try_training_step(self, charter: Charter) -> None:
+        """Try a training step as a peer will make it, and raise a `ModelError` if it fails."""
         from peers.models.dry_run import try_model, try_step  # imports torch
 
         if self.adapted is None:
@@ -57,69 +61,106 @@ class InitialWeights:
 
 
 def create_initial_weights(
-    draft: Charter, options: RunOptions, lora: Lora | None, room: "Room", say: "Say"
+    draft: Charter, options: RunOptions, lora: Lora | None, allocate: "Room", report: "Say"
 ) -> tuple[Charter, InitialWeights]:
-    """Seeded weights for the draft's config, or those of a Hugging Face id, a model folder or a safetensors file.
+    """Return the draft with the model's facts, and the weights: seeded ones, or those that `--adopt` names.
+
+    Args:
+        allocate: Provides the memory for the vector of weights.
+        report: Receives descriptions of the progress.
 
     Raises:
-        UsageError: there is no such model, or a corpus has other tokens.
-        ModelError: the model cannot be made, fetched or read.
-        LineageError: the model is a member's own.
+        UsageError: There is no such model, or a corpus has other tokens.
+        ModelError: The model cannot be made, fetched or read.
+        LineageError: The model is a member's own.
     """
-    typed, corpora, chat_template = options.adopt, options.corpus, options.chat_template
-    if chat_template is not None and (typed is None or typed.is_file()):
+    source = options.adopt
+    if options.chat_template is not None and (source is None or source.is_file()):
         raise UsageError("--chat-template needs a model's folder or id in --adopt; a new model has its corpus's")
-    # Only a cluster's job moves a router's bias. Other runs keep the schema that earlier releases can join.
-    has_jobs = lora is None and (options.invites_members or is_for_clusters(draft.model, options))
-    if typed is None:
-        from peers.models.model import initial_state  # imports torch
 
-        if has_jobs and _has_router_bias(config_json := draft.model.config_json):
-            config_json = json.dumps(json.loads(config_json) | {SHARES_BIAS: True}, separators=(",", ":"))
-            draft = replace(draft, model=replace(draft.model, config_json=config_json))
-        state = initial_state(draft.model.config_json, options.seed, draft.outer, draft.reduce, room, say)
-        tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
-        return _with_loss(_with_state(draft, state), tokenizer), InitialWeights(state.base)
-    if typed.is_file():
-        return _from_file(draft, typed, room, say)
-    with prepare_tokenizer(typed, chat_template) as tokenizer:  # before gigabytes are downloaded
+    # Only a cluster's job moves a router's bias. Other runs keep the schema that earlier releases can join.
+    shares_bias = lora is None and (options.invites_members or is_for_clusters(draft.model, options))
+    if source is None:
+        return _from_config(draft, options, allocate, report, shares_bias=shares_bias)
+    if source.is_file():
+        return _from_file(draft, source, allocate, report)
+    return _from_checkpoint(draft, options, source, lora, allocate, report, shares_bias=shares_bias)
+
+
+def _from_config(
+    draft: Charter, options: RunOptions, allocate: "Room", report: "Say", *, shares_bias: bool
+) -> tuple[Charter, InitialWeights]:
+    """Create seeded weights for the draft's config."""
+    from peers.models.model import initial_state  # imports torch
+
+    if shares_bias and _has_router_bias(draft.model.config_json):
+        config = json.loads(draft.model.config_json) | {SHARES_BIAS: True}
+        draft = replace(draft, model=replace(draft.model, config_json=json.dumps(config, separators=(",", ":"))))
+
+    state = initial_state(draft.model.config_json, options.seed, draft.outer, draft.reduce, allocate, report)
+    tokenizer = options.corpus[0] / TOKENIZER_FOLDER if options.corpus else None
+    return _with_loss_settings(_with_state(draft, state), tokenizer), InitialWeights(state.base)
+
+
+def _from_checkpoint(
+    draft: Charter,
+    options: RunOptions,
+    source: Path,
+    lora: Lora | None,
+    allocate: "Room",
+    report: "Say",
+    *,
+    shares_bias: bool,
+) -> tuple[Charter, InitialWeights]:
+    """Adopt a language model from a Hugging Face id or a folder."""
+    chat_template = options.chat_template
+    # The tokenizer is checked first, before gigabytes of weights are downloaded.
+    with prepare_tokenizer(source, chat_template) as tokenizer:
         tokenizer_digest = tokenizer_digest_of(tokenizer)
-        if corpora and tokenizer_digest != draft.model.tokenizer_digest:
-            same = f" --chat-template {shell_word(chat_template)}" if chat_template else ""
+        if options.corpus and tokenizer_digest != draft.model.tokenizer_digest:
+            template_option = f" --chat-template {shell_word(chat_template)}" if chat_template else ""
             raise UsageError(
-                f"the corpora have other tokens than {typed}, or another --chat-template: pack their text with "
-                f"`tapestry corpus pack --tokenizer {shell_word(typed)}{same}`"
+                f"the corpora have other tokens than {source}, or another --chat-template: pack their text with "
+                f"`tapestry corpus pack --tokenizer {shell_word(source)}{template_option}`"
             )
-        found = locate.resolve(typed)
-        require_shareable(found.folder)
+        location = locate.resolve(source)
+        require_shareable(location.folder)
 
         from peers.models.checkpoint import adopt
 
-        checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora, room, say, shares_bias=has_jobs)
+        checkpoint = adopt(location.folder, draft.outer, draft.reduce, lora, allocate, report, shares_bias=shares_bias)
         files = dict(checkpoint.files)
-        if chat_template:  # then `tokenizer` is a copy
+        if chat_template:  # Then `tokenizer` is a temporary copy, which may be changed.
             (tokenizer / GENERATION_NAME).write_bytes(files.get(GENERATION_NAME, b""))
             put_stop_tokens(tokenizer, checkpoint.config_json)
             files |= {name: (tokenizer / name).read_bytes() for name in (TEMPLATE_NAME, GENERATION_NAME)}
-        head = None if lora is None else checkpoint.adapted.get_output_embeddings()
+
+        frozen_head = None if lora is None else checkpoint.adapted.get_output_embeddings()
         warnings = list(checkpoint.warnings)
-        if head is not None:
-            warnings += end_token_warnings(tokenizer, head.weight, has_corpus=bool(corpora))
+        if frozen_head is not None:
+            warnings += end_token_warnings(tokenizer, frozen_head.weight, has_corpus=bool(options.corpus))
+
     model = replace(
         draft.model,
         config_json=checkpoint.config_json,
         checkpoint_digest=checkpoint.digest,
         tokenizer_digest=tokenizer_digest if chat_template else checkpoint.tokenizer_digest,
         files_digest=digest_over(files),
-        origin=found.origin or printable(found.folder.resolve().name),
+        origin=location.origin or printable(location.folder.resolve().name),
         licence=checkpoint.licence,
         dtype=checkpoint.dtype,
         adapter=checkpoint.adapter,
     )
     charter = _with_state(replace(draft, model=model), checkpoint.state)
-    places = {} if lora is None else {model.adapter.frozen_digest: found.folder}
-    start = InitialWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, places, warnings)
-    return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
+    weights = InitialWeights(
+        base_N=checkpoint.state.base,
+        files=files,
+        adopted_LV=checkpoint.logits_LV,
+        adapted=checkpoint.adapted,
+        locations={} if lora is None else {model.adapter.frozen_digest: location.folder},
+        warnings=warnings,
+    )
+    return _with_loss_settings(charter, location.folder if model.tokenizer_digest else None), weights
 
 
 def _has_router_bias(config_json: str) -> bool:
@@ -131,19 +172,25 @@ def _has_router_bias(config_json: str) -> bool:
         return bool(router_biases(build(config_json)))
 
 
-def _from_file(draft: Charter, path: Path, room: "Room", say: "Say") -> tuple[Charter, InitialWeights]:
-    """Without statistics and masks, the preset decides whether tensors are named: `charter new` exports one vector."""
+def _from_file(draft: Charter, path: Path, allocate: "Room", report: "Say") -> tuple[Charter, InitialWeights]:
+    """Read the weights of any model from a safetensors file.
+
+    A file with buffers, such as running statistics or masks, always gets named tensors. For other files the preset
+    decides, and `charter new` treats them as one vector.
+    """
     from peers.models.model import state_of  # imports torch
     from peers.models.state_dict import read_state_dict
 
     require_shareable(path)
-    own = read_state_dict(path)
-    if own.layout.statistics or any(each.is_floating_point() for each in own.layout.constants.values()):
+    state_dict = read_state_dict(path)
+    layout = state_dict.layout
+    if layout.statistics or any(tensor.is_floating_point() for tensor in layout.constants.values()):
         if draft.training.mode == "gradient":
             raise UsageError(f"{path} has buffers, which have no gradients: take mode diloco, or leave them out")
-        draft = replace(draft, model=own.named_in(draft.model))
-    state = state_of(own.vector, draft.outer, draft.reduce, room, say)
-    return _with_state(draft, state), InitialWeights(state.base, own.layout.files())
+        draft = replace(draft, model=state_dict.named_in(draft.model))
+
+    state = state_of(state_dict.vector, draft.outer, draft.reduce, allocate, report)
+    return _with_state(draft, state), InitialWeights(state.base, layout.files())
 
 
 def _with_state(draft: Charter, state: "InitialState") -> Charter:
@@ -153,8 +200,8 @@ def _with_state(draft: Charter, state: "InitialState") -> Charter:
     return replace(draft, model=model)
 
 
-def _with_loss(draft: Charter, tokenizer: Path | None) -> Charter:
-    """Switches on BOS and the router's term only where they matter, so that older peers can join all other runs."""
-    bos = None if tokenizer is None else read_tokenizer(tokenizer).bos
-    is_routed = bool(text_config(json.loads(draft.model.config_json)).get("output_router_logits"))
-    return replace(draft, training=replace(draft.training, bos=bos is not None, router_loss=is_routed))
+def _with_loss_settings(draft: Charter, tokenizer: Path | None) -> Charter:
+    """Switch on BOS and the router's loss only where they matter, so that older peers can join all other runs."""
+    has_bos = tokenizer is not None and read_tokenizer(tokenizer).bos is not None
+    has_router_loss = bool(text_config(json.loads(draft.model.config_json)).get("output_router_logits"))
+    return replace(draft, training=replace(draft.training, bos=has_bos, router_loss=has_router_loss))

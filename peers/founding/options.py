@@ -1,6 +1,6 @@
 """A founder's options for a new run. `tapestry found` and `tapestry charter new` both fill one `RunOptions`.
 
-A field with a help text is an option of `charter new`. `found` offers fewer, and has its own texts for them.
+A field with a help text is an option of `charter new`. `found` offers fewer options, and has its own texts for them.
 """
 
 from collections.abc import Sequence
@@ -16,26 +16,23 @@ from swarm.charter.manifest import Codec, Genesis, Member, Region
 from swarm.identity.peer_id import PeerId
 
 PEOPLE_PANEL = "Who takes part"
-_NOBODY = Genesis(peers=())
+_EMPTY_GENESIS = Genesis(peers=())
 
 
-def option(panel: str | None, metavar: str | None, text: str, *names: str, **more: Any) -> Any:
-    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=panel, **more)
+def option(panel: str | None, metavar: str | None, text: str, *names: str, **settings: Any) -> Any:
+    """Declare a Typer option whose help `text` appears in the given panel of `--help`."""
+    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=panel, **settings)
 
 
-_model, _people, _quorum, _inner, _rounds, _overlap, _privacy, _quality = (
-    partial(option, panel)
-    for panel in (
-        None,
-        PEOPLE_PANEL,
-        "Who commits a round",
-        "Inner steps",
-        "Rounds and the outer step",
-        "Rounds beside inner steps: by link and time, or as you say",
-        "What others may see",
-        "Votes on quality",
-    )
-)
+# Each of these declares an option in one panel of `--help`.
+_model = partial(option, None)
+_people = partial(option, PEOPLE_PANEL)
+_quorum = partial(option, "Who commits a round")
+_inner = partial(option, "Inner steps")
+_rounds = partial(option, "Rounds and the outer step")
+_overlap = partial(option, "Overlapping rounds with inner steps")
+_privacy = partial(option, "What others may see")
+_quality = partial(option, "Votes on quality")
 
 LoraOption = Annotated[int | None, _model("RANK", "Train only a LoRA adapter on --adopt, such as 16.")]
 LoraTargetsOption = Annotated[list[str] | None, _model("NAME,...", "The layers to adapt; all linear ones if left out.")]
@@ -44,7 +41,10 @@ ChatTemplateOption = Annotated[Path | None, _model("FILE_OR_MODEL", "For --adopt
 
 @dataclass(frozen=True, kw_only=True)
 class RunOptions:
-    """None leaves a value to the preset (`presets.py`), which may choose it by the model."""
+    """Everything that a founder has said about a new run.
+
+    A value of None is left to the preset (`presets.py`), which may choose it to suit the model.
+    """
 
     name: str = ""
     description: str = ""
@@ -53,21 +53,23 @@ class RunOptions:
     regions: tuple[Region, ...] = ()
     members: tuple[Member, ...] = ()
     founders: tuple[PeerId, ...] = ()
-    genesis: Genesis = _NOBODY
+    genesis: Genesis = _EMPTY_GENESIS
     config_json: str = ""
-    """Of a new model. Without it and `adopt`, the model is the largest that `gpu_gb` holds."""
+    """The config of a new model. Without it and `adopt`, the model is the largest that fits into `gpu_gb`."""
     gpu_gb: float = 8.0
-    """Memory of the smallest card that is to take part."""
+    """The memory of the smallest card that should be able to take part."""
     shares: Sequence[float | None] = ()
-    """Each corpus's share of the mixture; None follows the sizes. Empty: all shards are dealt as one set."""
+    """Each corpus's share of the mixture, or None to follow the sizes. If empty, all shards are dealt as one set."""
     replays: bool = False
     """Whether the last corpus is general text, which does not decide the length of the run."""
     peers: int | None = None
+    """How many machines are expected to train at once."""
     invites_members: bool = False
-    """Any of them may bring a cluster."""
+    """Whether the run has invited members, any of whom may bring a cluster."""
     tflops: float | None = None
-    """The expected swarm: its machines, and the speed of one in training."""
+    """The training speed of one expected machine."""
     epsilon: float = 0.0
+    """The budget of differential privacy, or 0 for none."""
     tokens: int | None = None
     warmup_steps: int | None = None
 
@@ -94,14 +96,15 @@ class RunOptions:
 
     quorum: Annotated[
         Literal["majority", "committee", "available"] | None,
-        _quorum(
-            "RULE", "majority of the last round; committee of three (one member, --round-seconds); available: may fork."
-        ),
+        _quorum("RULE", "majority of the last round; committee of three; or available (deprecated: may fork)."),
     ] = None
-    island: Annotated[bool, _quorum(None, "Train on while cut off from the quorum.", "--island/--no-island")] = True
+    train_partitioned: Annotated[
+        bool,
+        _quorum(None, "Keep training while cut off from the quorum.", "--train-partitioned/--no-train-partitioned"),
+    ] = True
 
     mode: Annotated[
-        Literal["diloco", "gradient"], _inner("MODE", "Average pseudo-gradients (diloco) or gradients (gradient).")
+        Literal["diloco", "gradient"], _inner("MODE", "diloco averages updates; gradient (deprecated), gradients.")
     ] = "diloco"
     inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps between averages.", min=1)] = None
     target_tokens: Annotated[int, _inner("N", "End rounds by tokens.", min=0)] = 0
@@ -116,7 +119,7 @@ class RunOptions:
     rounds: Annotated[
         int | None, _inner("N", "Rounds of the run: the rate falls in the last fifth, or when members amend it.", min=1)
     ] = None
-    seed: Annotated[int, _inner("N", "Of untrained weights.", min=0)] = 0
+    seed: Annotated[int, _inner("N", "Seed of untrained weights.", min=0)] = 0
 
     outer: Annotated[
         Literal["nesterov", "adamw"], _rounds("RULE", "Outer optimizer, which every peer applies: nesterov or adamw.")
@@ -135,9 +138,9 @@ class RunOptions:
     ] = None
     codec: Annotated[
         Codec | None,
-        _rounds("CODEC", f"{', '.join(get_args(Codec))}: of updates; slow links lower the default."),
+        _rounds("CODEC", f"Codec of updates ({', '.join(get_args(Codec))}); slow links lower the default."),
     ] = None
-    result_codec: Annotated[Codec | None, _rounds("CODEC", "Of means; follows --codec.")] = None
+    result_codec: Annotated[Codec | None, _rounds("CODEC", "Codec of means; follows --codec.")] = None
     levels: Annotated[
         int, _rounds("N", "2: regions reduce among themselves first; 1: all peers are one group.", min=1, max=2)
     ] = 2
@@ -192,16 +195,20 @@ class RunOptions:
 
     @property
     def is_secure(self) -> bool:
+        """Whether the founder asked for secure aggregation."""
         return self.aggregation == "secure_sum"
 
     @property
     def waits(self) -> bool | None:
-        """Whether trainers wait for each round; None leaves it to the links, unless rounds are due after seconds."""
-        return self.is_secure or bool(self.wait) if self.round_seconds else self.wait
+        """Whether trainers wait for each round, or None if the speed of the links is to decide that."""
+        if self.round_seconds:
+            return self.is_secure or bool(self.wait)
+        return self.wait
 
     @property
     def sets_outer(self) -> bool:
-        return (self.outer, self.outer_lr, self.outer_momentum) != ("nesterov", None, None)
+        """Whether the founder chose anything about the outer optimizer."""
+        return self.outer != "nesterov" or self.outer_lr is not None or self.outer_momentum is not None
 
 
 RELEASED_DEFAULTS = RunOptions(
@@ -216,4 +223,4 @@ RELEASED_DEFAULTS = RunOptions(
     link_mbit=100.0,
     initial_rms=0.01,
 )
-"""As `charter new --help` shows them. Apart from the link, they are the defaults of the charter's own fields."""
+"""The defaults that `charter new --help` shows. Apart from the link, they are those of the charter's own fields."""

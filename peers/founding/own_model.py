@@ -1,4 +1,4 @@
-"""The settings of a run whose members bring their own model and training loop.
+"""The preset of a run whose members bring their own model and training loop (`found --adopt FILE.safetensors`).
 
 Nothing is known of such a model's speed, rate or data. So rounds are due by the clock, and the outer step is the plain
 mean, which suits trained and untrained weights alike.
@@ -19,32 +19,33 @@ from swarm.charter.rules import MAX_ROUND_S
 from swarm.errors import UsageError
 
 _MIN_ROUND_S = 5.0
-"""Leaves a CPU time for some steps of a small net."""
-_RATE = 1e-3
+"""This leaves a CPU time for some steps of a small network."""
+_DEFAULT_RATE = 1e-3
 """The default of torch's AdamW."""
 
 
 def _complete(draft: Charter, options: RunOptions) -> Charter:
-    """A small model travels in one fragment, because weights in `channels_last` cannot be cut."""
+    """Complete the draft. A small model travels in one fragment, because weights in `channels_last` cannot be cut."""
     from peers.models.state_dict import read_state_dict  # imports torch
 
     file = options.adopt
     assert file is not None, "this preset is for a safetensors file"
     if all(file.with_name(name).is_file() for name in (CONFIG_NAME, TOKENIZER_NAME)):
         raise UsageError(
-            f"{file} lies beside a language model's config and tokenizer: give the model's whole folder. For a "
+            f"{file} is stored beside a language model's config and tokenizer: give the model's whole folder. For a "
             "training loop of your own, write the model to another folder with safetensors.torch.save_model"
         )
     for option, value in (("--corpus", options.corpus), ("--peers", options.peers), ("--tflops", options.tflops)):
         if value:
             raise UsageError(f"{option} is for the built-in trainer, and {file} needs your own loop: leave it out")
+
     training = replace(
         draft.training,
         waits=False,
         # A step counts as one token unless the loop reports more. The limits on means then grow with the steps.
         batch_size=options.batch_size or 1,
         sequence_length=options.sequence_length or 1,
-        inner_lr=options.inner_lr or _RATE,
+        inner_lr=options.inner_lr or _DEFAULT_RATE,
         recipe=replace(draft.training.recipe, warmup_steps=options.warmup_steps or 0),
     )
     charter = replace(
@@ -57,32 +58,39 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         weights=Weights(policy="tokens"),
         quorum=Quorum(kind="committee", spread=True),
     )
+
     training = replace(training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
     usual_s = min(MAX_ROUND_S, max(_MIN_ROUND_S, link_round_seconds(charter, options.link_mbit)))
     return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
 
 
-PRESET = Preset(_complete, tries_new_models=False, notes_corpora=False)
+PRESET = Preset(_complete, tries_new_models=False, saves_corpus_locations=False)
 
 
 def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:
-    """The settings that concern a loop, as fields for `--json` and as lines."""
+    """Return the settings that concern a training loop, as fields for `--json` and as lines for people."""
     from peers.founding.summary import hyperparameters_json
 
-    training, statistics = charter.training, charter.model.statistics
-    buffers = (
-        f"with {statistics:,} values of running statistics"
-        if statistics
-        else "which has no running statistics: if the model has BatchNorm, save its whole state_dict"
-    )
-    return {"recipe": hyperparameters_json(charter), "statistics": statistics, "warnings": []}, [
+    training = charter.training
+    statistics = charter.model.statistics
+    if statistics:
+        buffers = f"with {statistics:,} values of running statistics"
+    else:
+        buffers = "which has no running statistics: if the model has BatchNorm, save its whole state_dict"
+
+    if training.round_seconds:
+        due = f"a round is due every {training.round_seconds:g} s (--round-seconds)"
+    else:
+        due = f"a round is due after {training.round_steps:,} steps of every peer (--inner-steps)"
+
+    fields: dict[str, Any] = {"recipe": hyperparameters_json(charter), "statistics": statistics, "warnings": []}
+    lines = [
         "each peer trains with a loop of its own, as in examples/vision.py:",
         "  with swarm.join(INVITE) as run:",
         "      optimizer = run.wrap(model, optimizer)",
         f"rounds average the floating-point tensors of {options.adopt}, {buffers}",
-        f"a round is due every {training.round_seconds:g} s (--round-seconds)"
-        if training.round_seconds
-        else f"a round is due after {training.round_steps:,} steps of every peer (--inner-steps)",
+        due,
         f"a loop keeps its own learning rate, or follows the run's {training.inner_lr:g} (--inner-lr) with set_rate",
     ]
+    return fields, lines

@@ -1,6 +1,6 @@
 """Finds the device that this machine trains on, before anything is downloaded. Imports no torch.
 
-`tapestry peer`, `tapestry doctor` and `tapestry bench device` share `find`. The driver's files say whether there is an
+`tapestry join`, `tapestry doctor` and `tapestry bench device` share `find`. The driver's files say whether there is an
 accelerator. A throwaway process tries whether it starts, and at which level of the trainer's sandbox. An accelerator
 that starts at no level is an error with its cause and remedy. The CPU takes the place only of integrated graphics and
 of a card without a driver, and never without a warning.

@@ -78,7 +78,7 @@ def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = Fals
         return Reading(None, None, 0)
     if not adopted:
         raise ModelError(
-            "this run's tokens are those of the checkpoint it began from: give `peer --adopt` the tokenizer's folder"
+            "this run's tokens are those of the checkpoint it began from: give `join --adopt` the tokenizer's folder"
         )
     folder = Path(adopted)
     if tokenizer_digest_of(folder) != wanted:

@@ -104,7 +104,7 @@ def clean(folder: CorpusFolder, count: Count) -> list[str]:
     if other and CONTENTS_NAME not in names:
         raise StateError(
             f"{folder.path} holds {printable(min(other))}, and this folder is only for checked frozen weights: put "
-            "that model elsewhere, and give it to `tapestry peer --adopt`"
+            "that model elsewhere, and give it to `tapestry join --adopt`"
         )
     faults: list[str] = []
     CorpusFolder.begin(folder.path, folder.encoded)

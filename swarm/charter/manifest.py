@@ -80,7 +80,8 @@ class RateDecay(_Part, frozen=True, kw_only=True):
 
 class Training(_Part, frozen=True, kw_only=True):
     mode: Literal["diloco", "gradient"] = "diloco"
-    """With `diloco`, peers average their weight changes. With `gradient`, they average gradients (open data only)."""
+    """With `diloco`, peers average their weight changes. With `gradient`, they average gradients (open data only).
+    `gradient` is deprecated."""
     inner_steps: int = 10
     """DiLoCo's H. A round has `inner_steps / fragments` steps, unless `round_seconds` or `target_tokens` is set."""
     target_tokens: int = 0
@@ -263,7 +264,8 @@ class Quorum(_Part, frozen=True, kw_only=True):
     kind: Literal["majority", "available", "committee"] = "majority"
     """With `majority`, a round needs more than half of the votes, counted by member, so a minority pauses. With
     `committee`, only three peers of the last round vote, or one in a small swarm. With `available` (open runs and open
-    data only), any peers that are present continue, and the chain with more contributions wins after a partition."""
+    data only), any peers that are present continue, and the chain with more contributions wins after a partition.
+    `available` is deprecated."""
     island: bool = True
     """Whether a peer without a quorum trains on locally until it is back. `training.late` decides about those steps."""
     spread: bool = False

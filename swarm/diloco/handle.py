@@ -42,7 +42,7 @@ _TORCHRUN = "TORCHELASTIC_RUN_ID"
 class GivenNode:
     """The node of the peer that this script trains for.
 
-    `tapestry peer --trainer` starts a script beside its node, and gives the script a socket to it. Of a script's ranks,
+    `tapestry join --trainer` starts a script beside its node, and gives the script a socket to it. Of a script's ranks,
     only the first has a node of its own, given or started.
     """
 
@@ -58,10 +58,10 @@ class GivenNode:
         except (KeyError, ValueError, OSError):
             if _TORCHRUN in os.environ:
                 raise UsageError(
-                    "torchrun closes what a peer gives its script: leave it out, and say `tapestry peer --devices N`"
+                    "torchrun closes what a peer gives its script: leave it out, and say `tapestry join --devices N`"
                 ) from None
             raise UsageError(
-                f"{CONTROL_VARIABLE} and {SHARED_VARIABLE} are for tapestry peer --trainer to set: unset them"
+                f"{CONTROL_VARIABLE} and {SHARED_VARIABLE} are for tapestry join --trainer to set: unset them"
             ) from None
 
     def close(self) -> None:

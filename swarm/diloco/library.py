@@ -14,7 +14,7 @@ Several ranks are one peer: `torchrun --standalone --nproc-per-node 8 loop.py`. 
 before `join`, and DistributedDataParallel or `fully_shard` keeps the model together.
 
 The loop's own process is the trainer, and nothing but its author keeps it off the network: its isolation is "none". If
-`tapestry peer --trainer` starts the same script, the script is sandboxed.
+`tapestry join --trainer` starts the same script, the script is sandboxed.
 """
 
 import json
@@ -70,7 +70,7 @@ def join(
 ) -> Swarm:
     """Starts the node process and waits until it has verified the run's charter.
 
-    If `tapestry peer --trainer` has started this script, the node is already running with that command's settings, so
+    If `tapestry join --trainer` has started this script, the node is already running with that command's settings, so
     all arguments are ignored. With several ranks, rank 0 starts the node, and only its arguments are used.
 
     Args:
@@ -92,7 +92,7 @@ def join(
     Raises:
         UsageError: nothing to join through, a damaged invite, or a file that does not exist.
         UnlabelledDataError: the run is not open and no policy was found, or the policy lists no data sets.
-        PolicyError: the policy is invalid, or demands a sandbox, which needs `tapestry peer --trainer`.
+        PolicyError: the policy is invalid, or demands a sandbox, which needs `tapestry join --trainer`.
         NetworkError: the node could not come up; the message is its cause.
     """
     ranks = ranks_here()
@@ -210,7 +210,7 @@ def _policy(policy: PathText | None, charter: PathText | None) -> Policy:
     if path is not None:
         read = read_policy(path)
         if not is_enough(NONE, read.isolation):
-            cause = f"{refusal(*UNCONFINED, read.isolation)}: start it with tapestry peer --trainer"
+            cause = f"{refusal(*UNCONFINED, read.isolation)}: start it with tapestry join --trainer"
             raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)
         if not read.datasets:
             raise UnlabelledDataError(f"{path} has no [[dataset]]: data without a label is refused")

@@ -110,7 +110,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """Parameters that every rank has whole: the first rank makes the update of them."""
         ours = self._weights if ranks.is_first else [place for place in self._weights if place.is_shard]
         if ranks.count > 1 and training.mode == "gradient":
-            raise ModelError("runs of mode `gradient` are for one device: start one rank (`peer --devices 1`)")
+            raise ModelError("runs of mode `gradient` are for one device: start one rank (`join --devices 1`)")
         self._end, self._shared, self._training = end, shared, training
         self._gradient_N = np.zeros(shared.grid.elements, np.float32) if training.mode == "gradient" else None
         whole = Grid(shared.grid.elements, chunk_elements)

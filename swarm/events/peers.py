@@ -281,7 +281,7 @@ class FirstCounted(Event, frozen=True, kw_only=True):
 
     round: int
     seconds: float
-    """From the start of the command (`tapestry peer`, `swarm.join`) to the commit."""
+    """From the start of the command (`tapestry join`, `swarm.join`) to the commit."""
     imports_s: float
     """Until the node had finished its imports."""
     daemon_s: float

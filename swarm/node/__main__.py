@@ -1,4 +1,4 @@
-"""`python -m swarm.node CONFIG_JSON`: a node process. Not for people: `tapestry peer` and `swarm.join` start it."""
+"""`python -m swarm.node CONFIG_JSON`: a node process. Not for people: `tapestry join` and `swarm.join` start it."""
 
 import sys
 

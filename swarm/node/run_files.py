@@ -227,7 +227,7 @@ class Downloads:
                     break
             if monotonic_s() >= warn_s:
                 warn_s, why = math.inf, next(iter(faults.values()), "no peer has it")
-                remedy = "start its bootstrap node, or use `peer --adopt`"
+                remedy = "start its bootstrap node, or use `join --adopt`"
                 text = f"nobody gives the model's tokenizer so far ({why}): {remedy}"
                 self.sink(events.Note(text=text, is_warning=True, holds_up="files" if self.config.has_trainer else ""))
             await asyncio.sleep(_ASK_AGAIN_S)

@@ -130,7 +130,7 @@ class ModelDownload:
         if base_N is not None:
             warning = doubt and f"round {wanted} may not be the newest, because {doubt}: {_TO_BE_SURE}"
             return Taken(self.chain.position(wanted), base_N, warning)
-        remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
+        remedy = "take the newest round, or the state folder of a `tapestry join --archive`"
         if wanted and self.chain.has_only_bootstrap_nodes:
             remedy = f"only peers keep it, so try again while one is online, or {_USE_STATE_FOLDER}"
         elif wanted == self.chain.end.round:

@@ -6,9 +6,9 @@
     STATE/records/000007        commit record of round 7
     STATE/tokens                the tokens on record at some of these rounds; only a cache (swarm.storage.tokens)
     STATE/results/000007-ab12   encoded results of a value of round 7, in grid order. The last `kept_rounds` stay,
-                                and all since the newest snapshot; with `tapestry peer --archive` all stay
+                                and all since the newest snapshot; with `tapestry join --archive` all stay
     STATE/snapshots/000007      base and outer-optimiser state after round 7 (safetensors); the last two, or as many as
-                                `tapestry peer --checkpoints` says. State 0 stays too if `Model.is_from_folder`. An
+                                `tapestry join --checkpoints` says. State 0 stays too if `Model.is_from_folder`. An
                                 auxiliary peer keeps older ones as well (swarm.storage.history)
     STATE/residual              the rest of this peer's updates that no round has taken (swarm.storage.checkpoints)
     STATE/spent                 the last round in which this peer revealed a self-mask (swarm.reduce.secure)

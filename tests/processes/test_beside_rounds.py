@@ -25,7 +25,7 @@ def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(t
         *("--min-contributors", 1, "--single-update-may-cross", "--chunk-elements", 256),
         *("--no-wait", "--fragments", FRAGMENTS),
     )
-    assert (made["waits"], made["fragments"]) == (False, FRAGMENTS) and "trainers go on meanwhile" in made["pacing"]
+    assert (made["waits"], made["fragments"]) == (False, FRAGMENTS) and "trainers continue meanwhile" in made["pacing"]
     done("charter", "sign", charter, "--identity", tmp_path / "ada.key")
     node = Running(
         *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),

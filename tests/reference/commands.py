@@ -5,7 +5,7 @@ from typing import Any
 import typer
 from typer.core import TyperArgument, TyperGroup
 
-from peers.cli.app import COMMAND_GROUPS, app
+from peers.cli.app import COMMAND_GROUPS, MAIN_COMMANDS, app
 from peers.cli.output import FAILED, WRONG_USAGE
 from tests.reference.docstrings import prose
 from tests.reference.markdown import Blocks, bullets, escaped, fenced, grid
@@ -93,8 +93,10 @@ def _parameters(path: str, command: Any) -> Blocks:
 
 
 def page() -> Blocks:
-    commands = typer.main.get_group(app).commands
-    yield from ("# Commands", _INTRODUCTION)
+    commands = {name: command for name, command in typer.main.get_group(app).commands.items() if not command.hidden}
+    yield from ("# Commands", "Most people need only these ten commands.")
+    rows = [(f"[`{name}`](#tapestry-{name.replace(' ', '-')})", purpose) for name, purpose in MAIN_COMMANDS.items()]
+    yield from (grid(("Command", "Use it to"), rows), _INTRODUCTION)
     links = {name: f"[`{name}`](#tapestry-{name})" for name in commands}
     yield bullets(f"{group}: {', '.join(links[name] for name in names)}" for group, names in COMMAND_GROUPS.items())
     yield from ("## Exit codes", _OUTPUT, grid(("Code", "Meaning"), _EXIT_CODES))

@@ -45,7 +45,7 @@ def test_a_unit_starts_a_command_that_exists(path: Path) -> None:
     typed = [word for word in words if word.startswith("--")]
     assert typed and set(typed) <= options(words)
     names = set(re.findall(r"\$\{?([A-Z]+)\}?", service(path)["ExecStart"]))
-    example = DEPLOY / "systemd" / f"{words[0]}.env.example"
+    example = DEPLOY / "systemd" / f"{path.stem.removeprefix('tapestry-').rstrip('@')}.env.example"
     assigned = {line.partition("=")[0] for line in example.read_text().splitlines() if not line.startswith("#")}
     assert names == assigned
 

@@ -62,7 +62,7 @@ def new(
         **{each: value for each, value in values.items() if each not in left_open},
     )
     with interrupt_on_signals(), ProgressReporter() as doing:
-        charter, warnings = write_charter(out, options, RELEASED, doing.say)
+        charter, warnings = write_charter(out, options, RELEASED, doing.report)
     pacing = explain_pacing(charter, options)
     notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
     notes += "".join(f"warning: {text}\n" for text in warnings)

@@ -100,7 +100,7 @@ def new(
         f"restart of term {document.term} after round {number} in {out}\n"
         f"next: {needed} of {founders} founders run `tapestry charter restart sign {shell_word(out)} "
         f"--charter {shell_word(charter)} --identity KEY`, and one surviving peer is started again with "
-        "`tapestry peer --restart`",
+        "`tapestry join --restart`",
         as_json=json,
     )
 

@@ -30,7 +30,7 @@ def pack_corpus(
     folder: Annotated[
         Path,
         typer.Argument(
-            help="Data folder, as for `tapestry peer --data`; or a Hugging Face data set, as "
+            help="Data folder, as for `tapestry join --data`; or a Hugging Face data set, as "
             "hf://datasets/OWNER/NAME, with an optional @REVISION and /CONFIG, /FOLDER or /PATTERN."
         ),
     ],
@@ -165,7 +165,8 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
         for place, source in enumerate(corpus.sources)
     ]
     targets = sum(shard.targets for shard in corpus.shards)
-    chat = f"{format_count(corpus.conversations, 'conversation')} among them, with {format_count(targets, 'token')} of answers"
+    conversations = format_count(corpus.conversations, "conversation")
+    chat = f"{conversations} among them, with {format_count(targets, 'token')} of answers"
     document: dict[str, Any] = {
         "folder": str(folder),
         "name": corpus.name,

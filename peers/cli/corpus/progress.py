@@ -24,7 +24,7 @@ class _Shown:
 
     def doing(self, text: str, share: float | None) -> None:
         if self._bar.disable:
-            self._lines.say(text if share is None else f"{text}, {share:.0%}")
+            self._lines.report(text if share is None else f"{text}, {share:.0%}")
         else:
             total = None if share is None else 1
             self._bar.update(self._task, description=text, total=total, completed=share or 0, visible=True)

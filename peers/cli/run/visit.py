@@ -109,9 +109,9 @@ def visit(
         async def inside(network: Network) -> T:
             entrance = await enter(network, found, Visitor(visitor, passport))
             await entrance.look()
-            return await work(Visit(entrance, key, encode(found), doing.say))
+            return await work(Visit(entrance, key, encode(found), doing.report))
 
-        doing.say("looking for the run")
+        doing.report("looking for the run")
         return run_until_signal(from_outside(visitor, inside))
 
 

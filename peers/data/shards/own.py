@@ -92,7 +92,7 @@ def packed_text(
         return folder
     try:
         empty(place)
-        with hidden_beside(folder, "tapestry peer") as scratch:
+        with hidden_beside(folder, "tapestry join") as scratch:
             files = sort_by_dataset([local_file(file) for file in given.trained])
             packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=given.held_out)
             end = write_shards(scratch, packing, PackPosition(), progress)

@@ -146,9 +146,13 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
     return command
 
 
-app.command("cpt")(_single("cpt", "Private continued pre-training, on text."))
-app.command("sft")(_single("sft", "Supervised fine-tuning, on JSON lines of prompt and completion, or of messages."))
-app.command("dpo")(_single("dpo", "Preference alignment (DPO), on JSON lines of prompt, chosen and rejected."))
+app.command("cpt", hidden=True)(_single("cpt", "Private continued pre-training, on text."))
+app.command("sft", hidden=True)(
+    _single("sft", "Supervised fine-tuning, on JSON lines of prompt and completion, or of messages.")
+)
+app.command("dpo", hidden=True)(
+    _single("dpo", "Preference alignment (DPO), on JSON lines of prompt, chosen and rejected.")
+)
 
 
 @app.command("evaluate")

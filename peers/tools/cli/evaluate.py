@@ -84,8 +84,8 @@ def evaluate(
         from peers.tools.export.source import BaseFetcher
 
         # Tasks come first: a wrong one must not cost the download of a model.
-        loaded = [] if wanted is None else load_tasks(wanted, Path(scratch), doing.say, allows_code=allow_code)
-        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
+        loaded = [] if wanted is None else load_tasks(wanted, Path(scratch), doing.report, allows_code=allow_code)
+        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.report, warn=warn)
         opened = open_model(model, round_number, fetcher)
         context, held, asking = scoring.choose_window(opened, sequence_length, _CONTEXT), None, None
         if accounting is not None:

@@ -77,7 +77,7 @@ def write(
     key = Identity.load(key_file)
     extras = Extras(builds, policies, passport, key_file if with_private_key else None)
     with interrupt_on_signals(), ProgressReporter() as doing:
-        found = write_bundle(state, out, key, extras, at=unix_s(), say=doing.say)
+        found = write_bundle(state, out, key, extras, at=unix_s(), say=doing.report)
     _show(found, {"bundle": str(out), "bytes": out.stat().st_size}, f"{found.text}\nwritten to {out}", as_json=json)
 
 
@@ -91,7 +91,7 @@ def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFla
 
     witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
     with interrupt_on_signals(), ProgressReporter() as doing, temporary_folder("tapestry-exit-") as scratch:
-        doing.say(_CHECKING)
+        doing.report(_CHECKING)
         found = check_bundle(bundle, _run_id(run_id), witnesses, Path(scratch))
     _show(found, {"bundle": str(bundle)}, found.text, as_json=json)
 
@@ -104,7 +104,7 @@ def restore(
     witness: Witness = None,
     json: JsonFlag = False,
 ) -> None:
-    """Check a bundle and unpack it: OUT/state is a state folder for `tapestry peer --state`."""
+    """Check a bundle and unpack it: OUT/state is a state folder for `tapestry join --state`."""
     from peers.tools.exit.check import check_bundle
 
     witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
@@ -116,7 +116,7 @@ def restore(
     ):
         unpacked = Path(scratch) / "bundle"
         unpacked.mkdir()
-        doing.say(_CHECKING)
+        doing.report(_CHECKING)
         found = check_bundle(bundle, _run_id(run_id), witnesses, unpacked)
         unpacked.rename(out)
     _show(found, {"bundle": str(bundle), "folder": str(out)}, f"{found.text}\nunpacked to {out}", as_json=json)

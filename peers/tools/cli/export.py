@@ -88,12 +88,12 @@ def export(
             ProgressReporter() as doing,
             hidden_beside(out, "tapestry export") as new,
         ):
-            fetcher = BaseFetcher(scratch=new, identity=identity, say=doing.say, warn=warn, check=wanted.check)
+            fetcher = BaseFetcher(scratch=new, identity=identity, say=doing.report, warn=warn, check=wanted.check)
             verified = fetcher.base(found, round_number)
             if form != "peft":
                 fetcher.frozen(found, verified)
             wanted.check(verified.run)  # again: the base may lie on this disk by now
-            wanted.write(verified, new, doing.say)
+            wanted.write(verified, new, doing.report)
     except KeyboardInterrupt:
         if out.exists():
             raise
@@ -132,7 +132,7 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer that took Ctrl+C has ended
     with interrupt_on_signals(), ProgressReporter() as doing:
-        folder = export_final(state, doing.say)
+        folder = export_final(state, doing.report)
     which = "the final model" if ended.is_final else "this peer's newest model"
     told = f"{which}, of round {ended.round}, is verified and written to {folder}"
     if (folder / ADAPTER_NAME).exists():
@@ -175,9 +175,9 @@ def sample(
         from peers.tools.export.sampling import Sampling, write_text
         from peers.tools.export.source import BaseFetcher
 
-        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
+        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.report, warn=warn)
         opened = open_model(model, round_number, fetcher)
-        doing.say(f"writing up to {max_tokens:,} tokens")
+        doing.report(f"writing up to {max_tokens:,} tokens")
         sampling = Sampling(chat=chat, temperature=0 if greedy else temperature, max_tokens=max_tokens, seed=seed)
         made = write_text(opened, prompt, sampling)
     document = {

@@ -75,14 +75,14 @@ def page(
 
         def say(text: str) -> None:
             if not is_ready:
-                doing.say(text)
+                doing.report(text)
 
         def ready(figures: Figures) -> None:
             nonlocal is_ready
             if is_ready:
                 return
             is_ready = True
-            doing.say("")
+            doing.report("")
             if figures.may_be_behind:
                 warn(
                     f"the run may be further than round {figures.round:,}, and the page says so: "

@@ -43,7 +43,7 @@ async def check_charter(caller: Caller, address: Multiaddr) -> Finding:
     except (NetworkError, CharterError) as error:
         return wrong("charter", f"{address}: {error}", "ask whoever runs it")
     return good(
-        "charter", f'"{charter.run.name}", {charter.admission.kind} admission; pin it with `peer --run-id {run.id}`'
+        "charter", f'"{charter.run.name}", {charter.admission.kind} admission; pin it with `join --run-id {run.id}`'
     )
 
 

@@ -91,7 +91,7 @@ one its heads were signed over; each policy is the one that its digest names; ev
 
 checks it all and unpacks it. Then, as the same peer:
 
-    tapestry peer --join MULTIADDR --state FOLDER/state --identity KEY --passport PASSPORT --data DATA{adopt}
+    tapestry join --join MULTIADDR --state FOLDER/state --identity KEY --passport PASSPORT --data DATA{adopt}
 
 MULTIADDR is the address of any peer or bootstrap node of the run. KEY is the peer's key file{key_hint}.
 Never start one peer in two places: if the original has gone on since this bundle was made, take a new key, a new

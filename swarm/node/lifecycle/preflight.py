@@ -149,7 +149,7 @@ class Preflight:
         ):
             raise NetworkError(
                 f"{' and '.join(self._config.join)} run a release that hands no passports over: ask a member for a "
-                "passport file, and start `tapestry peer` with it"
+                "passport file, and start `tapestry join` with it"
             )
         ways = by_peer(self._joins)
         while True:

@@ -1,4 +1,4 @@
-"""The node process: network and ledger, no data. `tapestry peer` and `swarm.join` start it as `python -m swarm.node`.
+"""The node process: network and ledger, no data. `tapestry join` and `swarm.join` start it as `python -m swarm.node`.
 
     daemon up -> charter fetched, verified, pinned -> DHT joined -> state verified -> rounds until told to stop
 

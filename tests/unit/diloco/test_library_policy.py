@@ -35,7 +35,7 @@ def test_only_an_open_run_takes_what_no_policy_labels() -> None:
 
 def test_a_policy_that_demands_isolation_is_not_met_by_a_plain_loop(tmp_path: Path) -> None:
     (tmp_path / "policy.toml").write_text('version = 2\ndataset = []\nisolation = "network namespace"\n')
-    cause = 'demands isolation "network namespace", this machine reaches "none".*tapestry peer --trainer'
+    cause = 'demands isolation "network namespace", this machine reaches "none".*tapestry join --trainer'
     with pytest.raises(swarm.PolicyError, match=cause):
         swarm.join(bootstrap=["/ip4/127.0.0.1/tcp/1/p2p/x"], policy=tmp_path / "policy.toml")
 

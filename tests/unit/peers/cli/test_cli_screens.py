@@ -16,7 +16,15 @@ from tests.processes.processes import in_process
 def test_the_help_fits_one_screen_and_names_every_command() -> None:
     text = in_process("--help").stdout
     assert len(text.splitlines()) < 23 and max(map(len, text.splitlines())) < 80
-    assert set(get_command(app).commands) <= set(text.replace(",", "").split())
+    visible = {name for name, command in get_command(app).commands.items() if not command.hidden}
+    assert visible <= set(text.replace(",", "").split())
+
+
+def test_duplicate_commands_work_but_are_not_listed() -> None:
+    assert "peer" not in in_process("--help").stdout.replace(",", "").split()
+    assert "sft" not in in_process("build", "--help").stdout.split()
+    assert in_process("peer", "--help").returncode == 0
+    assert in_process("build", "sft", "--help").returncode == 0
 
 
 @pytest.mark.parametrize("command", ["join", "service", "service remove", "bench home"])

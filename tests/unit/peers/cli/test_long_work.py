@@ -24,17 +24,17 @@ def test_what_takes_long_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
     heard = ToldVotes()
     monkeypatch.setattr("sys.stderr", heard)
     with ProgressReporter(quiet_s=0.01, every_s=0.01) as doing:
-        doing.say("verifying round 1 of 2")
+        doing.report("verifying round 1 of 2")
         assert heard.line.wait(30)
         heard.line.clear()
-        doing.say("verifying round 2 of 2")
+        doing.report("verifying round 2 of 2")
         assert heard.line.wait(30)
     assert heard.getvalue() == "verifying round 1 of 2\nverifying round 2 of 2\n"
 
 
 def test_what_is_done_soon_says_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     with ProgressReporter() as doing:
-        doing.say("reading")
+        doing.report("reading")
     assert capsys.readouterr() == ("", "")
 
 

@@ -161,7 +161,7 @@ def test_two_commands_do_not_write_one_corpus(text: Path, tmp_path: Path) -> Non
 
 def test_progress_is_shown_without_a_terminal(text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     train, keep = vocabulary._train, Journal.keep
-    monkeypatch.setattr(progress, "Doing", partial(ProgressReporter, 0.0))
+    monkeypatch.setattr(progress, "ProgressReporter", partial(ProgressReporter, 0.0))
     monkeypatch.setattr(progress, "LINE_EVERY_S", 0.005)
     monkeypatch.setattr(vocabulary, "_train", lambda *given: (pause_s(0.5), train(*given)))
     monkeypatch.setattr(Journal, "keep", lambda *given: (pause_s(0.05), keep(*given)))

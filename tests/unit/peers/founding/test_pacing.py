@@ -41,11 +41,11 @@ def of_size(parameters: int) -> Charter:
             1,
             "at 100 Mbit/s a round takes about 0.2 s, beside 200 s of inner steps: trainers wait",
         ),
-        (1_000_000_000, FAST, False, 4, "trainers go on meanwhile, and the model travels in 4 parts"),
+        (1_000_000_000, FAST, False, 4, "trainers continue meanwhile, and the model travels in 4 parts"),
         (7_000_000_000, RunOptions(link_mbit=1000, phase_seconds=700), False, 4, "a round takes about 38 s"),
         (7_000_000_000, FAST, False, 4, "take more --inner-steps"),
         (10_000_000, fast(phase_seconds=1), False, 2, "in 2 parts"),
-        (1_000_000, fast(wait=False, fragments=1), False, 1, "trainers go on meanwhile"),
+        (1_000_000, fast(wait=False, fragments=1), False, 1, "trainers continue meanwhile"),
     ],
 )
 def test_a_run_gets_what_its_rounds_cost(

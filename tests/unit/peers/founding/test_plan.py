@@ -65,7 +65,7 @@ def test_the_tokens_last_the_expected_swarm_for_all_days(peers: int) -> None:
     assert "after about 72 days, and is at a hundredth after 90 days" in summary.format_plan(charter, options)[1]
 
 
-@pytest.mark.parametrize(("billions", "remedy"), [(3, "run finish"), (900, "raise --days")])
+@pytest.mark.parametrize(("billions", "remedy"), [(3, "run finish"), (900, "raise --valid-days")])
 def test_repeats_and_tokens_that_do_not_fit_the_days_are_named(billions: int, remedy: str) -> None:
     options = RunOptions(peers=8, tflops=10, tokens=billions * 10**9)
     text = Corpus(name="laws", digest="", bytes=1, tokens=10**9, licences=(), share=1)
