@@ -28,7 +28,7 @@ from peers.machine.drivers import allocator_settings
 from peers.machine.needs import needs_of
 from peers.machine.resources import spare_cores
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import format_count, format_large_number, format_percent, in_bytes
+from peers.terminal.figures import format_count, format_large_number, format_percent, format_size
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Charter
@@ -143,7 +143,7 @@ def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
     needed_bytes = needs_of(charter, choices).trainer_bytes
     if needed_bytes > free_bytes:
         raise BenchError(
-            f"training {name} needs about {in_bytes(needed_bytes)} of memory, and {in_bytes(free_bytes)} are free: "
+            f"training {name} needs about {format_size(needed_bytes)} of memory, and {format_size(free_bytes)} are free: "
             "close other programs, or name a smaller model with --model"
         )
 

@@ -9,7 +9,7 @@ from rich.table import Table
 from benchmarks.home.day import DAY_S, HOUR_S, MAX_DOWNLOADING, MINUTE_S, hosts, outages
 from benchmarks.home.figures import Document
 from benchmarks.report import png, table
-from peers.terminal.figures import format_count, in_bytes
+from peers.terminal.figures import format_count, format_size
 
 _SHOWN_ERRORS = 5
 _ON, _COUNTED, _OUTAGE = "#c9ced6", "#0072b2", "#d55e00"
@@ -40,15 +40,15 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "longest_pause_s": ("longest pause", _minutes),
     "largest_owner_share": ("largest owner's chunks, median round", _percent),
     "peak_owner_share": ("largest owner's chunks, worst round", _percent),
-    "leader_bytes_per_round": ("the leader's coordination, a round", in_bytes),
-    "busiest_bytes_per_round": ("any machine's coordination, worst round", in_bytes),
-    "sent_bytes_per_day": ("a PC's upload, a day", in_bytes),
-    "dht_bytes_per_day": ("of that, for the DHT", in_bytes),
-    "server_bytes_per_day": ("the server's upload, a day", in_bytes),
-    "disk_bytes_per_day": ("a PC's growth on disk, a day", in_bytes),
-    "other_disk_bytes_per_day": ("the same if it owns no chunks", in_bytes),
-    "owner_disk_bytes_per_day": ("the same if it owns chunks", in_bytes),
-    "written_bytes_per_day": ("a PC's disk writes, a day", in_bytes),
+    "leader_bytes_per_round": ("the leader's coordination, a round", format_size),
+    "busiest_bytes_per_round": ("any machine's coordination, worst round", format_size),
+    "sent_bytes_per_day": ("a PC's upload, a day", format_size),
+    "dht_bytes_per_day": ("of that, for the DHT", format_size),
+    "server_bytes_per_day": ("the server's upload, a day", format_size),
+    "disk_bytes_per_day": ("a PC's growth on disk, a day", format_size),
+    "other_disk_bytes_per_day": ("the same if it owns no chunks", format_size),
+    "owner_disk_bytes_per_day": ("the same if it owns chunks", format_size),
+    "written_bytes_per_day": ("a PC's disk writes, a day", format_size),
 }
 """Title and format of each field."""
 ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from peers.cli.output import JsonFlag, print_result
-from peers.terminal.figures import format_count, in_bytes
+from peers.terminal.figures import format_count, format_size
 from swarm.charter.countries import TAKEN_FOR_CODES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.sovereignty.lattice import join_all, restrictions_of
@@ -161,7 +161,7 @@ def _as_lines(document: dict[str, Any]) -> str:
     for title, files in (("a peer trains on", document["files"]), ("and scores on", document["held_out"])):
         lines += [title] if files else []
         for file in files:
-            size = f"{in_bytes(file['bytes'])}, {_documents(file)}"
+            size = f"{format_size(file['bytes'])}, {_documents(file)}"
             lines.append(f"  {file['path']}: {file['dataset']}, {file['label']}, {file['format']}, {size}")
     lines += ["it leaves out"] if document["left_out"] else []
     seen: Counter[str] = Counter()
@@ -172,7 +172,7 @@ def _as_lines(document: dict[str, Any]) -> str:
     lines += [f"  and {count - _MAX_LISTED:,} more: {why}" for why, count in seen.items() if count > _MAX_LISTED]
     total = document["total"]
     counts = f"{format_count(total['files'], 'file')}, {_documents(total)}"
-    size = f", {in_bytes(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens
+    size = f", {format_size(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens
     lines += [*document["hints"], counts + size]
     return "\n".join(map(printable, lines))
 

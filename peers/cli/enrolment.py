@@ -26,7 +26,7 @@ from peers.data.choice import DataSelection, require_state_outside, select_data
 from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.countries import name_of
@@ -70,12 +70,12 @@ T = TypeVar("T")
 class Enrolled:
     """The result of an enrolment."""
 
-    options: Options
-    said_choice: str
+    options: PeerOptions
+    shown_selection: str
     """The sentence on the data folder that the member has read before signing; empty if there was none."""
 
 
-def enrol(typed: Options, invitation: Invitation) -> Enrolled:
+def enrol(typed: PeerOptions, invitation: Invitation) -> Enrolled:
     """Ends the command if the member declines. Raises a TapestryError that says what to do next."""
     if typed.passport or typed.join or typed.run_id:
         raise UsageError("an invitation brings the run and the passport: leave out --join, --run-id and --passport")
@@ -119,7 +119,7 @@ def enrol(typed: Options, invitation: Invitation) -> Enrolled:
 
 
 class _Enrolment:
-    def __init__(self, options: Options, invitation: Invitation, expected: str) -> None:
+    def __init__(self, options: PeerOptions, invitation: Invitation, expected: str) -> None:
         self._options, self._invitation, self._expected = options, invitation, expected
         self._asks = has_terminal() and not (options.yes or expected)
         self._said, self._has_met = "", False
@@ -244,7 +244,7 @@ class _Enrolment:
             return run_until_signal(from_outside(key, inside))
 
 
-def _choose_text(options: Options) -> DataSelection | None:
+def _choose_text(options: PeerOptions) -> DataSelection | None:
     """Returns the files that the peer will train on; None if it reads no data folder."""
     if options.data is None or options.cluster is not None:
         return None
@@ -253,11 +253,11 @@ def _choose_text(options: Options) -> DataSelection | None:
     return select_data(options.data, options.policy, shows_all=shows_all)
 
 
-def _restrictions(options: Options, choice: DataSelection | None, invitation: Invitation) -> Restrictions:
+def _restrictions(options: PeerOptions, choice: DataSelection | None, invitation: Invitation) -> Restrictions:
     """Those of the member's text. Finds an invitation that went to the wrong member, before it is used up."""
     homes, bound = [options.country()], list[Restrictions]()
     if options.cluster is not None:
-        bound = [cluster.restrictions(cluster.policy_of(options))[0]]
+        bound = [cluster.job_restrictions(cluster.read_job_policy(options))[0]]
     elif choice is not None:
         bound = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
     homes += [code for each in bound for code in each.residency or ()]
@@ -284,7 +284,7 @@ def _compare(expected: str, digest: str) -> None:
         )
 
 
-def _with_privacy(options: Options) -> Options:
+def _with_privacy(options: PeerOptions) -> PeerOptions:
     charter, path = files.read(options.folder / _SHOWN_NAME).charter, options.folder / _POLICY_NAME
     if not charter.privacy.epsilon or options.data is None or options.cluster:
         return options

@@ -16,7 +16,7 @@ from peers.founding import corpora, expected_swarm
 from peers.founding.hyperparameters import is_for_cpus
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
 from peers.machine.scratch import hidden_beside
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.charter import files, passport, rules
 from swarm.charter.checks import check_once, folded
 from swarm.charter.countries import all_codes
@@ -271,8 +271,8 @@ def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[st
         "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
         if charter.admits_volunteers
         else f"you admit each machine: `{joins}` shows the line for it there",
-        f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
-        f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
+        f"the server keeps the model and votes: it needs {format_size(server.memory_bytes)} of memory, "
+        f"{format_size(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
         "it also keeps older checkpoints for rollbacks, by default in up to a third of its free disk",
         *summary.format_small_server(charter),
         summary.format_auxiliary_peers(charter),
@@ -306,7 +306,7 @@ def _frozen_line(charter: Charter, adopt: Path | None) -> list[str]:
 
     if not charter.model.is_adapter:
         return []
-    weights = f"the frozen weights, {in_bytes(charter.model.adapter.frozen_bytes)},"
+    weights = f"the frozen weights, {format_size(charter.model.adapter.frozen_bytes)},"
     if pinned(charter.model.origin):
         return [f"peers take {weights} from Hugging Face, or else from a peer or bootstrap node that has them"]
     return [f"peers take {weights} from the server: if it is another machine, copy {adopt} there and give --adopt"]

@@ -204,10 +204,10 @@ def admit(
 
     import uvloop
 
-    from peers.running.visiting import hand_over
+    from peers.running.visiting import deliver_passport
 
     member = Identity.load(identity)
-    signing = hand_over(found, lambda run: _issued(run.rules, member, peer_id, jurisdiction, valid_days))
+    signing = deliver_passport(found, lambda run: _issued(run.rules, member, peer_id, jurisdiction, valid_days))
     payload = uvloop.run(signing).payload
     document = {"peer_id": payload.peer_id, "member": payload.member, "region": payload.region}
     where = countries.named(payload.jurisdiction)

@@ -25,16 +25,16 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
         pausing.pause(folder)
     for folder in running:
         until_s = process_s() + _LIMIT_S
-        while not pausing.rests(folder) and state_folders.is_held(folder):  # until its trainer has ended
+        while not pausing.is_idle(folder) and state_folders.is_in_use(folder):  # until its trainer has ended
             if process_s() > until_s:
                 pausing.resume(folder)
                 raise StateError(
                     f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
                 )
             pause_s(_LOOK_EVERY_S)
-    ends = {folder: pausing.limit_of(folder)[1] for folder in running}
+    ends = {folder: pausing.read_limit(folder)[1] for folder in running}
     lines = [f"paused: {one}{at and f'; it was resting, and will not begin at {at}'}" for one, at in ends.items()]
-    text = "\n".join((*lines, f"`{pausing.command('resume', state)}` ends the pause"))
+    text = "\n".join((*lines, f"`{pausing.format_command('resume', state)}` ends the pause"))
     print_result({"paused": [str(folder) for folder in running]}, text, as_json=as_json)
 
 
@@ -42,7 +42,7 @@ def resume(state: State = None, as_json: JsonFlag = False) -> None:
     """Let a paused machine take part again. It rests on for a game, on battery, or by its hours or data cap."""
     running = _running(state, "nothing is paused")
     resumed = [folder for folder in running if pausing.resume(folder)]
-    limits = [(str(folder), *pausing.limit_of(folder)) for folder in running]
+    limits = [(str(folder), *pausing.read_limit(folder)) for folder in running]
     resting = {name: at for name, _, at in limits if at}
     rests = {name: f"{name} is {reason}" for name, reason, _ in limits if reason}
     if not resumed:
@@ -57,7 +57,9 @@ def _running(state: Path | None, otherwise: str) -> list[Path]:
     """The folders of running peers. Raises a TapestryError that begins with `otherwise` if there is none."""
     if state is not None and not state.is_dir():
         raise UsageError(f"state folder {state} does not exist")
-    if found := [folder for folder in ([state] if state else state_folders.places()) if state_folders.is_held(folder)]:
+    if found := [
+        folder for folder in ([state] if state else state_folders.default_folders()) if state_folders.is_in_use(folder)
+    ]:
         return found
     where = "in a default state folder; for a peer that was started with --state, give the same --state here"
     raise StateError(

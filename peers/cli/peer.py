@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from peers.cli.long_work import FinalModel
 from peers.cli.output import print_result
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import outlasting_output
 from swarm.text.escaping import shell_word
@@ -23,22 +23,22 @@ def join(final_model: FinalModel, **typed: Any) -> None:
 
     With a member's invitation it first makes your keys, and shows you the charter to sign.
     """
-    take_part(Options(**typed), final_model, is_detailed=False)
+    take_part(PeerOptions(**typed), final_model, is_detailed=False)
 
 
 def peer(final_model: FinalModel, **typed: Any) -> None:
     """Take part in a run with a detailed log. Options and behaviour are those of `tapestry join`."""
-    take_part(Options(**typed), final_model, is_detailed=True)
+    take_part(PeerOptions(**typed), final_model, is_detailed=True)
 
 
 # Typer reads a command's options from its signature.
 cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signature(
-    [inspect.signature(join).parameters["final_model"], *inspect.signature(Options).parameters.values()]
+    [inspect.signature(join).parameters["final_model"], *inspect.signature(PeerOptions).parameters.values()]
 )
 
 
 @outlasting_output()
-def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
+def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
     from swarm.net.invite import Invitation, decode_any, encode
 
     said_choice = ""
@@ -46,7 +46,7 @@ def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -
         from peers.cli.enrolment import enrol
 
         enrolled = enrol(options, invitation)
-        options, said_choice = enrolled.options, enrolled.said_choice
+        options, said_choice = enrolled.options, enrolled.shown_selection
     elif options.fingerprint is not None or options.member_key:
         raise UsageError(
             "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
@@ -55,9 +55,9 @@ def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -
 
     from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.run import run
-    from peers.running.totals import what_is_left
+    from peers.running.totals import describe_saved_model
 
-    screen.said_choice = said_choice
+    screen.shown_selection = said_choice
     screen.is_gateway = options.cluster is not None
     if options.invite:
         key = shell_word(options.member_key or "KEY")
@@ -65,17 +65,17 @@ def take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -
     with nullcontext() if options.metrics is None else Metrics(parse_endpoint(options.metrics)) as metrics:
         exported = run(options, screen, (totals.see, screen.see, *([metrics.see] if metrics else [])))
     said = {**totals.fields, "shared_base": None if exported is None else str(exported)}
-    text = what_is_left(options.folder, totals.fields["rounds_committed"], exported)
+    text = describe_saved_model(options.folder, totals.fields["rounds_committed"], exported)
     if totals.ended is not None:
         folder, text = final_model(options.folder, totals.ended)
         said["final_model"] = str(folder)
     if not is_detailed:
-        said, text = {**said, "given": totals.given}, f"{totals.given.sentence}\n{text}"
+        said, text = {**said, "given": totals.contribution}, f"{totals.contribution.sentence}\n{text}"
     print_result(said, text, as_json=options.as_json)
     return totals
 
 
-def checked_screen(options: Options, *, is_detailed: bool) -> "tuple[Screen, Totals]":
+def checked_screen(options: PeerOptions, *, is_detailed: bool) -> "tuple[Screen, Totals]":
     """Asks for missing labels, and checks the options. Raises as `check_ready`."""
     from peers.running.checks import check_ready
 

@@ -20,10 +20,10 @@ from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_message, print_result
 from peers.cli.pause import State
 from peers.running import state_folders
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from peers.running.pausing import parse_hours
 from peers.running.power import advice
-from peers.running.service_managers import RESTART_S, START_AGAIN, manager_here
+from peers.running.service_managers import RESTART_S, START_AGAIN, local_service_manager
 from swarm.clock import pause_s
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.storage.disk import replace_file
@@ -61,7 +61,7 @@ def install(**typed: Any) -> None:
     """
     from peers.running.run import ask_to_take_part
 
-    options, manager = Options(**typed), manager_here()
+    options, manager = PeerOptions(**typed), local_service_manager()
     if options.invited is None or options.fingerprint is not None or options.member_key:
         raise UsageError("give the run's invite, without --fingerprint and --member-key")
     if options.trainer or options.cluster or options.sink:
@@ -119,12 +119,12 @@ def _secret_left_out(name: str) -> str:
     return text
 
 
-def _words(options: Options) -> Iterator[str]:
+def _words(options: PeerOptions) -> Iterator[str]:
     """The options as a command line that works in any folder. The state folder remembers the name."""
     joins = ["".join(each.split()) for each in (options.invite, *(options.join or ())) if each]
     lasting = replace(options, invite=None, join=joins, state=options.folder, yes=True, name=None, as_json=False)
     for name, value in asdict(lasting).items():
-        if value != getattr(Options, name):
+        if value != getattr(PeerOptions, name):
             for each in value if isinstance(value, list) else [value]:
                 flag = f"--{name.replace('_', '-')}"
                 yield flag if each is True else f"{flag}={each.absolute() if isinstance(each, Path) else each}"
@@ -132,33 +132,35 @@ def _words(options: Options) -> Iterator[str]:
 
 def run(final_model: FinalModel, **typed: Any) -> None:
     """Run `tapestry join` for the service manager. The exit code is 0 only if no work is left."""
-    from peers.running.status import note_idle
+    from peers.running.status import save_idle_reason
     from peers.running.totals import Totals
 
-    options = Options(**typed)
-    counter, rounds = options.folder / "failed-starts", Totals(options.folder).given.rounds
+    options = PeerOptions(**typed)
+    counter, rounds = options.folder / "failed-starts", Totals(options.folder).contribution.rounds
     try:
         totals = peer.take_part(options, final_model, is_detailed=False)
     except TapestryError as error:
         # Each start loads torch and tests the link, so a lasting refusal must not be tried every few seconds.
         failures = 0
         with suppress(OSError, ValueError):
-            failures = min(int(counter.read_text()), _MAX_DOUBLINGS) * (Totals(options.folder).given.rounds == rounds)
+            failures = min(int(counter.read_text()), _MAX_DOUBLINGS) * (
+                Totals(options.folder).contribution.rounds == rounds
+            )
         with suppress(StateError):
             replace_file(counter, [b"%d" % (failures + 1)])
         print_message(reason := f"tries again within {RESTART_S * 2**failures} s: {error}")
-        note_idle(options.folder, reason)
+        save_idle_reason(options.folder, reason)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         pause_s(RESTART_S * (2**failures - 1))
         raise typer.Exit(1) from None
     counter.unlink(missing_ok=True)
-    note_idle(options.folder, "")
+    save_idle_reason(options.folder, "")
     if totals.ended is None and not 0 < (options.max_rounds or 0) <= totals.fields["rounds_committed"]:
         raise typer.Exit(START_AGAIN)
-    note_idle(options.folder, "its last round is over; `tapestry service remove` cleans up")
+    save_idle_reason(options.folder, "its last round is over; `tapestry service remove` cleans up")
 
 
-cast(Any, install).__signature__ = inspect.signature(Options)
+cast(Any, install).__signature__ = inspect.signature(PeerOptions)
 cast(Any, run).__signature__ = inspect.signature(peer.join)
 app.command()(install)
 
@@ -174,7 +176,7 @@ def remove(
     from peers.cli.corpus.source import has_terminal
     from peers.data.shards.own import copy_locations
 
-    manager, usual = manager_here(), state_folders.places()
+    manager, usual = local_service_manager(), state_folders.default_folders()
     if (state := manager.state()) is None:
         raise StateError(f"you have no service: {manager.file} is missing or names no state folder")
     print_message("stopping the service; a voter first hands its vote over")
@@ -186,7 +188,7 @@ def remove(
     ours = [each for each in folders if not each.is_symlink() and (each != state or state in usual)]
     if delete is None and ours and has_terminal():
         delete = typer.confirm(f"Delete the peer's key, ledger and model too ({', '.join(map(str, ours))})?", err=True)
-    if delete and state in folders and state_folders.is_held(state):
+    if delete and state in folders and state_folders.is_in_use(state):
         raise StateError(f"the service is removed, but another peer uses {state}: stop it, then delete that folder")
     for folder in ours if delete else ():
         shutil.rmtree(folder)
@@ -199,24 +201,28 @@ def remove(
 
 def status(state: State = None, as_json: JsonFlag = False) -> None:
     """Show what this machine's peers do, and what they have given and sent."""
-    from peers.running.status import disk_fault, why_idle, work_of
+    from peers.running.status import full_disk_warning, read_activity, read_idle_reason
     from peers.running.totals import Totals
     from swarm.charter import files
     from swarm.node.lifecycle.paths import CHARTER_NAME
 
     if state is not None and not (state / "lock").exists():
         raise UsageError(f"{state} is no peer's state folder")
-    manager, peers, lines = manager_here(), list[dict[str, object]](), list[str]()
+    manager, peers, lines = local_service_manager(), list[dict[str, object]](), list[str]()
     served = manager.state()
-    for folder in [state.absolute()] if state else dict.fromkeys(filter(None, (served, *state_folders.places()))):
-        name, given, is_service = folder.name, Totals(folder).given, folder == served
+    for folder in (
+        [state.absolute()] if state else dict.fromkeys(filter(None, (served, *state_folders.default_folders())))
+    ):
+        name, given, is_service = folder.name, Totals(folder).contribution, folder == served
         with suppress(TapestryError):
             name = files.read(folder / CHARTER_NAME).charter.run.name
-        runs = folder.is_dir() and state_folders.is_held(folder)
-        doing = work_of(folder) if runs else "not running"
+        runs = folder.is_dir() and state_folders.is_in_use(folder)
+        doing = read_activity(folder) if runs else "not running"
         if is_service and not runs:
-            doing = why_idle(folder) or ("starting" if manager.is_active() else f"not running; see {manager.log}")
-        doing = disk_fault(folder) or doing
+            doing = read_idle_reason(folder) or (
+                "starting" if manager.is_active() else f"not running; see {manager.log}"
+            )
+        doing = full_disk_warning(folder) or doing
         facts = {"is_service": is_service, "is_running": runs, "doing": doing, "given": given}
         peers.append({"run": name, "state": str(folder), **facts})
         lines += [f"{name}{' (service)' * is_service}: {doing}", f"  {given.sentence}", f"  state folder: {folder}"]

@@ -9,7 +9,7 @@ from typing import Any
 
 from peers.data.chat.tally import ConversationTally
 from peers.data.formats.remarks import Remarks
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.sovereignty.files.data_folder import LeftOut, describe_left_out, format_file_count, group_by_cause
 from swarm.sovereignty.files.labelling import LabelledFile, Survey
 from swarm.text.escaping import printable
@@ -40,8 +40,8 @@ class Accounting:
         lost_bytes = sum(each.data_bytes for each in lost)
         if lost_bytes <= self.read_bytes:
             return list(self.hints)
-        most = f"warning: most of the data is left out: {in_bytes(lost_bytes)} in {format_file_count([e.path for e in lost])}"
-        return [*self.hints, f"{most}, while {in_bytes(self.read_bytes)} are read"]
+        most = f"warning: most of the data is left out: {format_size(lost_bytes)} in {format_file_count([e.path for e in lost])}"
+        return [*self.hints, f"{most}, while {format_size(self.read_bytes)} are read"]
 
     @property
     def lines(self) -> list[str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from peers.data.accounting import Accounting, accounting_of
 from peers.data.shards.layout import INDEX_SUFFIX
 from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.errors import UnlabelledDataError, UsageError
 from swarm.sovereignty.files import labelling
 from swarm.sovereignty.files.data_folder import HIDDEN, LeftOut, format_file_count
@@ -45,7 +45,7 @@ class DataSelection:
     @property
     def sentence(self) -> str:
         """The files that are trained on, and those left out with causes, in one line."""
-        trained = f"trains on {format_file_count([file.path for file in self.trained])}, {in_bytes(self.size_bytes)}"
+        trained = f"trains on {format_file_count([file.path for file in self.trained])}, {format_size(self.size_bytes)}"
         return "; ".join((printable(trained), *self.for_peer().lines))
 
     @property

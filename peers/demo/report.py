@@ -14,7 +14,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from peers.demo import findings, plots
 from peers.demo.result import Result
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.sovereignty.ledger import LEDGER_NAME
 
 
@@ -26,7 +26,13 @@ def _png(data: bytes) -> str:
     return f"data:image/png;base64,{base64.b64encode(data).decode()}"
 
 
-_FILTERS: dict[str, Any] = {"size": in_bytes, "mean": fmean, "fixed": _fixed, "thousands": "{:,}".format, "png": _png}
+_FILTERS: dict[str, Any] = {
+    "size": format_size,
+    "mean": fmean,
+    "fixed": _fixed,
+    "thousands": "{:,}".format,
+    "png": _png,
+}
 _TEMPLATES = Environment(
     loader=PackageLoader("peers.demo"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
 )

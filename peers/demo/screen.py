@@ -12,7 +12,7 @@ from rich.table import Column, Table
 from peers.demo.findings import average, fate
 from peers.demo.peer import Peer
 from peers.demo.result import Result
-from peers.running.messages import sentences
+from peers.running.messages import describe_event
 from peers.terminal.wrapping import print_line
 from swarm import events
 
@@ -51,7 +51,7 @@ class Screen:
         """Says a notable event in the words of `tapestry peer`. All peers report those of the run: one is enough."""
         is_own = isinstance(event, _OF_ONE_PEER)
         if is_own or (speaks_for_all and isinstance(event, _OF_THE_RUN)):
-            for text, _ in sentences(event):
+            for text, _ in describe_event(event):
                 self.say(f"{peer.region}: {text}" if is_own else text)
 
     def draw(self, peers: Sequence[Peer]) -> None:

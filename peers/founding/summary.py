@@ -30,7 +30,7 @@ from peers.machine.accelerator import MemoryMode
 from peers.machine.fit import Fit, described
 from peers.machine.needs import Needs, available_memory_modes, needs_of
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import format_count, format_duration, in_bytes
+from peers.terminal.figures import format_count, format_duration, format_size
 from swarm.chain.run import Run
 from swarm.chain.schedule import MAX_INNER_FACTOR
 from swarm.charter.manifest import DECAY_SHARE, Charter, Corpus, Nesterov
@@ -328,11 +328,11 @@ def format_memory_modes(charter: Charter, gpu_gb: float) -> list[str]:
     """Return a line on the needs of each memory mode, down to the first one that fits the smallest card."""
     lines: list[str] = []
     for memory_mode, needs in _needs_by_memory_mode(charter).items():
-        memory = f"{in_bytes(needs.without_files_bytes)} of memory"
+        memory = f"{format_size(needs.without_files_bytes)} of memory"
         wears_disk = wear.is_heavy(needs, wear.least_round_s(charter, needs))
         if wears_disk and needs.without_files_bytes > 1.25 * needs.memory_bytes:
-            memory += f", or {in_bytes(needs.memory_bytes)} with vectors in files"
-        gpu_memory = in_bytes(needs.accelerator_bytes)
+            memory += f", or {format_size(needs.memory_bytes)} with vectors in files"
+        gpu_memory = format_size(needs.accelerator_bytes)
         lines.append(f"in {memory_mode} mode a PC needs {gpu_memory} on its GPU, and {memory}")
         if needs.accelerator_bytes <= gpu_gb * 1e9:
             break
@@ -347,7 +347,7 @@ def small_pc_warnings(charter: Charter, gpu_gb: float) -> list[str]:
     hardware = f"--gpu-gb {gpu_gb:g} and the usual {memory_gb} GB of memory"
     if pc.fit(charter) is Fit.TOO_SMALL:
         return [
-            f"a PC needs {in_bytes(needs.accelerator_bytes)} on its GPU and {in_bytes(needs.memory_bytes)} of "
+            f"a PC needs {format_size(needs.accelerator_bytes)} on its GPU and {format_size(needs.memory_bytes)} of "
             f"memory, too much for {hardware}: take a smaller model, or plan for larger machines"
         ]
 
@@ -362,7 +362,7 @@ def format_small_server(charter: Charter) -> list[str]:
     needs = needs_of(charter, Choices(has_trainer=False, memory_bytes=_NO_MEMORY_BYTES))
     if 2 * needs.memory_bytes > needs.without_files_bytes:
         return []
-    resources = f"{in_bytes(needs.memory_bytes)} of memory and {in_bytes(needs.disk_bytes)} of disk"
+    resources = f"{format_size(needs.memory_bytes)} of memory and {format_size(needs.disk_bytes)} of disk"
     return [f"a smaller server does with {resources}, since {wear.wear(needs, wear.least_round_s(charter, needs))}"]
 
 

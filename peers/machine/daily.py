@@ -14,7 +14,7 @@ from peers.machine.accelerator import MemoryMode
 from peers.machine.needs import needs_of, round_traffic
 from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
 from swarm.chain.participant import COMPACT_ENTRY_BYTES, allows_compact_entries
 from swarm.chain.run import Run
@@ -85,8 +85,8 @@ class Daily(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def sentence(self) -> str:
         return (
-            f"in 24 hours its disk grows by about {in_bytes(self.growth_bytes)} and takes "
-            f"{in_bytes(self.written_bytes)} of writes, and its traffic is {in_bytes(self.traffic_bytes)}"
+            f"in 24 hours its disk grows by about {format_size(self.growth_bytes)} and takes "
+            f"{format_size(self.written_bytes)} of writes, and its traffic is {format_size(self.traffic_bytes)}"
         )
 
 
@@ -116,7 +116,9 @@ class PeerInRun:
     def once(self) -> str:
         """Goes on from a day's sentence, in a run with frozen weights."""
         size_bytes = self.choices.has_trainer * self.charter.model.adapter.frozen_bytes
-        return f"; on the first day the frozen weights add up to {in_bytes(size_bytes)} to each" if size_bytes else ""
+        return (
+            f"; on the first day the frozen weights add up to {format_size(size_bytes)} to each" if size_bytes else ""
+        )
 
     @property
     def round_bytes(self) -> tuple[float, float]:

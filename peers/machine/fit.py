@@ -10,7 +10,7 @@ from peers.machine.accelerator import Form, MemoryMode, MemoryModeChoice
 from peers.machine.needs import Needs, available_memory_modes, needs_of
 from peers.machine.resources import Room
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
-from peers.terminal.figures import format_mbit_s, in_bytes
+from peers.terminal.figures import format_mbit_s, format_size
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
@@ -51,7 +51,7 @@ class Comparison:
 
     @property
     def sentence(self) -> str:
-        needed, there = map(format_mbit_s if self.what == LINK else in_bytes, (self.needed, self.there))
+        needed, there = map(format_mbit_s if self.what == LINK else format_size, (self.needed, self.there))
         whose = "--memory-gb allows" if self.what == GRANTED else "this machine has"
         return f"the run needs {needed} of {self.what}, and {whose} {there}"
 
@@ -207,7 +207,7 @@ def frozen_in_words(form: Form) -> str:
 
 def traffic(needs: Needs, link_bps: float | None) -> str:
     rate_bps = link_bps or REFERENCE_BPS
-    size = f"{needs.round_bytes / 1e6:,.0f} MB" if needs.round_bytes >= 10**7 else in_bytes(needs.round_bytes)
+    size = f"{needs.round_bytes / 1e6:,.0f} MB" if needs.round_bytes >= 10**7 else format_size(needs.round_bytes)
     seconds = f"{round_s:,.0f} s" if (round_s := needs.round_s(rate_bps)) >= 1 else "under 1 s"
     return f"{size} each way a round, {seconds} at {format_mbit_s(rate_bps)}"
 

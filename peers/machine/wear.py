@@ -4,7 +4,7 @@ import math
 
 from peers.machine.accelerator import MemoryMode
 from peers.machine.needs import Needs
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.write_budget import DAY_S
@@ -45,8 +45,8 @@ def wear(needs: Needs, round_s: float) -> str:
     *others, last = (name for field, name in _NAMES.items() if getattr(needs.placement, field) == "files")
     placed = f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
     a_day = file_bytes_a_day(needs, round_s)
-    a_year = f", {in_bytes(365 * a_day)} a year, which wears an SSD" if is_heavy(needs, round_s) else ""
-    return f"{placed}: up to {in_bytes(a_day)} of writes a day{a_year}"
+    a_year = f", {format_size(365 * a_day)} a year, which wears an SSD" if is_heavy(needs, round_s) else ""
+    return f"{placed}: up to {format_size(a_day)} of writes a day{a_year}"
 
 
 def remedy(needs: Needs) -> str:

@@ -21,7 +21,7 @@ from huggingface_hub.utils import logging as hub_logging
 
 from peers.models import hub
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, WEIGHTS_NAME, HubId
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.errors import ModelError, StateError, TapestryError, UsageError
 from swarm.storage.disk import replace_file
 
@@ -109,7 +109,7 @@ def _fetch(named: HubId, folder: Path, files: Sequence[RepoSibling]) -> None:
         needed_bytes = sum(file.size or 0 for file in new)
         free_bytes = shutil.disk_usage(next(path for path in named.cache.parents if path.exists())).free
         if needed_bytes > free_bytes:
-            raise _no_room(named, f"{in_bytes(needed_bytes)} are needed, and {in_bytes(free_bytes)} free")
+            raise _no_room(named, f"{format_size(needed_bytes)} are needed, and {format_size(free_bytes)} free")
         for file in lacking:
             with quietly():
                 hf_hub_download(named.repo, file.rfilename, revision=folder.name)

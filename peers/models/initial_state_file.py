@@ -17,7 +17,7 @@ import numpy as np
 
 from peers.machine.scratch import hidden_beside
 from peers.models.hub import has_weights
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import SHARES_BIAS, Model
 from swarm.corpora.model_files import Files, as_tensors
@@ -47,7 +47,7 @@ class InitialStateWriter:
         with disk_errors(self._path, "write"):
             if (room_bytes := free_bytes(self._hidden)) < size_bytes:
                 raise StateError(
-                    f"state 0 needs {in_bytes(size_bytes)} of disk space, and {in_bytes(room_bytes)} are free: "
+                    f"state 0 needs {format_size(size_bytes)} of disk space, and {format_size(room_bytes)} are free: "
                     "make room, or write it to another disk"
                 )
             os.ftruncate(self._fd, size_bytes)

@@ -17,11 +17,11 @@ from peers.models.hub import cached
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.models.resolver import Hub
 from peers.running import cluster, consent, jurisdiction, messages
-from peers.running.messages import sentences
-from peers.running.options import Options, monthly_bytes
+from peers.running.messages import describe_event
+from peers.running.options import PeerOptions, monthly_bytes
 from peers.running.pausing import parse_hours
 from peers.running.screen import Screen
-from peers.terminal.figures import format_count, format_large_number, format_mbit_s, format_percent, in_bytes
+from peers.terminal.figures import format_count, format_large_number, format_mbit_s, format_percent, format_size
 from peers.terminal.wrapping import clip_to_width
 from swarm.chain.run import Run
 from swarm.charter import files
@@ -52,7 +52,7 @@ _MAX_LISTED = 12
 """Most jurisdictions that an error message lists."""
 
 
-def summary(options: Options, charter: Charter, found: Found, planned: Planned) -> tuple[list[str], bool]:
+def summarise_run(options: PeerOptions, charter: Charter, found: Found, planned: Planned) -> tuple[list[str], bool]:
     """The run, this machine's use, its text and a month's cost, each within 80 columns; and whether it can help."""
     model, needs, (place, round_s) = charter.model, planned.needs(charter), _place(charter, found, planned)
     what = f" {'adapts' if model.is_adapter else 'trains'} a model of {format_large_number(model.all_parameters)} parameters"
@@ -72,19 +72,19 @@ def summary(options: Options, charter: Charter, found: Found, planned: Planned) 
         text = text if options.data else "Without --data, the job's text counts as open. Updates can reveal some of it."
     text_bytes = min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9) * options.takes_corpora
     disk_bytes, once_bytes = needs.disk_bytes + text_bytes, download_bytes + text_bytes
-    cost = f"The pace is not known yet: {in_bytes(sum(place.round_bytes))} of traffic a round"
+    cost = f"The pace is not known yet: {format_size(sum(place.round_bytes))} of traffic a round"
     if round_s:
         day, days = place.daily(round_s), 30 * (parse_hours(options.hours).share_of_day if options.hours else 1)
         if cap_bytes := monthly_bytes(options.monthly_gb):
             once_bytes = min(once_bytes, cap_bytes)
             days = min(days, (cap_bytes - once_bytes) / day.traffic_bytes)
-        traffic, writes = (in_bytes(once_bytes + days * each) for each in (day.traffic_bytes, day.written_bytes))
+        traffic, writes = (format_size(once_bytes + days * each) for each in (day.traffic_bytes, day.written_bytes))
         cost = f"A month: electricity, {traffic} of traffic, {writes} of writes"
         disk_bytes += days * day.growth_bytes
-    use += f". It takes {in_bytes(needs.memory_bytes)} of memory."
+    use += f". It takes {format_size(needs.memory_bytes)} of memory."
     run = f'"{clip_to_width(charter.run.name, 76 - len(what))}"{what}.'
     is_of_use = is_fast_enough or options.no_trainer or options.cluster is not None
-    return [run, use, text, f"{cost}, {in_bytes(disk_bytes)} of disk."], is_of_use
+    return [run, use, text, f"{cost}, {format_size(disk_bytes)} of disk."], is_of_use
 
 
 def _verdict(charter: Charter, found: Found, planned: Planned) -> tuple[str, bool]:
@@ -105,18 +105,20 @@ def _verdict(charter: Charter, found: Found, planned: Planned) -> tuple[str, boo
     )
 
 
-def estimate_lines(options: Options, charter: Charter, found: Found, device: Device, planned: Planned) -> Sequence[str]:
+def estimate_lines(
+    options: PeerOptions, charter: Charter, found: Found, device: Device, planned: Planned
+) -> Sequence[str]:
     """The details behind the summary."""
     needs = planned.needs(charter)
     several = "" if planned.choices.ranks == 1 else f"{planned.choices.ranks} x "
-    gpu = f", {in_bytes(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
+    gpu = f", {format_size(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
     link = f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"
     return (
         f"{charter.run.name}: {format_large_number(needs.parameters)} shared parameters; {_others(found)}",
-        f"it works with {several}{device.name}{gpu}, and {in_bytes(needs.disk_bytes)} of disk in {options.folder}",
+        f"it works with {several}{device.name}{gpu}, and {format_size(needs.disk_bytes)} of disk in {options.folder}",
         *([] if needs.frozen is None else [frozen_in_words(needs.frozen)]),
         *_frozen(charter.model, found, planned),
-        *([] if found.reachable is None else [messages.sentence(found.reachable)[0]]),
+        *([] if found.reachable is None else [messages.describe_reachability(found.reachable)[0]]),
         *_use(*_place(charter, found, planned)),
         *([link] if found.up_bps else []),
     )
@@ -136,7 +138,7 @@ def _frozen(model: Model, found: Found, planned: Planned) -> list[str]:
         source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
     minutes = 8 * size_bytes / max(found.down_bps, _MIN_BPS) / 60 if found.down_bps else 0.0
     lasting = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
-    return [f"it downloads {in_bytes(size_bytes)} of {model.origin} once, from {source}{lasting}"]
+    return [f"it downloads {format_size(size_bytes)} of {model.origin} once, from {source}{lasting}"]
 
 
 def _others(found: Found) -> str:
@@ -168,10 +170,10 @@ def _place(charter: Charter, found: Found, planned: Planned) -> tuple[PeerInRun,
 def _use(place: PeerInRun, round_s: float) -> list[str]:
     """The bytes of a round; and those of a day, if the pace is known."""
     sent, received = place.round_bytes
-    said = [f"{place.among}, it sends {in_bytes(sent)} and receives {in_bytes(received)} a round"]
+    said = [f"{place.among}, it sends {format_size(sent)} and receives {format_size(received)} a round"]
     if round_s:
         day, voting = place.daily(round_s), replace(place, votes=True).daily(round_s)
-        more = f"; if it comes to vote, the disk grows by {in_bytes(voting.growth_bytes)}" if voting != day else ""
+        more = f"; if it comes to vote, the disk grows by {format_size(voting.growth_bytes)}" if voting != day else ""
         said.append(day.sentence + place.once + more)
     if not place.is_dialable:
         return [*said, "it owns no chunks of the all-reduce, since nobody can dial it"]
@@ -184,7 +186,7 @@ def _carried(rate_bps: float) -> str:
     return "more than 1 Gbit/s" if rate_bps >= _FAST_BPS else format_mbit_s(rate_bps)
 
 
-def start_scout(options: Options, node: NodeConfig) -> PreflightProcess:
+def start_preflight(options: PeerOptions, node: NodeConfig) -> PreflightProcess:
     """Starts the process that looks at the run, and later becomes this node."""
     assert node.run_id is not None, "an invite names its run"
     text = () if options.data is None else (options.data, *copy_locations(options.folder))
@@ -192,7 +194,7 @@ def start_scout(options: Options, node: NodeConfig) -> PreflightProcess:
 
 
 def enter(
-    options: Options, node: NodeConfig, scout: PreflightProcess, device: Device, plan: Planned, screen: Screen
+    options: PeerOptions, node: NodeConfig, scout: PreflightProcess, device: Device, plan: Planned, screen: Screen
 ) -> NodeConfig:
     """The node's settings with its jurisdiction or passport. Ends the command if the user declines.
 
@@ -215,21 +217,21 @@ def enter(
         plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))
     plan = replace(plan, is_returning=(options.folder / INVITE_NAME).exists() or bool(snapshot_rounds(options.folder)))
     screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
-    screen.warn((*found.notes, *(text for text, _ in (sentences(found.clock) if found.clock else ()))))
+    screen.warn((*found.notes, *(text for text, _ in (describe_event(found.clock) if found.clock else ()))))
     country = _jurisdiction(options, charter, screen) if options.passport is None and charter.admits_volunteers else ""
     for line in estimate_lines(options, charter, found, device, plan):
         screen.detail(line)
-    consent.tell(charter, plan, screen)
-    lines, is_of_use = summary(options, charter, found, plan)
-    lines.append(consent.public_line(options, found.peer_id, country))
-    is_known = consent.agreement(options, screen).exists() and not (screen.is_detailed or options.name)
+    consent.report_disk_wear(charter, plan, screen)
+    lines, is_of_use = summarise_run(options, charter, found, plan)
+    lines.append(consent.describe_public_data(options, found.peer_id, country))
+    is_known = consent.agreement_file(options, screen).exists() and not (screen.is_detailed or options.name)
     for line in lines[:1] if is_known else lines:
         screen.say(line)
     if found.reachable is not None:
         screen.reach = found.reachable.how
         if found.reachable.how == "direct":
             node = msgspec.structs.replace(node, seen_host=found.reachable.host)
-    consent.ask(options, charter, plan, screen, is_of_use=is_of_use)
+    consent.ask_for_consent(options, charter, plan, screen, is_of_use=is_of_use)
     replace_file(options.folder / INVITE_NAME, [_invite(options).encode()])
     if country:
         (options.folder / _KEPT).write_text(f"{country}\n")
@@ -244,12 +246,12 @@ def enter(
     return node
 
 
-def _invite(options: Options) -> str:
+def _invite(options: PeerOptions) -> str:
     assert options.invited is not None
     return encode(Invite(options.invited.run_id, options.invited.addresses[:MAX_ADDRESSES]))
 
 
-def _jurisdiction(options: Options, charter: Charter, screen: Screen) -> str:
+def _jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str:
     """A volunteer's jurisdiction: stated, or else guessed. Reports it. Raises UsageError if the run has no such one."""
     code, because = _stated(options, charter, screen), ""
     if code is None:
@@ -260,16 +262,18 @@ def _jurisdiction(options: Options, charter: Charter, screen: Screen) -> str:
     return code
 
 
-def _stated(options: Options, charter: Charter, screen: Screen) -> str | None:
+def _stated(options: PeerOptions, charter: Charter, screen: Screen) -> str | None:
     """The jurisdiction that is typed, remembered, or answered in a terminal. Raises UsageError as `_jurisdiction`."""
     kept, has_text = options.folder / _KEPT, options.data or options.cluster
     # Without text a guess is only shown in the summary, so it is no answer for text that comes later.
-    is_kept = kept.exists() and not (has_text and screen.asks and not consent.agreement(options, screen).exists())
+    is_kept = kept.exists() and not (
+        has_text and screen.can_ask and not consent.agreement_file(options, screen).exists()
+    )
     code = options.country(charter.jurisdictions) or (kept.read_text().strip() if is_kept else "")
     if code:
         return _of_run(code, "--jurisdiction", charter)
     guess = _guess(options, charter)
-    if not screen.asks or (guess and charter.admits_volunteers and not has_text):
+    if not screen.can_ask or (guess and charter.admits_volunteers and not has_text):
         return None
     default = None if guess is None else guess.code
     if default == UNNAMED_JURISDICTION:
@@ -283,9 +287,11 @@ def _stated(options: Options, charter: Charter, screen: Screen) -> str | None:
             screen.warn([str(error)])
 
 
-def _guess(options: Options, charter: Charter) -> jurisdiction.Guess | None:
+def _guess(options: PeerOptions, charter: Charter) -> jurisdiction.JurisdictionGuess | None:
     sets = read_policy(options.policy or options.data / POLICY_NAME).datasets if options.data else ()
-    return jurisdiction.guess(charter, [each.residency for each in sets if each.residency != UNNAMED_JURISDICTION])
+    return jurisdiction.guess_jurisdiction(
+        charter, [each.residency for each in sets if each.residency != UNNAMED_JURISDICTION]
+    )
 
 
 def _of_run(code: str, option: str, charter: Charter) -> str:
@@ -299,7 +305,7 @@ def _choice(charter: Charter) -> str:
     return f"one of {listed(codes)}" if len(codes) <= _MAX_LISTED else "a country's name or ISO 3166 code"
 
 
-def _passport(options: Options, charter: Charter, me: str, scout: PreflightProcess, screen: Screen) -> Path:
+def _passport(options: PeerOptions, charter: Charter, me: str, scout: PreflightProcess, screen: Screen) -> Path:
     """The passport that a member has signed for this peer. Waits until there is one."""
     path, codes = options.folder / PASSPORT_NAME, charter.jurisdictions
     if not path.exists() or (kept := passports.read(path).payload).peer_id != me or unix_s() >= kept.expires:

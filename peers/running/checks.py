@@ -12,14 +12,14 @@ from pathlib import Path
 
 from peers.data.policy_help import missing_policy_error, policy_errors, policy_text, unlabelled_error
 from peers.machine.trainer_options import TRAINER_OPTIONS
-from peers.running.cluster import folder_faults
+from peers.running.cluster import folder_errors
 from peers.running.options import (
-    Options,
+    PeerOptions,
     checkpoint_bytes,
     memory_limit_bytes,
     monthly_bytes,
-    sandbox_level,
-    typed_name,
+    parse_display_name,
+    parse_sandbox_level,
 )
 from swarm.charter import passport as passports
 from swarm.charter import restart
@@ -37,7 +37,7 @@ _OF_TRAINERS = ("data", "policy", "data_disk", "sink", "trainer", "device", "dev
 _NOT_OF_GATEWAYS = ("trainer", "no_trainer", "data_disk", "hours", "monthly_gb", "device", "devices", *TRAINER_OPTIONS)
 
 
-def check_ready(typed: Options) -> list[str]:
+def check_ready(typed: PeerOptions) -> list[str]:
     """Refuses options with which no peer can start. Returns warnings.
 
     Raises:
@@ -52,14 +52,14 @@ def check_ready(typed: Options) -> list[str]:
         raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
     if typed.machine == "shared" and (given := _given(typed, ("trainer", "cluster", "no_trainer"))):
         raise UsageError(f"--machine shared is for the built-in trainer: leave it out, or {given[0]}")
-    typed_name(typed.name)
+    parse_display_name(typed.name)
     memory_limit_bytes(typed.memory_gb)
     monthly_bytes(typed.monthly_gb)
     _check_memory_mode(typed)
-    causes = [*_addresses(typed), *_credentials(typed), *_data(typed), *folder_faults(typed)]
+    causes = [*_addresses(typed), *_credentials(typed), *_data(typed), *folder_errors(typed)]
     if not causes:
-        script_words(typed.trainer)
-        sandbox_level(typed.sandbox)
+        parse_trainer_command(typed.trainer)
+        parse_sandbox_level(typed.sandbox)
         if typed.restart is not None:
             restart.decode(read_document(typed.restart, restart.MAX_RESTART_BYTES, CharterError))
         return _check_together(typed)
@@ -73,13 +73,15 @@ def check_ready(typed: Options) -> list[str]:
     raise first
 
 
-def _given(typed: Options, names: Iterable[str]) -> list[str]:
+def _given(typed: PeerOptions, names: Iterable[str]) -> list[str]:
     """The flags of those options that differ from their defaults."""
     names = (name for name in names if (name, typed.threads) != ("threads", 1))  # releases took that anywhere
-    return [f"--{name.replace('_', '-')}" for name in names if getattr(typed, name) not in (getattr(Options, name), [])]
+    return [
+        f"--{name.replace('_', '-')}" for name in names if getattr(typed, name) not in (getattr(PeerOptions, name), [])
+    ]
 
 
-def _check_memory_mode(typed: Options) -> None:
+def _check_memory_mode(typed: PeerOptions) -> None:
     if typed.memory_mode == "auto":
         return
     if typed.trainer:
@@ -94,21 +96,21 @@ def _check_memory_mode(typed: Options) -> None:
         raise UsageError("--memory-mode streamed uses one accelerator: leave out --devices")
 
 
-def _check_together(typed: Options) -> list[str]:
+def _check_together(typed: PeerOptions) -> list[str]:
     """Refuses options that make no sense with others, or returns warnings about them."""
     for option, value in (("--trainer", typed.trainer), ("--policy", typed.policy), ("--sink", typed.sink)):
         if value and typed.data is None:
             raise UsageError(f"{option} is for text of your own, with a policy: give --data as well")
     built_in = (name for name in TRAINER_OPTIONS if name != "threads" or typed.devices in (None, 1))  # ranks share them
     idle = [f"{option} has no effect with --trainer" for option in _given(typed, built_in) if typed.trainer]
-    if typed.data is not None and typed.data_disk != Options.data_disk:
+    if typed.data is not None and typed.data_disk != PeerOptions.data_disk:
         idle.append("--data-disk has no effect with --data: it limits the run's own text")
     if idle and typed.invited:
         raise UsageError("; ".join(idle))
     return idle  # releases took these lines without an invite, so they must still start
 
 
-def _likely_next(typed: Options) -> Iterator[TapestryError]:
+def _likely_next(typed: PeerOptions) -> Iterator[TapestryError]:
     """Hints for beginners about options that depend on the run's charter or on a data folder."""
     if typed.passport is None and typed.jurisdiction is None:
         yield UsageError(
@@ -123,7 +125,7 @@ def _likely_next(typed: Options) -> Iterator[TapestryError]:
         yield error
 
 
-def _addresses(typed: Options) -> Iterator[TapestryError]:
+def _addresses(typed: PeerOptions) -> Iterator[TapestryError]:
     if not typed.addresses:
         yield UsageError("give an invite, or --join with the address that the run's bootstrap node or any peer printed")
     if typed.invited and typed.run_id not in (None, typed.invited.run_id):
@@ -137,7 +139,7 @@ def _addresses(typed: Options) -> Iterator[TapestryError]:
             yield error
 
 
-def _credentials(typed: Options) -> Iterator[TapestryError]:
+def _credentials(typed: PeerOptions) -> Iterator[TapestryError]:
     try:
         country = typed.country()
     except UsageError as error:
@@ -178,7 +180,7 @@ def _credentials(typed: Options) -> Iterator[TapestryError]:
         )
 
 
-def _data(typed: Options) -> Iterator[TapestryError]:
+def _data(typed: PeerOptions) -> Iterator[TapestryError]:
     if typed.adopt is not None and not typed.adopt.is_dir():
         yield UsageError(f"--adopt: {typed.adopt} is not a folder, or does not exist")
     if typed.data is None:
@@ -196,7 +198,7 @@ def _data(typed: Options) -> Iterator[TapestryError]:
         yield unlabelled_error(typed.data, _jurisdiction(typed), shows_all=bool(typed.trainer))
 
 
-def _jurisdiction(typed: Options) -> str | None:
+def _jurisdiction(typed: PeerOptions) -> str | None:
     """The typed jurisdiction, else the passport's."""
     try:
         if typed.jurisdiction is not None or typed.passport is None:
@@ -206,7 +208,7 @@ def _jurisdiction(typed: Options) -> str | None:
         return None
 
 
-def script_words(text: str | None) -> tuple[str, ...]:
+def parse_trainer_command(text: str | None) -> tuple[str, ...]:
     """A typed command as the path of its program, and its arguments; empty for None. Raises UsageError.
 
     A bare `python` is the interpreter that runs Tapestry: another one on the path has no `swarm` to import.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from swarm.charter.manifest import Charter
 from swarm.errors import PolicyError, TapestryError, UnlabelledDataError, UsageError
 from swarm.sandbox.levels import SITE, is_enough
@@ -17,7 +17,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 
 
-def folder_faults(typed: Options) -> Iterator[TapestryError]:
+def folder_errors(typed: PeerOptions) -> Iterator[TapestryError]:
     """Both the job and the gateway write the folder, so it may hold nothing that either must keep away from."""
     if typed.cluster is None:
         return
@@ -41,7 +41,7 @@ def folder_faults(typed: Options) -> Iterator[TapestryError]:
         yield UsageError(f"{said} has a {POLICY_NAME}, which the job could change: move it out, and name it by --data")
 
 
-def check_run(options: Options, charter: Charter) -> None:
+def check_run(options: PeerOptions, charter: Charter) -> None:
     """Raises a TapestryError if this peer is a gateway, and the run can have none."""
     if options.cluster is None:
         return
@@ -60,7 +60,7 @@ def check_run(options: Options, charter: Charter) -> None:
         )
 
 
-def policy_of(options: Options) -> Policy:
+def read_job_policy(options: PeerOptions) -> Policy:
     """Without --data the text counts as open, like a loop's. Raises a TapestryError if no job may train under it."""
     if options.data is None:
         return OPEN_ONLY
@@ -85,7 +85,7 @@ def policy_of(options: Options) -> Policy:
     return rules
 
 
-def restrictions(rules: Policy) -> tuple[Restrictions, Restrictions]:
+def job_restrictions(rules: Policy) -> tuple[Restrictions, Restrictions]:
     """Those of updates, and those of votes. Every data set binds both, since nobody sees which one the job reads.
 
     Only the uses are told apart: otherwise a policy with held-out text would allow no training.

@@ -27,8 +27,8 @@ from peers.machine.trainer_options import TrainerOptions
 from peers.models.locate import resolve
 from peers.models.lora.frozen_sources import here_bytes
 from peers.running import cluster
-from peers.running.checks import script_words
-from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, monthly_bytes, sandbox_level
+from peers.running.checks import parse_trainer_command
+from peers.running.options import PeerOptions, checkpoint_bytes, memory_limit_bytes, monthly_bytes, parse_sandbox_level
 from peers.running.screen import Screen
 from peers.running.supervisor import TrainerLaunch
 from swarm.charter.manifest import Charter
@@ -93,7 +93,7 @@ def _address(kind: str) -> str:
     return urlunsplit((parts.scheme, parts.netloc, parts.path, "", ""))
 
 
-def for_node(options: Options, lock_fd: int) -> NodeConfig:
+def node_config(options: PeerOptions, lock_fd: int) -> NodeConfig:
     """`lock_fd` is the descriptor of the state folder's lock."""
     return NodeConfig(
         join=options.addresses,
@@ -122,15 +122,15 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
     )
 
 
-def for_trainer(
-    options: Options, me: PeerId, text: "OwnText | JobText | None"
+def trainer_config(
+    options: PeerOptions, me: PeerId, text: "OwnText | JobText | None"
 ) -> tuple[TrainerLaunch, Device, Planned]:
     """The trainer's settings, its device, and the machine's room.
 
     Raises:
         TapestryError: the device does not start, or only in a sandbox that the text does not allow.
     """
-    command = script_words(options.trainer)
+    command = parse_trainer_command(options.trainer)
     adopted = options.adopt and resolve(options.adopt, weights=False).folder.absolute()
     # The trials see folders of the same file systems as the trainer: some of them allow no overlay.
     shown = [
@@ -145,7 +145,7 @@ def for_trainer(
     is_private = text is not None and text.dp is not None
     sandbox = HIGHEST
     if not options.no_trainer:
-        allowed = replace(text.allowed if text else Allowed(is_open=True), typed=sandbox_level(options.sandbox))
+        allowed = replace(text.allowed if text else Allowed(is_open=True), typed=parse_sandbox_level(options.sandbox))
         sandbox = choose_level(device, 1 if is_private else ranks, allowed, shown, needs_all=bool(options.devices))
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
@@ -183,7 +183,7 @@ def for_trainer(
     return training, device, planned
 
 
-def placed(
+def adapt_to_charter(
     node: NodeConfig, training: TrainerLaunch, planned: Planned, charter: Charter
 ) -> tuple[NodeConfig, TrainerLaunch]:
     """Both settings with the placement and the ranks that suit this charter."""
@@ -193,7 +193,7 @@ def placed(
     return msgspec.structs.replace(node, placement=needs.placement), training
 
 
-def text_of(options: Options) -> "OwnText | JobText | None":
+def read_local_text(options: PeerOptions) -> "OwnText | JobText | None":
     """None if the peer has no text of its own. Writes nothing. Raises TapestryError if the text cannot be used."""
     if options.cluster is not None:
         return JobText(options)
@@ -214,9 +214,9 @@ class JobText:
 
     dp = None
 
-    def __init__(self, options: Options) -> None:
-        self._state, self._rules = options.folder, cluster.policy_of(options)
-        self._bound, self._held_out = cluster.restrictions(self._rules)
+    def __init__(self, options: PeerOptions) -> None:
+        self._state, self._rules = options.folder, cluster.read_job_policy(options)
+        self._bound, self._held_out = cluster.job_restrictions(self._rules)
         self._services = tuple(parse_sink(text, self._rules.figures_to) for text in options.sink or ())
         self.allowed = _allowed(self._rules, self._bound)
 
@@ -243,7 +243,7 @@ class JobText:
 class OwnText:
     """The text in a data folder that its policy lets this peer train on."""
 
-    def __init__(self, options: Options, data: Path) -> None:
+    def __init__(self, options: PeerOptions, data: Path) -> None:
         self._data, self._state = data, options.folder
         require_state_outside(self._state, data, options.policy, shows_all=options.trainer is not None)
         # A user's own script sees the whole folder, so all of it must be for training.
@@ -259,7 +259,7 @@ class OwnText:
         """Reads all of the text. The node gets its restrictions, and the trainer its files."""
         choice, rules, dp = self.choice, self.choice.rules, self.dp
         keep_policy(self._state, rules)
-        screen.say_choice(choice)
+        screen.show_data_selection(choice)
         with show_progress(screen.console, "reading the data", choice.size_bytes) as progress:
             used = data_used(self._data, choice.trained, self._state, progress)
         for name in choice.silent:

@@ -12,16 +12,16 @@ _ZONES = "usr/share/zoneinfo"
 
 
 @dataclass(frozen=True)
-class Guess:
+class JurisdictionGuess:
     """A jurisdiction of the run, and the sign that speaks for it."""
 
     code: str
     because: str
 
 
-def guess(
+def guess_jurisdiction(
     charter: Charter, residency: Sequence[str], root: Path = Path("/"), env: Mapping[str, str] = os.environ
-) -> Guess | None:
+) -> JurisdictionGuess | None:
     """The most likely jurisdiction among those of the run; None without any sign.
 
     Args:
@@ -29,17 +29,17 @@ def guess(
     """
     codes = charter.jurisdictions
     if len(codes) == 1:
-        return Guess(codes[0], "the run has no other one")
+        return JurisdictionGuess(codes[0], "the run has no other one")
     signs = (
         (residency[0] if len(set(residency)) == 1 else "", "the data has to stay there"),
-        (_of_time_zone(root), "so says this machine's time zone"),
-        (_of_locale(env), "so says this machine's language"),
+        (_time_zone_country(root), "so says this machine's time zone"),
+        (_locale_country(env), "so says this machine's language"),
         (UNNAMED_JURISDICTION, "nothing on this machine tells its country, and this run takes such peers"),
     )
-    return next((Guess(code, because) for code, because in signs if code in codes), None)
+    return next((JurisdictionGuess(code, because) for code, because in signs if code in codes), None)
 
 
-def _of_time_zone(root: Path) -> str:
+def _time_zone_country(root: Path) -> str:
     """The country of a time zone such as Europe/Berlin; empty for a zone without a country, such as UTC."""
     zones = root / _ZONES
     try:
@@ -52,7 +52,7 @@ def _of_time_zone(root: Path) -> str:
     return next((fields[0] for fields in found if fields[2:3] == [zone]), "")
 
 
-def _of_locale(env: Mapping[str, str]) -> str:
+def _locale_country(env: Mapping[str, str]) -> str:
     """The country in a locale: DE for de_DE.UTF-8."""
     text = env.get("LC_ALL") or env.get("LANG") or ""
     return text.partition(".")[0].partition("@")[0].partition("_")[2]

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from peers.running import pausing
-from peers.terminal.figures import format_count, in_bytes
+from peers.terminal.figures import format_count, format_size
 from swarm import events
 from swarm.telemetry import warnings
 
@@ -12,7 +12,7 @@ MANY_SKIPPED = 10
 """Inner steps skipped in a row: too many for chance."""
 
 
-def sentence(event: events.Reachable) -> tuple[str, str]:
+def describe_reachability(event: events.Reachable) -> tuple[str, str]:
     """The text and its style."""
     where = f" at {event.host}" if event.host else ""
     match event.how:
@@ -32,10 +32,10 @@ def sentence(event: events.Reachable) -> tuple[str, str]:
 
 def how_to_stop(state: Path | None) -> str:
     """`state` is None for a default state folder."""
-    return f"Ctrl+C stops it; `{pausing.command('pause', state)}` frees the machine for a while"
+    return f"Ctrl+C stops it; `{pausing.format_command('pause', state)}` frees the machine for a while"
 
 
-def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
+def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
     """An event in words, each line with its style; no lines for events that the live line shows."""
     match event:
         case events.NodeStarted():
@@ -48,7 +48,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             }[event.trust]
             return [(f"run {event.run_id} ({how})", "")]
         case events.Reachable():
-            return [sentence(event)]
+            return [describe_reachability(event)]
         case events.StateReady():
             size = f", {event.bytes_received / 1e6:.1f} MB" if event.bytes_received else ""
             how = {"disk": "from disk", "replay": "replayed", "download": "downloaded"}[event.source]
@@ -144,11 +144,11 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             )
             return [(text, "bold yellow")]
         case events.CheckpointBudget():
-            kept = f"keeps up to {format_count(event.checkpoints, 'older checkpoint')} in {in_bytes(event.bytes)}"
+            kept = f"keeps up to {format_count(event.checkpoints, 'older checkpoint')} in {format_size(event.bytes)}"
             if event.days:
                 reach = f"hourly ones for {format_count(event.hours, 'hour')}, daily ones for {format_count(event.days, 'day')}"
                 return [(f"{kept} for rollbacks: {reach}", "")]
-            more = f"Each takes {in_bytes(event.checkpoint_bytes)}: give more with --checkpoint-disk"
+            more = f"Each takes {format_size(event.checkpoint_bytes)}: give more with --checkpoint-disk"
             return [(f"{kept}, so a rollback may reach back less than a day. {more}", "yellow")]
         case events.CheckpointsGivenUp():
             text = (
@@ -245,7 +245,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             return []
 
 
-def awaited(event: events.MembersAwaited) -> list[str]:
+def describe_awaited_members(event: events.MembersAwaited) -> list[str]:
     from swarm.governance.wording import some
 
     absent = [f"members without a running peer: {some(event.absent)}"] if event.absent else []
@@ -253,7 +253,7 @@ def awaited(event: events.MembersAwaited) -> list[str]:
     return [*absent, *pause, *event.invited, *event.proposals]
 
 
-def as_seen_by(peer: str | None, text: str) -> str:
+def replace_own_id(peer: str | None, text: str) -> str:
     """A sentence for a peer's own screen: few people know their peer id."""
     return text if peer is None else text.replace(f"…{peer[-8:]}", "this machine")
 
@@ -327,7 +327,7 @@ def _clock(event: events.ClockWrong) -> str:
     )
 
 
-def activity(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bool = False) -> str | None:
+def activity_after(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bool = False) -> str | None:
     """The peer's work after an event; None if the event does not change it."""
     work = "training" if has_trainer else "keeping the model until updates are due"
     who, work = ("gateway", "the gateway is ready") if is_gateway else ("trainer", work)  # it may have no job

@@ -36,7 +36,7 @@ _LEVELS = ", ".join(map(levels.format_option, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
 
 
-def sandbox_level(text: str | None) -> str | None:
+def parse_sandbox_level(text: str | None) -> str | None:
     """The level that --sandbox names. Raises UsageError."""
     level = None if text is None else levels.parse_level(text)
     if text is not None and level is None:
@@ -89,7 +89,7 @@ class _FirstOptions:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options(TrainerOptions, _FirstOptions):
+class PeerOptions(TrainerOptions, _FirstOptions):
     """A peer's options as typed. The properties fill in those that follow from others."""
 
     trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
@@ -196,7 +196,7 @@ def monthly_bytes(typed_gb: float | None) -> int:
     return round((typed_gb or 0) * 1e9)
 
 
-def typed_name(text: str | None) -> str | None:
+def parse_display_name(text: str | None) -> str | None:
     """The name that --name gives; empty to withdraw one. Raises UsageError."""
     name = None if text is None else display_names.normalise_name(text)
     if name is not None and (fault := display_names.find_name_problem(name)) is not None:

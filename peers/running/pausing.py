@@ -18,7 +18,7 @@ _SPAN = re.compile(rf"{_TIME}\s*(?:[-\u2010-\u2015\u2212~\u301c]|to)\s*{_TIME}")
 """Word processors turn a hyphen into a dash, and Japanese has a wave for it."""
 _PAUSED = "paused"
 """This file exists while a volunteer needs the machine for something else."""
-RESTS = "rests"
+IDLE_FILE = "rests"
 """This file exists while the peer runs without a trainer. The peer writes it, `pause` reads it."""
 _LIMIT = "limit"
 """The peer keeps `Schedule.limit` in this file, also while it is paused."""
@@ -26,7 +26,7 @@ _LIMIT = "limit"
 
 @dataclass(frozen=True)
 class Hours:
-    """Local time from `begin` to `end`. The end may be on the next day."""
+    """Local time from `reset_for_start` to `end`. The end may be on the next day."""
 
     begin: time
     end: time
@@ -38,7 +38,7 @@ class Hours:
     def share_of_day(self) -> float:
         return (self.end.hour - self.begin.hour + (self.end.minute - self.begin.minute) / 60) % 24 / 24
 
-    def allow(self, now: datetime) -> bool:
+    def includes(self, now: datetime) -> bool:
         clock = now.time()
         if self.begin < self.end:
             return self.begin <= clock < self.end
@@ -66,7 +66,7 @@ def _time(hour: str, minute: str | None, half: str | None) -> time:
     return time(int(hour) % 12 + 12 * (half == "p") if half else int(hour) % 24, int(minute or 0))
 
 
-def command(word: str, state: Path | None) -> str:
+def format_command(word: str, state: Path | None) -> str:
     """The command line that reaches a peer from any folder. `state` is None for a default state folder."""
     return f"tapestry {word}" + ("" if state is None else f" --state {shell_word(state.absolute())}")
 
@@ -87,31 +87,31 @@ def is_paused(state: Path) -> bool:
     return (state / _PAUSED).exists()
 
 
-def rests(state: Path) -> bool:
+def is_idle(state: Path) -> bool:
     """Whether the peer has no trainer now."""
-    return (state / RESTS).exists()
+    return (state / IDLE_FILE).exists()
 
 
-def limit_of(state: Path) -> tuple[str, str]:
+def read_limit(state: Path) -> tuple[str, str]:
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((state / _LIMIT).read_bytes(), type=tuple[str, str])
     return "", ""
 
 
-def say_limit(state: Path, limit: tuple[str, str]) -> None:
-    if limit != limit_of(state):
+def save_limit(state: Path, limit: tuple[str, str]) -> None:
+    if limit != read_limit(state):
         with suppress(StateError):  # a peer may rest with a full disk
             replace_file(state / _LIMIT, [msgspec.json.encode(limit)])
 
 
-def begin(state: Path) -> None:
+def reset_for_start(state: Path) -> None:
     """Ends a pause when a peer starts: a volunteer who types the command again wants the machine to work."""
     resume(state)
-    say_rests(state, rests=True)
+    save_idle(state, idle=True)
 
 
-def say_rests(state: Path, *, rests: bool) -> None:
-    if rests:
-        (state / RESTS).touch()
+def save_idle(state: Path, *, idle: bool) -> None:
+    if idle:
+        (state / IDLE_FILE).touch()
     else:
-        (state / RESTS).unlink(missing_ok=True)
+        (state / IDLE_FILE).unlink(missing_ok=True)

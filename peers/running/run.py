@@ -13,12 +13,12 @@ from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
-from peers.running.options import Options, monthly_bytes
+from peers.running.options import PeerOptions, monthly_bytes
 from peers.running.pausing import Hours, parse_hours
 from peers.running.power.manager import PowerManager
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -45,21 +45,21 @@ class _PlannedAnewError(Exception):
     """The charter, which the node has just fetched, calls for other settings than the peer was started with."""
 
 
-def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.Stamped], None]]) -> Path | None:
+def run(options: PeerOptions, screen: Screen, listeners: Sequence[Callable[[events.Stamped], None]]) -> Path | None:
     """Returns the folder of the exported Shared Base, if any. Raises a TapestryError that names the remedy."""
     state, charter = options.folder, options.folder / CHARTER_NAME
     hours = None if options.hours is None else parse_hours(options.hours)
     cap = None if options.monthly_gb is None else DataCap(state, monthly_bytes(options.monthly_gb))
-    schedule = Schedule(state, hours, screen.do, pausing.command("resume", options.state), cap)
+    schedule = Schedule(state, hours, screen.show_idle, pausing.format_command("resume", options.state), cap)
     schedule.power = PowerManager(screen.warn, hours)
-    text = configs.text_of(options)  # a refusal leaves no state folder
+    text = configs.read_local_text(options)  # a refusal leaves no state folder
     is_compared = False
 
     def compare() -> Charter | None:
         if rules := _rules(charter):
             cluster.check_run(options, rules)
             screen.warn(check_fit(charter, planned))
-            consent.tell(rules, planned, screen)
+            consent.report_disk_wear(rules, planned, screen)
         return rules
 
     def see(stamped: events.Stamped) -> None:
@@ -68,7 +68,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if isinstance(stamped.event, events.CharterReady) and not is_compared:  # before the model is downloaded
             is_compared = True
             if rules := compare():
-                is_outdated = configs.placed(node, training, planned, rules) != (node, training)
+                is_outdated = configs.adapt_to_charter(node, training, planned, rules) != (node, training)
         schedule.contention.has_stepped |= isinstance(stamped.event, events.TrainingProgress)
         for listener in listeners:
             listener(stamped)
@@ -83,21 +83,21 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         return supervisor.Peer(replace(node, began_s=process_s()), training, see)
 
     with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
-        pausing.begin(state)
-        pausing.say_limit(state, schedule.limit())
-        status.note_idle(state, "")
+        pausing.reset_for_start(state)
+        pausing.save_limit(state, schedule.limit())
+        status.save_idle_reason(state, "")
         me = Identity.load_or_make(options.key_file).peer_id
-        node = configs.for_node(options, lock.descriptor)
+        node = configs.node_config(options, lock.descriptor)
         # The scout, the accelerator and the trainer each take seconds to start, so they start side by side.
-        scout = early.enter_context(by_invite.start_scout(options, node)) if options.invited else None
-        training, device, planned = configs.for_trainer(options, me, text)
+        scout = early.enter_context(by_invite.start_preflight(options, node)) if options.invited else None
+        training, device, planned = configs.trainer_config(options, me, text)
         if not options.no_trainer:
-            screen.say_sandbox(training.sandbox, has_text=text is not None)
+            screen.show_sandbox(training.sandbox, has_text=text is not None)
         _say_what_is_left_out(text, screen)
         if options.is_shared:
             card_bytes = training.options.device_bytes if training.options.on_accelerator else 0
             schedule.contention = Contention(card_bytes, device.uuids[: training.options.ranks], schedule.is_off_duty)
-            files_of_trainer = state / TEMPORARY, state / pausing.RESTS
+            files_of_trainer = state / TEMPORARY, state / pausing.IDLE_FILE
             threading.Thread(target=schedule.contention.watch, args=files_of_trainer, daemon=True).start()
         first = None
         if scout is not None and text is None:
@@ -107,15 +107,17 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if scout is not None:
             node = by_invite.enter(options, node, scout, device, planned, screen)
             if options.data is not None:  # the policy may have changed while the peer waited for an answer
-                before, text = text, configs.text_of(options)
+                before, text = text, configs.read_local_text(options)
                 if before and text and (text.allowed, text.dp) != (before.allowed, before.dp):
-                    training, device, planned = configs.for_trainer(options, me, text)
-                    screen.say_sandbox(training.sandbox, has_text=True)
+                    training, device, planned = configs.trainer_config(options, me, text)
+                    screen.show_sandbox(training.sandbox, has_text=True)
         elif charter.exists() and (rules := compare()):
-            consent.ask(options, rules, planned, screen)
+            consent.ask_for_consent(options, rules, planned, screen)
         consent.remember_name(state, options.name)  # only now has the volunteer agreed
         if cap is not None:
-            screen.say(f"traffic in the last 31 days: {in_bytes(cap.used_bytes())} of {in_bytes(cap.monthly_bytes)}")
+            screen.say(
+                f"traffic in the last 31 days: {format_size(cap.used_bytes())} of {format_size(cap.monthly_bytes)}"
+            )
         if options.state and (options.invited or screen.console.is_terminal):  # live lines break so long a command
             screen.say(screen.how_to_stop, "dim")
         is_compared = charter.exists()
@@ -125,36 +127,36 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             write_initial_state_from_weights(training.adopted, model, state, screen.say)
         ranks = training.options.devices
         if rules := _rules(charter):
-            node, training = configs.placed(node, training, planned, rules)
+            node, training = configs.adapt_to_charter(node, training, planned, rules)
         if first is not None and training.options.devices != ranks:  # its trainer has begun on all devices
             early.close()
             first = scout = None
         first = first or supervisor.Peer(node, training, see, scout)
         first.settings = node
         stop_on_signals(stop)
-        if schedule.reason_to_rest():
+        if schedule.reason_to_idle():
             early.close()  # scout and trainer hold memory that a resting machine should free
             first = None
         with screen, schedule.power.watching(), suppress(_PlannedAnewError):
             return schedule.run(first, another)
         rules = files.read(charter).charter
-        node, training = configs.placed(node, training, planned, rules)
-        consent.ask(options, rules, planned, screen)
+        node, training = configs.adapt_to_charter(node, training, planned, rules)
+        consent.ask_for_consent(options, rules, planned, screen)
         with screen, schedule.power.watching():
             return schedule.run(None, another)
 
 
-def ask_to_take_part(options: Options, screen: Screen) -> None:
+def ask_to_take_part(options: PeerOptions, screen: Screen) -> None:
     """Only the checks and questions of a start by invite. The state folder keeps the answers. Raises as `run`."""
-    text = configs.text_of(options)
+    text = configs.read_local_text(options)
     if options.hours is not None:
         parse_hours(options.hours)
     with state_folders.lock(options.folder) as lock:
-        me, node = Identity.load_or_make(options.key_file).peer_id, configs.for_node(options, lock.descriptor)
-        with by_invite.start_scout(options, node) as scout:
-            training, device, planned = configs.for_trainer(options, me, text)
+        me, node = Identity.load_or_make(options.key_file).peer_id, configs.node_config(options, lock.descriptor)
+        with by_invite.start_preflight(options, node) as scout:
+            training, device, planned = configs.trainer_config(options, me, text)
             if not options.no_trainer:
-                screen.say_sandbox(training.sandbox, has_text=text is not None)
+                screen.show_sandbox(training.sandbox, has_text=text is not None)
             _say_what_is_left_out(text, screen)
             by_invite.enter(options, node, scout, device, planned, screen)
         consent.remember_name(options.folder, options.name)
@@ -163,7 +165,7 @@ def ask_to_take_part(options: Options, screen: Screen) -> None:
 def _say_what_is_left_out(text: configs.OwnText | configs.JobText | None, screen: Screen) -> None:
     """Comes before any question, because the answer may depend on it."""
     if isinstance(text, configs.OwnText) and text.choice.has_remarks:
-        screen.say_choice(text.choice)
+        screen.show_data_selection(text.choice)
 
 
 def _rules(path: Path) -> Charter | None:
@@ -209,9 +211,9 @@ class Schedule:
         if self._peer is not None and not is_leaving:
             self._peer.stop(self.power.trainer_limit_on_stop_s)
 
-    def reason_to_rest(self) -> str:
+    def reason_to_idle(self) -> str:
         """Empty if this machine may work now."""
-        pausing.say_limit(self._state, limit := self.limit())
+        pausing.save_limit(self._state, limit := self.limit())
         if pausing.is_paused(self._state):
             return f"paused: this machine is free; `{self._resume}` goes on"
         return self.power.reason or limit[0]
@@ -228,11 +230,11 @@ class Schedule:
         """Return the `limit` that the cap or the hours set now, if any."""
         try:
             if self._cap is not None and (day := self._cap.rests_until()):
-                size = in_bytes(self._cap.monthly_bytes)
+                size = format_size(self._cap.monthly_bytes)
                 return f"resting until {day}: the {size} of --monthly-gb are used up", str(day)
         except StateError as error:
             return f"resting: {error}", ""
-        if self._hours is not None and not self._hours.allow(datetime.fromtimestamp(unix_s())):
+        if self._hours is not None and not self._hours.includes(datetime.fromtimestamp(unix_s())):
             at = f"{self._hours.begin:%H:%M}"
             return f"resting until {at}: its hours are {self._hours}", at
         return None
@@ -242,18 +244,18 @@ class Schedule:
         self._peer, exported = first, None
         while not self._is_stopped:
             if self._peer is not None:
-                pausing.say_rests(self._state, rests=False)
+                pausing.save_idle(self._state, idle=False)
                 if not self._ends_for_a_rest(self._peer) or self._is_stopped:
                     return self._peer.exported
-                pausing.say_rests(self._state, rests=True)
+                pausing.save_idle(self._state, idle=True)
                 self._peer, exported = None, self._peer.exported
-            elif reason := self.reason_to_rest():
+            elif reason := self.reason_to_idle():
                 self._show(reason)
-                status.note_idle(self._state, reason)
+                status.save_idle_reason(self._state, reason)
                 pause_s(_LOOK_EVERY_S)
             else:
                 self._show("starting")
-                status.note_idle(self._state, "")
+                status.save_idle_reason(self._state, "")
                 self._peer = another()
         return exported
 
@@ -262,7 +264,7 @@ class Schedule:
         has_ended = threading.Event()
 
         def watch() -> None:
-            while not self.reason_to_rest() or self._is_stopped:
+            while not self.reason_to_idle() or self._is_stopped:
                 if has_ended.wait(_LOOK_EVERY_S):
                     return
             self._leaves_to_rest, is_paused = True, pausing.is_paused(self._state) or self.contention.reason
@@ -270,7 +272,7 @@ class Schedule:
             # A voter's node may hand over for longer. On a busy machine even a killed trainer takes seconds to end.
             while is_paused and not has_ended.wait(_LOOK_EVERY_S):
                 if peer.is_machine_free:
-                    pausing.say_rests(self._state, rests=True)
+                    pausing.save_idle(self._state, idle=True)
                     break
             with suppress(StateError):
                 while self._cap is not None and not has_ended.wait(_LOOK_EVERY_S):

@@ -2,7 +2,7 @@
 
 A detailed screen also prints every message. A brief one prints only warnings that a volunteer can act on. Without a
 terminal it adds the steps on the way in, the rounds, changes in the number of peers, and the totals once a minute.
-While the peer waits, the cause stands in place of its work (`Waits`).
+While the peer waits, the cause stands in place of its work (`WaitCauses`).
 """
 
 import sys
@@ -19,9 +19,9 @@ from rich.text import Text
 from peers.data.choice import DataSelection
 from peers.machine.sandbox_level import SandboxChoice
 from peers.running import messages
-from peers.running.messages import activity, as_seen_by, how_to_stop, sentences
+from peers.running.messages import activity_after, describe_event, how_to_stop, replace_own_id
 from peers.running.totals import Totals
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from peers.terminal.wrapping import print_line
 from swarm import events
 from swarm.net.invite import Invite, encode
@@ -34,7 +34,7 @@ _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.
 _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
 
 
-class Waits:
+class WaitCauses:
     """A cause stays until an event proves that the wait is over, or until a newer one of its kind comes."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Waits:
         self._is_in = False
         """Whether this peer has the Shared Base."""
 
-    def instead_of(self, work: str) -> str:
+    def status_line(self, work: str) -> str:
         """The causes, or else the work."""
         causes, repeats = self._causes, self._repeats.values()
         # The node knows why files do not come, while the trainer only knows that it waits for them.
@@ -73,7 +73,7 @@ class Waits:
             case events.UpdateReady() if event.steps:
                 self._end("files", "trainer")
             case events.TextSupply():
-                self._repeats[event.corpus] = event.cause and sentences(event)[0][0]
+                self._repeats[event.corpus] = event.cause and describe_event(event)[0][0]
             case events.ShardReady():
                 self._end("files")
             case events.StateProgress():
@@ -106,11 +106,11 @@ class Screen:
         self._hint = Text(self.how_to_stop, style="dim")
         self._started: events.NodeStarted | None = None
         self._is_told_voters = False
-        self.asks = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
+        self.can_ask = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
         self._totals, self.is_detailed = totals, is_detailed
         self._work = self._doing = "starting"
         """The peer's work, and the line that shows it: the cause of a wait takes its place."""
-        self._waits = Waits()
+        self._waits = WaitCauses()
         self._figures: dict[str, str] = dict.fromkeys(("peers", "loss", "pace", "relayed", "refused", "held out"), "")
         self._peers = self._voters = self._refused = 0
         self._failed_round = self._tenth = -1
@@ -121,7 +121,7 @@ class Screen:
         """How others reach this machine, and the trainer's memory mode and sandbox level, as they were last known."""
         self._first_step: Progress | None = None
         """From the node's start to the first step. Its bar pulses until the trainer reports a share."""
-        self.said_choice = ""
+        self.shown_selection = ""
         """The sentence on the data folder that the user has read already."""
         self.is_gateway = False
         self.how_to_sign = "tapestry run sign INVITE --identity KEY"
@@ -148,14 +148,14 @@ class Screen:
         for text in warnings:
             self.say(text, "yellow")
 
-    def say_choice(self, choice: DataSelection) -> None:
+    def show_data_selection(self, choice: DataSelection) -> None:
         """Names the files that are trained on and those that are left out, once, and keeps them for `--json`."""
-        if choice.sentence != self.said_choice:
-            self.said_choice = choice.sentence
+        if choice.sentence != self.shown_selection:
+            self.shown_selection = choice.sentence
             self.say(choice.sentence)
         self._totals.fields.update(choice.for_peer().about_files)
 
-    def say_sandbox(self, chosen: SandboxChoice, *, has_text: bool) -> None:
+    def show_sandbox(self, chosen: SandboxChoice, *, has_text: bool) -> None:
         self.sandbox = level = chosen.level
         say = self.say if self.is_gateway or level == NONE or (has_text and level != CONFINED) else self.detail
         say(chosen.gateway_sentence if self.is_gateway else chosen.sentence, "yellow" if level == NONE else "")
@@ -166,9 +166,9 @@ class Screen:
         self._hint.plain = "stopping after the step in progress; Ctrl+C again stops at once"
         self._hint.style = "yellow"
 
-    def do(self, text: str) -> None:
+    def show_idle(self, text: str) -> None:
         """Shows what the machine does while no peer runs."""
-        self._work, self._waits, self._started, self._first_step = text, Waits(), None, None
+        self._work, self._waits, self._started, self._first_step = text, WaitCauses(), None, None
         self._figures.update(peers="", pace="")
         self._show(text, says_so=True)
 
@@ -183,9 +183,9 @@ class Screen:
         event = stamped.event
         is_wanted = self.is_detailed or (isinstance(event, events.VotersChanged) and self._voters == 1)
         is_wanted |= isinstance(event, events.CheckpointBudget)
-        for text, style in sentences(event):
+        for text, style in describe_event(event):
             if is_wanted or (style.endswith(("yellow", "red")) and not isinstance(event, _FOR_OPERATORS)):
-                self.say(as_seen_by(self._totals.fields["peer_id"], text), style)
+                self.say(replace_own_id(self._totals.fields["peer_id"], text), style)
         is_news = not self.is_detailed and isinstance(event, _MILESTONES)
         match event:
             case events.Note():
@@ -214,21 +214,23 @@ class Screen:
                     self._figures["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
             case events.Reachable() if event.how != self.reach and not self.is_detailed:
                 self.reach = event.how
-                self.say(*messages.sentence(event))
+                self.say(*messages.describe_reachability(event))
             case events.TrainerSetUp() if self.memory_mode not in ("", event.rung) and not self.is_detailed:
                 self.memory_mode = event.rung
                 self.say(f"the trainer is now {event.reason}", "yellow")
             case events.Traffic():
-                self._traffic = f"traffic both ways: {in_bytes(event.bytes)}, {in_bytes(event.bytes_per_day)} a day"
+                self._traffic = (
+                    f"traffic both ways: {format_size(event.bytes)}, {format_size(event.bytes_per_day)} a day"
+                )
                 if not self.console.is_terminal:
                     self.say(self._traffic)
             case events.HeldOutLoss():
                 self._held_out = event
                 self._figures["held out"] = f"held-out loss {event.loss:.3f} after round {event.round}"
             case events.LossJumped() | events.LossStalled():
-                ((self._alarm, _),) = sentences(event)
+                ((self._alarm, _),) = describe_event(event)
             case events.MembersAwaited():
-                before, self._awaited = self._awaited, messages.awaited(event)
+                before, self._awaited = self._awaited, messages.describe_awaited_members(event)
                 self.warn(line for line in self._awaited if line not in before)
                 if set(event.proposals) - set(before):
                     self.say(f"to read and sign: {self.how_to_sign}", "yellow")
@@ -248,11 +250,11 @@ class Screen:
             case _:
                 pass
         has_trainer = self._started is None or not self._started.is_auxiliary
-        self._work = activity(event, has_trainer=has_trainer, is_gateway=self.is_gateway) or self._work
+        self._work = activity_after(event, has_trainer=has_trainer, is_gateway=self.is_gateway) or self._work
         self._waits.see(event)
         self._follow_first_step(event)
         is_download = isinstance(event, events.StateProgress)
-        self._show(self._work if is_download else self._waits.instead_of(self._work), says_so=is_news)
+        self._show(self._work if is_download else self._waits.status_line(self._work), says_so=is_news)
         if not self.is_detailed and not self.console.is_terminal:
             for text in self._brief_log(event, stamped.at):
                 self.say(text)
@@ -272,10 +274,10 @@ class Screen:
 
     def _brief_log(self, event: events.AnyEvent, at: float) -> Iterator[str]:
         if isinstance(event, events.RoundCommitted):
-            yield from (", ".join(filter(None, (text, self._figures["loss"]))) for text, _ in sentences(event))
+            yield from (", ".join(filter(None, (text, self._figures["loss"]))) for text, _ in describe_event(event))
         elif isinstance(event, events.RoundAborted) and event.round != self._failed_round:
             self._failed_round = event.round
-            yield from (f"{text}; trying again" for text, _ in sentences(event))
+            yield from (f"{text}; trying again" for text, _ in describe_event(event))
         elif isinstance(event, events.BytesOut):
             if self._peers not in (0, event.peers):
                 yield f"peers in the run: {event.peers}, before {self._peers}"
@@ -283,12 +285,12 @@ class Screen:
         self._status_at = self._status_at or at
         if not 0 <= at - self._status_at < _STATUS_EVERY_S:  # a clock that was set back counts as a minute
             self._status_at = at
-            yield f"{self._doing}; {self._totals.given.sentence}"
+            yield f"{self._doing}; {self._totals.contribution.sentence}"
 
     def _lines(self) -> Group:
         figures = " · ".join(filter(None, (*self._figures.values(), self._traffic)))
         work = Text(printable(self._doing), style="bold")
         alarm = [Text(self._alarm, style="bold red")] if self._alarm else []
-        given = Text(self._totals.given.sentence)
+        given = Text(self._totals.contribution.sentence)
         awaited = (Text(printable(line), "yellow") for line in self._awaited)
         return Group(*alarm, *awaited, work, *filter(None, [self._first_step]), Text(figures), given, self._hint)

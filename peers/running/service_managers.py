@@ -149,7 +149,7 @@ class Launchd:
         return "It starts whenever you log in. macOS ends it when you log out, so lock the screen instead."
 
 
-def manager_here() -> Systemd | Launchd:
+def local_service_manager() -> Systemd | Launchd:
     return Launchd() if sys.platform == "darwin" else Systemd()
 
 

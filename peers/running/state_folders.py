@@ -15,7 +15,7 @@ _SHARED_UNTIL = "shared-until"
 """Unix seconds. A run whose charter is younger never had its node in the shared folder."""
 
 
-def places() -> list[Path]:
+def default_folders() -> list[Path]:
     """The state folders of all peers that were started without `--state`."""
     named = f"{RUN_PREFIX}{'[0-9a-f]' * RUN_CHARACTERS}"  # leaves out other files beside them
     return sorted(folder for folder in (default_state(), *default_state().parent.glob(named)) if folder.is_dir())
@@ -38,7 +38,7 @@ def lock(state: Path) -> StateLock:
         raise
 
 
-def is_held(state: Path) -> bool:
+def is_in_use(state: Path) -> bool:
     """Whether a peer runs with this folder."""
     try:
         with StateLock(state):

@@ -23,7 +23,7 @@ from peers.machine.trainer_memory import Choices
 from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.stall_watch import StallWatch
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE, Launch, ProgressMonitor, StderrTail, kill_sandboxed
 from peers.training.state.files import remove_saved_state
@@ -249,7 +249,9 @@ class Peer:
             if self._training.is_built_in_on_gpu and (warning := stalls.check(process_s())) is not None:
                 self._on_event(events.Stamped(at=unix_s(), event=warning))
             if read is not None and (count := read.poll()) is not None:
-                note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
+                note = events.Note(
+                    text=f"the trainer has packed {format_size(count)} of text so far", holds_up="trainer"
+                )
                 self._on_event(events.Stamped(at=unix_s(), event=note))
             if self._scratch is not None:
                 for line in take_remarks(self._scratch.path):

@@ -16,7 +16,7 @@ from swarm.text.escaping import shell_word
 _NAME = "given.json"
 
 
-class Given(msgspec.Struct, frozen=True, kw_only=True):
+class Contribution(msgspec.Struct, frozen=True, kw_only=True):
     """Totals of this machine for one run."""
 
     rounds: int = 0
@@ -38,9 +38,9 @@ class Totals:
     def __init__(self, state: Path) -> None:
         self._path = state / _NAME
         try:
-            self.given = msgspec.json.decode(self._path.read_bytes(), type=Given)
+            self.contribution = msgspec.json.decode(self._path.read_bytes(), type=Contribution)
         except (OSError, msgspec.DecodeError):  # the ledger still has the exact number of bytes
-            self.given = Given()
+            self.contribution = Contribution()
         self.fields: dict[str, Any] = dict.fromkeys(("peer_id", "run_id", "base_digest"))
         """The fields that `--json` prints."""
         self.fields.update(rounds_committed=0, bytes_sent={})
@@ -82,13 +82,15 @@ class Totals:
                 pass
 
     def _add(self, *, rounds: int = 0, tokens: int = 0, bytes: int = 0) -> None:
-        now = self.given
-        self.given = Given(rounds=now.rounds + rounds, tokens=now.tokens + tokens, bytes=now.bytes + bytes)
+        now = self.contribution
+        self.contribution = Contribution(
+            rounds=now.rounds + rounds, tokens=now.tokens + tokens, bytes=now.bytes + bytes
+        )
         with suppress(OSError, StateError):  # rounds may go on with a full disk
-            replace_file(self._path, [msgspec.json.encode(self.given)])
+            replace_file(self._path, [msgspec.json.encode(self.contribution)])
 
 
-def what_is_left(state: Path, round_number: int, exported: Path | None) -> str:
+def describe_saved_model(state: Path, round_number: int, exported: Path | None) -> str:
     """The place of the Shared Base after a peer has ended, if the peer had one."""
     if exported is None and not snapshot_rounds(state):
         return f"ended before there was a Shared Base in {state}"

@@ -1,6 +1,6 @@
 """Lets a command visit a run without taking part, with a short-lived passport and an interruptible event loop.
 
-`hand_over` visits with a throw-away identity to leave a newcomer's passport at the run's nodes, where the newcomer asks
+`deliver_passport` visits with a throw-away identity to leave a newcomer's passport at the run's nodes, where the newcomer asks
 for it. The nodes need no trust, since only the member's signature counts.
 """
 
@@ -58,10 +58,10 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
                 signal.signal(each, handler)
 
 
-def new_passport(run: Run, visitor: Identity, member: Identity | None) -> SignedPassport:
+def visitor_passport(run: Run, visitor: Identity, member: Identity | None) -> SignedPassport:
     charter, now_s = run.charter, unix_s()
     # Any jurisdiction will do: a visitor has no data, and asks for nothing that a border stops.
-    guess = jurisdiction.guess(charter, ())
+    guess = jurisdiction.guess_jurisdiction(charter, ())
     code = charter.regions[0].jurisdictions[0] if guess is None else guess.code
     if member is not None and any(each.key == member.peer_id for each in charter.members):
         return passports.issue(member, charter, visitor.peer_id, code, now_s + _PASSPORT_S, now_s, run=run.id)
@@ -74,7 +74,7 @@ def new_passport(run: Run, visitor: Identity, member: Identity | None) -> Signed
     )
 
 
-async def hand_over(invite: Invite, sign: Sign) -> SignedPassport:
+async def deliver_passport(invite: Invite, sign: Sign) -> SignedPassport:
     """Leaves the passport at the nodes of the invite.
 
     Raises:

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 _SHORT_UNITS = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 
 
-def in_bytes(count: float) -> str:
+def format_size(count: float) -> str:
     """Format a number of bytes, such as "1.2 MB"."""
     if count < 1000:
         return f"{count:.0f} bytes"

@@ -14,7 +14,7 @@ import torch
 
 from peers.machine.accelerator import Device
 from peers.machine.device import NoMemoryError, Shortage, cause_of, is_out_of_memory, keep_within_free, release_memory
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
 
@@ -122,7 +122,7 @@ class MemoryWaiter:
             held_bytes = max(map(int, self._ranks.gather(str(self._shortage.note()).encode())))
             if self.has_stepped or held_bytes > DRIVER_AND_DESKTOP_SHARE * self._device.memory_bytes:
                 if not is_waiting:
-                    held = f", since other programs hold {in_bytes(held_bytes)}" if held_bytes else " at present"
+                    held = f", since other programs hold {format_size(held_bytes)}" if held_bytes else " at present"
                     self._warn(f"the trainer waits: {what} does not fit into the memory of {self._device.name}{held}")
                 is_waiting = True
                 if not self._await_change(idle):

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.running import consent
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, Names, kept_names, read_name
@@ -72,8 +72,8 @@ def test_a_name_is_remembered_changed_and_withdrawn(tmp_path: Path) -> None:
 def test_join_says_what_becomes_public(tmp_path: Path) -> None:
     me = peer_identity(0).peer_id
     consent.remember_name(tmp_path, "attic")
-    assert 'name "attic"' in consent.public_line(Options(state=tmp_path), me, "DE")
-    assert consent.public_line(Options(state=tmp_path, name=""), me, "DE").endswith(f"id {me[-8:]}.")
+    assert 'name "attic"' in consent.describe_public_data(PeerOptions(state=tmp_path), me, "DE")
+    assert consent.describe_public_data(PeerOptions(state=tmp_path, name=""), me, "DE").endswith(f"id {me[-8:]}.")
 
 
 def test_a_statement_needs_its_author_its_run_and_a_country() -> None:

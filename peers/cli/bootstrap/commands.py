@@ -285,7 +285,7 @@ def _say(text: str) -> None:
 
 
 def _log(me: str, event: events.AnyEvent) -> None:
-    from peers.running.messages import as_seen_by, sentences
+    from peers.running.messages import describe_event, replace_own_id
 
     match event:
         case events.NodeStarted() | events.CharterReady():
@@ -295,8 +295,8 @@ def _log(me: str, event: events.AnyEvent) -> None:
         case events.LedgerForked():
             _say(f"the ledger of {event.peer} is not the one it had signed: {event.reason}")
         case _:
-            for text, _ in sentences(event):
-                _say(as_seen_by(me, text))
+            for text, _ in describe_event(event):
+                _say(replace_own_id(me, text))
 
 
 def _read_corpora(

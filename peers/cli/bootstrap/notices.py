@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from peers.running.messages import sentences
+from peers.running.messages import describe_event
 from peers.terminal.figures import format_duration
 from swarm import events
 from swarm.charter.manifest import DECAY_SHARE, RateDecay
@@ -41,7 +41,7 @@ class Notices:
         self._told_s: dict[object, float] = {}
 
     def see(self, event: events.AnyEvent) -> None:
-        lines = sentences(event)
+        lines = describe_event(event)
         text = ". ".join(line for line, _ in lines)
         is_held_up = isinstance(event, events.Note) and event.is_warning and event.holds_up
         # A broken peer may cause the same alarm in every round.

@@ -14,7 +14,7 @@ from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import described, enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
 from peers.founding.corpora import parse_corpus_option
-from peers.terminal.figures import format_count, in_bytes
+from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, as_reason, changes
 from swarm.charter.epochs import Rules
@@ -119,7 +119,9 @@ async def upload_corpus(
     for host in hosts:
 
         def tell(done_bytes: int, host: str = host) -> None:
-            at.say(f"sending {entry.name} to …{host[-8:]}: {done_bytes / entry.bytes:.0%} of {in_bytes(entry.bytes)}")
+            at.say(
+                f"sending {entry.name} to …{host[-8:]}: {done_bytes / entry.bytes:.0%} of {format_size(entry.bytes)}"
+            )
 
         try:
             await upload(entrance.caller, host, text.folder, document, tell)
@@ -130,7 +132,7 @@ async def upload_corpus(
         raise NetworkError(f"{cause}. The run is unchanged; the same command goes on with the files that are missing")
     taken = len(hosts) - len(faults)
     outcome.add(
-        *faults, f"{entry.name}, {in_bytes(entry.bytes)}, is on {format_count(taken, 'auxiliary peer')}", hosts=taken
+        *faults, f"{entry.name}, {format_size(entry.bytes)}, is on {format_count(taken, 'auxiliary peer')}", hosts=taken
     )
 
 

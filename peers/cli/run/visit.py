@@ -89,7 +89,7 @@ def visit(
     invite: str, identity: Path, check: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
 ) -> T:
     """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
-    from peers.running.visiting import new_passport, run_until_signal
+    from peers.running.visiting import run_until_signal, visitor_passport
     from swarm.net.invite import decode, encode
     from swarm.node.discovery.network import Network, fresh_identity, from_outside
     from swarm.observer.entrance import Visitor, enter
@@ -104,7 +104,7 @@ def visit(
 
         def passport(run: "Run") -> SignedPassport:
             check(run, key.peer_id)
-            return new_passport(run, Identity.load(visitor), key)
+            return visitor_passport(run, Identity.load(visitor), key)
 
         async def inside(network: Network) -> T:
             entrance = await enter(network, found, Visitor(visitor, passport))

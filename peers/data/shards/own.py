@@ -20,7 +20,7 @@ from peers.data.shards.pieces import OnProgress
 from peers.data.shards.position import PackPosition
 from peers.data.shards.writing import Packing, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.machine.scratch import empty, hidden_beside
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.errors import DataError, StateError, UsageError
 
 _SUFFIX = ".packed"
@@ -101,7 +101,7 @@ def packed_text(
                 path.chmod(0o600)
             scratch.rename(folder)
     except OSError as error:
-        size = in_bytes(sum(Path(file.name).stat().st_size for file in given.trained))
+        size = format_size(sum(Path(file.name).stat().st_size for file in given.trained))
         raise DataError(
             f"the packed copy of {size} of text cannot be kept in {place}: {error.strerror}; make room there, or put "
             "--state on a larger disk"

@@ -31,7 +31,7 @@ from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_v
 from peers.data.shards.writing import Packing, open_shard_name, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import empty, hidden_name, locked
-from peers.terminal.figures import format_count, in_bytes
+from peers.terminal.figures import format_count, format_size
 from swarm.errors import DataError, StateError, UsageError
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.policy import Policy
@@ -231,7 +231,7 @@ def _pack(
     packing = Packing(files, encoding, order.max_tokens, tokenizer=tokenizer, held_out=order.held_out, digests=digests)
     meter = _Meter(packing, mark, watcher, journal.keep)
     limit = f"up to {order.max_tokens:,} tokens of " if order.max_tokens else ""
-    watcher.say(f"packing {limit}{in_bytes(meter.total_bytes)}, with a vocabulary of {words.size:,}")
+    watcher.say(f"packing {limit}{format_size(meter.total_bytes)}, with a vocabulary of {words.size:,}")
     meter.read(0)
     end = write_shards(journal.corpus, packing, mark, meter.read, meter.reached)
     if not end.shards:
@@ -292,7 +292,7 @@ class _Meter:
     def read(self, count: int) -> None:
         self._read_bytes += count
         share = max(self._read_bytes / max(1, self.total_bytes), self._tokens / (self._packing.max_tokens or math.inf))
-        read = f"{in_bytes(self._read_bytes)} of {in_bytes(self.total_bytes)} read"
+        read = f"{format_size(self._read_bytes)} of {format_size(self.total_bytes)} read"
         self._watcher.doing(f"packing: {read}, {format_count(self._tokens, 'token')}", min(1.0, share))
 
     def reached(self, mark: PackPosition) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from peers.data.shards.pieces import END, TextFile, pieces_of, word_end
 from peers.data.tokenizer import TOKENIZER_NAME, copy_tokenizer, read_json_object, token_text, tokenizer_files
 from peers.data.tokens import TextTokenizer, read_tokenizer
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.clock import process_s
 from swarm.errors import ModelError, UsageError
 
@@ -83,13 +83,13 @@ def train_vocabulary(
         chunks = sample_of_all(files, size_bytes, END)
     else:
         chunks = sample_of_first(files, min(size_bytes, _BYTES_A_TOKEN * max_tokens), END)
-    texts = within_memory(chunks, lambda read: doing(f"reading a sample: {in_bytes(read)}", None))
+    texts = within_memory(chunks, lambda read: doing(f"reading a sample: {format_size(read)}", None))
     sample_bytes, began_s = sum(len(text.encode()) for text in texts), process_s()
     trained: Future[str] = Future()
     # Python handles Ctrl+C only between calls of the library, and this one call takes up to a minute.
     threading.Thread(target=_train, args=(texts, size, trained), daemon=True).start()
     while wait([trained], timeout=0.2).not_done:
-        doing(f"training a tokenizer on {in_bytes(sample_bytes)}, for {process_s() - began_s:.0f} s", None)
+        doing(f"training a tokenizer on {format_size(sample_bytes)}, for {process_s() - began_s:.0f} s", None)
     (folder / TOKENIZER_NAME).write_text(trained.result(), encoding="utf-8")
     settings = {
         "tokenizer_class": "PreTrainedTokenizerFast",

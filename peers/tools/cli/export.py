@@ -16,7 +16,7 @@ from peers.cli import arguments
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_message, print_result
 from peers.machine.scratch import hidden_beside, temporary_folder
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm import events
 from swarm.errors import StateError, UsageError
 from swarm.text.escaping import printable, shell_word
@@ -116,7 +116,7 @@ def export(
         "warnings": warn.given,
     }
     path = out / next((name for name in sizes if name.endswith(".gguf")), "")
-    size = f"{wanted.dtype_of(run)}, {in_bytes(sum(sizes.values()))}"
+    size = f"{wanted.dtype_of(run)}, {format_size(sum(sizes.values()))}"
     text = f"round {mark.round} of run {run.charter.run.name} is verified and written to {path} ({size})"
     if form == "peft":
         text += ". Load it as its README.md shows: peft does not read an adapter's stop tokens by itself"

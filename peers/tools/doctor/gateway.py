@@ -10,7 +10,7 @@ from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import format_count, format_duration, format_mbit_s, in_bytes
+from peers.terminal.figures import format_count, format_duration, format_mbit_s, format_size
 from peers.tools.doctor.finding import Finding, good
 from swarm.charter.manifest import Charter
 from swarm.charter.sizes import FLOAT_BYTES, state_bytes
@@ -53,14 +53,14 @@ class GatewayNeeds:
     def findings(self) -> list[Finding]:
         in_files, download_s = "with the node's vectors in files", 8 * self.download_bytes / self.link_bps
         rows = {
-            "memory": f"{in_bytes(self.memory_bytes)} and no GPU, or {in_bytes(self.least_memory_bytes)} {in_files}",
-            "disk": f"{in_bytes(self.disk_bytes)}, or {in_bytes(self.most_disk_bytes)} {in_files}",
+            "memory": f"{format_size(self.memory_bytes)} and no GPU, or {format_size(self.least_memory_bytes)} {in_files}",
+            "disk": f"{format_size(self.disk_bytes)}, or {format_size(self.most_disk_bytes)} {in_files}",
             "cores": f"{self.cores}; a round takes its node {format_duration(self.round_cpu_s)} of CPU time, or "
             f"{format_duration(self.most_round_cpu_s)} {in_files}",
-            "folder traffic": f"{in_bytes(self.folder_round_bytes)} a round with "
-            f"{format_count(self.fragments, 'fragment')}, and the folder holds no more; {in_bytes(self.folder_model_bytes)} "
+            "folder traffic": f"{format_size(self.folder_round_bytes)} a round with "
+            f"{format_count(self.fragments, 'fragment')}, and the folder holds no more; {format_size(self.folder_model_bytes)} "
             "at each start of a job, and in every third pass for the held-out score",
-            "first download": f"{in_bytes(self.download_bytes)}, at least {format_duration(download_s)} at "
+            "first download": f"{format_size(self.download_bytes)}, at least {format_duration(download_s)} at "
             f"{format_mbit_s(self.link_bps)}",
         }
         return [good(f"a gateway's {name}", f"predicted {text}") for name, text in rows.items()]

@@ -15,7 +15,7 @@ from peers.machine.needs import Needs
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
 from peers.machine.wear import HOME_BPS, least_round_s
-from peers.terminal.figures import format_duration, format_large_number, in_bytes
+from peers.terminal.figures import format_duration, format_large_number, format_size
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
@@ -63,7 +63,7 @@ def run_findings(charter: Charter, planned: Planned) -> list[Finding]:
         held.append(
             note("memory mode", f"these needs are those of the {found.memory_mode} mode, which comes nearest", "")
         )
-    unknown = [good("disk", f"the run needs {in_bytes(found.disk_bytes)} of it")] * (room.disk_bytes is None)
+    unknown = [good("disk", f"the run needs {format_size(found.disk_bytes)} of it")] * (room.disk_bytes is None)
     return [*held, *_compared(found, room), *unknown, good("round", traffic(found, room.link_bps))]
 
 
@@ -113,7 +113,7 @@ def memory_modes(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
         there = planned.on(memory_mode)
         needs = there.needs(run)
         files = "" if needs.placement == IN_MEMORY else "vectors in files and "
-        writes = f"{files}{in_bytes(written_bytes_a_day(run, there))} of writes a day"
+        writes = f"{files}{format_size(written_bytes_a_day(run, there))} of writes a day"
         found.append(good(check, f"up to {format_large_number(needs.parameters)} parameters, with {writes} ({how})"))
     return found
 

@@ -17,7 +17,7 @@ from peers.models.card import as_code
 from peers.provenance.dsse import read_statement, seal
 from peers.provenance.statement import Base, code
 from peers.provenance.subjects import STATEMENT_NAME, Subject
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from peers.tools.exit import contents, tarball
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit.check import BundleReport, check_bundle, keys_of
@@ -120,7 +120,7 @@ def guide(leaving: Leaving, model: Model) -> bytes:
     """The text for one bundle. `model` is the charter's."""
     has_tokenizer = bool(model.tokenizer_digest)
     has_key = leaving.has_private_key
-    licence, size = as_code(model.licence) if model.licence else NOT_KNOWN, in_bytes(model.adapter.frozen_bytes)
+    licence, size = as_code(model.licence) if model.licence else NOT_KNOWN, format_size(model.adapter.frozen_bytes)
     frozen = _FROZEN.format(
         origin=as_code(model.origin), licence=licence, size=size, digest=model.adapter.frozen_digest
     )

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from peers.models.lora.frozen_sources import provide
 from peers.running import state_folders
-from peers.running.visiting import new_passport, run_until_signal
+from peers.running.visiting import run_until_signal, visitor_passport
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
@@ -84,7 +84,7 @@ class BaseFetcher:
             return verified
         self.say("looking for the run")
         joined = self._joined(source)
-        if joined is not None and state_folders.is_held(joined):
+        if joined is not None and state_folders.is_in_use(joined):
             return self._base_of_running_peer(joined, round_number)
         try:
             verified = self.visit(source, round_number, joined)
@@ -117,7 +117,7 @@ class BaseFetcher:
         from swarm.observer.visit import fetch_frozen
 
         joined = None if isinstance(source, Path) else self._joined(source)
-        if isinstance(source, Path) or (joined is not None and state_folders.is_held(joined)):
+        if isinstance(source, Path) or (joined is not None and state_folders.is_in_use(joined)):
             raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
         with self._visitor(joined) as visitor:
             run_until_signal(fetch_frozen(source, visitor, folder, tell))
@@ -140,7 +140,7 @@ class BaseFetcher:
         if joined is None:
             member = None if self.identity is None else Identity.load(self.identity)
             with fresh_identity() as key:
-                yield Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
+                yield Visitor(key, lambda run: self._admitted(run, visitor_passport(run, Identity.load(key), member)))
             return
         with state_folders.lock(joined):
             kept = passports.read(joined / PASSPORT_NAME)
@@ -173,12 +173,12 @@ def _local_hint(invite: Invite, after_round: int) -> str:
     """Names the default state folder with the most rounds of this run; empty if none is beyond `after_round`."""
     last_rounds: dict[Path, int] = {}
     with suppress(UsageError, OSError):  # no home folder
-        for state in state_folders.places():
+        for state in state_folders.default_folders():
             with suppress(TapestryError):  # the folder of another run
                 read_run(state, invite.run_id)
                 last_rounds[state] = last_record(state)
     furthest = max(last_rounds, key=lambda state: last_rounds[state], default=None)
     # A running peer is soon ahead of any download.
-    if furthest is None or last_rounds[furthest] <= after_round or (after_round and state_folders.is_held(furthest)):
+    if furthest is None or last_rounds[furthest] <= after_round or (after_round and state_folders.is_in_use(furthest)):
         return ""
     return f"this machine has round {last_rounds[furthest]}: give {shell_word(furthest)} instead of the invite"

@@ -12,7 +12,7 @@ from pathlib import Path
 from peers.machine.scratch import hidden_beside
 from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from peers.tools.lineage.base import VerifiedBase, put_byte_tokenizer, verify_base, write_loadable
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.run import Run
@@ -57,7 +57,7 @@ class Export:
             read_config(model.config_json)  # refuses what llama.cpp would compute differently
             needed_bytes *= 2  # the GGUF is made from a folder for transformers
         if (free := free_bytes(self.out.parent)) < needed_bytes:
-            raise self._no_room(f"it needs {in_bytes(needed_bytes)} of disk space, and {in_bytes(free)} are free")
+            raise self._no_room(f"it needs {format_size(needed_bytes)} of disk space, and {format_size(free)} are free")
 
     def write(self, verified: VerifiedBase, scratch: Path, say: Callable[[str], None]) -> None:
         """Makes the folder in `scratch`, which is on the same disk, and then gives it its name."""

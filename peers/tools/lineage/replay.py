@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from peers.machine.scratch import folder_on_disk
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError
@@ -125,7 +125,7 @@ def _chunk_stores(run: Run, state: Path) -> ChunkStores:
     with suppress(OSError):  # a system that does not tell
         if size_bytes > cgroup.memory().free_bytes():
             raise StateError(
-                f"replaying the rounds since the checkpoint needs {in_bytes(size_bytes)} of memory or disk space: "
+                f"replaying the rounds since the checkpoint needs {format_size(size_bytes)} of memory or disk space: "
                 "set TMPDIR to a folder on a disk with that much room"
             )
     return ChunkStores()

@@ -21,7 +21,7 @@ from peers.terminal.figures import (
     format_mbit_s,
     format_percent,
     format_short_number,
-    in_bytes,
+    format_size,
 )
 from peers.tools.page.figures import Country, Figures, Loss, Peer, Rollback
 from swarm.charter.rules import UNNAMED_JURISDICTION
@@ -295,8 +295,8 @@ Add <code>--name TEXT</code> to be named on this page. <code>tapestry status</co
         text += "" if figures.has_text else " FOLDER holds your own text, which stays on your machine."
         text += "" if figures.is_open else " A member must admit your machine."
         if needs := figures.needs:
-            before = f"""<p id="needs">You need about {in_bytes(needs.gpu_bytes)} on a GPU, \
-{in_bytes(needs.memory_bytes)} of memory, {in_bytes(needs.disk_bytes)} of disk beside PyTorch, and an upload of at \
+            before = f"""<p id="needs">You need about {format_size(needs.gpu_bytes)} on a GPU, \
+{format_size(needs.memory_bytes)} of memory, {format_size(needs.disk_bytes)} of disk beside PyTorch, and an upload of at \
 least {format_mbit_s(needs.link_bps)}. A smaller GPU or a CPU needs more memory, and is slower.</p>"""
     if figures.install_from:
         before += f"""<p>On Linux, macOS, or Windows with WSL2, install git and <a href="{UV_URL}">uv</a>. Then type:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from peers.running.state_folders import bootstrap_folder
-from peers.running.visiting import new_passport
+from peers.running.visiting import visitor_passport
 from peers.tools.lineage.history import read_run
 from peers.tools.page.figures import Figures
 from peers.tools.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, render_files
@@ -97,7 +97,9 @@ class Mirror:
 
     async def _visit(self, work: Callable[[Entrance, VisitorChain], Awaitable[None]]) -> Run:
         with fresh_identity() as key:
-            visitor = Visitor(key, lambda run: new_passport(run, Identity.load(key), self._member), None, self._store)
+            visitor = Visitor(
+                key, lambda run: visitor_passport(run, Identity.load(key), self._member), None, self._store
+            )
 
             async def inside(network: Network) -> Run:
                 entrance = await enter(network, self._widened, visitor)

@@ -14,7 +14,7 @@ from textual.binding import Binding
 from textual.containers import Horizontal, VerticalScroll
 from textual.widgets import DataTable, Footer, Sparkline, Static
 
-from peers.terminal.figures import format_duration, in_bytes
+from peers.terminal.figures import format_duration, format_size
 from peers.tools.watch.overview import Overview
 from peers.tools.watch.source import Source
 from swarm.charter import countries
@@ -247,7 +247,7 @@ def _table(columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[s
 
 
 def format_bytes(count: int | None) -> str:
-    return UNKNOWN if count is None else in_bytes(count)
+    return UNKNOWN if count is None else format_size(count)
 
 
 def format_number(value: float | None, digits: int = 3) -> str:

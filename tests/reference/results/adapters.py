@@ -4,7 +4,7 @@ from statistics import mean
 
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from tests.lab.adapter_memory import cases as adapter_cases
 from tests.reference.results.table import Rows, Source, read, table, verdict
 
@@ -165,7 +165,7 @@ def merge_memory() -> Rows:
     """
     yield "layers", "parameters", "weights in bf16", "peak memory"
     for each in read("adapters/merging.json")["peaks"]:
-        sizes = (in_bytes(2 * each["parameters"]), in_bytes(each["peak_bytes"]))
+        sizes = (format_size(2 * each["parameters"]), format_size(each["peak_bytes"]))
         yield each["layers"], f"{each['parameters'] / 1e9:.1f} B", *sizes
     yield Source("adapters/merging.json")
 

@@ -3,7 +3,7 @@
 from statistics import mean
 from typing import Any
 
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from tests.reference.results.table import Rows, Source, read, table, verdict
 
 
@@ -37,7 +37,7 @@ def packing_memory() -> Rows:
     yield "text", "tokenizer", "peak memory", "CPU seconds"
     for row in read(name := "packing.json")["rows"]:
         cpu_s = mean(run["cpu_s"] for run in row["runs"]["pack"])
-        yield _text(row), row["tokenizer"].rpartition("/")[2], in_bytes(row["peak_bytes"]), f"{cpu_s:.0f}"
+        yield _text(row), row["tokenizer"].rpartition("/")[2], format_size(row["peak_bytes"]), f"{cpu_s:.0f}"
     yield Source(name)
 
 

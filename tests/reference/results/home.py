@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.home.report import FIGURES, ROUGH_FIGURES, shown
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from swarm.charter.manifest import DECAY_SHARE
 from tests.reference.results.table import RESULTS_LINK, Rows, Source, matching, read, table, verdict
 
@@ -140,8 +140,8 @@ def disk() -> Rows:
     yield "PC", "in 24 hours", "measured", "`join` states", "`bench home` simulates"
     for kind, pc in read(name)["pcs"].items():
         for field, told in (("growth_bytes", "growth"), ("written_bytes", "writes"), ("traffic_bytes", "traffic")):
-            simulated = in_bytes(pc["simulated"][field]) if field in pc["simulated_over_measured"] else "-"
-            sizes = (in_bytes(pc[source][field]) for source in ("measured", "stated"))
+            simulated = format_size(pc["simulated"][field]) if field in pc["simulated_over_measured"] else "-"
+            sizes = (format_size(pc[source][field]) for source in ("measured", "stated"))
             yield kind.replace("_nat", " NAT"), told, *sizes, simulated
     yield Source(name)
 

@@ -8,7 +8,7 @@ from peers.machine.daily import PeerInRun
 from peers.machine.fit import Fit, described, largest
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import format_size
 from peers.tools.doctor.needs import USUAL_OTHERS, written_bytes_a_day
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
@@ -116,7 +116,7 @@ def small_card() -> Rows:
     """
     found = read(name := "rungs/simulated-device.json")
     yield "weights in bf16", "memory of the card", "memory mode", "training loss in each round"
-    sizes = (in_bytes(found[key]) for key in ("weights_bytes", "card_bytes"))
+    sizes = (format_size(found[key]) for key in ("weights_bytes", "card_bytes"))
     yield *sizes, found["rung"], ", ".join(f"{loss:.2f}" for loss in found["losses"])
     yield Source(name)
 
@@ -130,8 +130,8 @@ def founding_memory() -> Rows:
     found = read(name := "rungs/founding.json")
     yield "command", "peak memory", "CPU time"
     for each in found["rows"]:
-        yield f"`{each['command']}`", in_bytes(each["peak_bytes"]), f"{each['cpu_s']} s"
-    whole, largest = (in_bytes(4 * found[key]) for key in ("parameters", "largest_tensor_elements"))
+        yield f"`{each['command']}`", format_size(each["peak_bytes"]), f"{each['cpu_s']} s"
+    whole, largest = (format_size(4 * found[key]) for key in ("parameters", "largest_tensor_elements"))
     yield f"In float32 the model has {whole}, and its largest tensor {largest}."
     yield Source(name)
 

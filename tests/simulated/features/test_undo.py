@@ -15,7 +15,7 @@ from peers.cli.bootstrap import notices
 from peers.cli.run import restart, sign
 from peers.cli.run.finish import finish_run
 from peers.cli.run.set_ import SetOptions, set_values
-from peers.running.messages import sentences
+from peers.running.messages import describe_event
 from swarm import events
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter, Data, Founders
@@ -156,7 +156,7 @@ def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(then: 
                     await command(sim, partial(finish_run, 1))
                 await until(lambda: has_ended(sim, 0))
         (final,) = sim.peers[0].of(events.FinalLoss)
-        assert final.is_final == (then == "a trainer comes") != ("tapestry eval" in str(sentences(final)))
+        assert final.is_final == (then == "a trainer comes") != ("tapestry eval" in str(describe_event(final)))
         await sim.finish()
         assert not sim.errors
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
-from peers.running.messages import sentences
+from peers.running.messages import describe_event
 from swarm import events
 from swarm.errors import NetworkError
 from swarm.net import wire
@@ -111,7 +111,7 @@ def test_whoever_has_the_wrong_clock_says_so(mine_s: float, theirs_s: list[float
     (event,) = said
     assert isinstance(event, events.ClockWrong)
     assert event.ahead_s == pytest.approx(wrong_s, abs=2.0) and event.peers == len(theirs_s)
-    ((text, _),) = sentences(event)
+    ((text, _),) = describe_event(event)
     assert "5.0 minutes " + ("ahead of" if wrong_s > 0 else "behind") in text and "timedatectl" in text
 
 

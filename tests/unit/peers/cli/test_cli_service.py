@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from peers.cli import peer, service
 from peers.cli.app import app
 from peers.running import pausing, state_folders
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from peers.running.run import Schedule
 from peers.running.service_managers import START_AGAIN, Launchd, Systemd
 from peers.running.totals import Totals
@@ -66,7 +66,7 @@ def test_an_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.Mon
     assert agent["EnvironmentVariables"]["CUDA_VISIBLE_DEVICES"] == "1" and "secret" not in str(agent)
     monkeypatch.setattr(peer, "take_part", lambda options, *_, **__: started.append(options) or Totals(state))
     typed(*agent["ProgramArguments"][4:], code=START_AGAIN)
-    assert started == [Options(join=[INVITE], hours="22-7", anyway=True, state=state, yes=True)]
+    assert started == [PeerOptions(join=[INVITE], hours="22-7", anyway=True, state=state, yes=True)]
     assert f"kept: {state}" in typed("service", "remove", "--delete"), "the user has chosen that folder"
     assert not Launchd().file.exists() and f"bootout gui/{os.getuid()}/tapestry.peer" in Path("calls").read_text()
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from peers.cli.output import rejoin_invites
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from peers.tools.watch.source import Source
 from swarm.diloco import library
 from swarm.errors import UsageError
@@ -65,9 +65,9 @@ def test_a_command_takes_the_words_and_names_a_damaged_invite_once() -> None:
 
 
 def test_an_invite_gives_its_addresses_and_pins_its_run() -> None:
-    options = Options(join=[OTHER, INVITE])
+    options = PeerOptions(join=[OTHER, INVITE])
     assert options.addresses == (OTHER, *ADDRESSES) and options.invited == decode(INVITE)
-    assert Options(join=[OTHER]).invited is None
+    assert PeerOptions(join=[OTHER]).invited is None
     source = Source(INVITE, None, run_id=None, passport=None, identity=None)
     assert (tuple(map(str, source._joins)), source._run_id) == (ADDRESSES, RUN)
     with pytest.raises(UsageError, match=f"leads to run {RUN}, not to run cd"):

@@ -15,7 +15,7 @@ import peers
 from peers.cli import arguments
 from peers.cli.corpus import source as labels
 from peers.data.policy_help import policy_errors, policy_text
-from peers.running.options import sandbox_level
+from peers.running.options import parse_sandbox_level
 from peers.running.pausing import parse_hours
 from swarm.charter.countries import code_of
 from swarm.charter.rules import is_jurisdiction
@@ -30,7 +30,7 @@ READERS: dict[str, Callable[[str], object]] = {
     "--region": arguments.parse_region,
     "--licence": labels.open_licence,
     "--hours": parse_hours,
-    "--sandbox": sandbox_level,
+    "--sandbox": parse_sandbox_level,
     "--invite": decode,
     **dict.fromkeys(("--join", "--address", "--bootstrap"), parse_join_address),
     **dict.fromkeys(

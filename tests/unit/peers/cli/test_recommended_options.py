@@ -89,10 +89,10 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "exit restore",
     ),  # they name the peer
     # The demo and `status` show only a few kinds of events.
-    "peers.running.messages.sentence": ("demo", "status"),
+    "peers.running.messages.describe_reachability": ("demo", "status"),
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._skipped": ("bootstrap", "demo", "status"),
-    "peers.running.messages.sentences": ("bootstrap", "demo", "status"),
+    "peers.running.messages.describe_event": ("bootstrap", "demo", "status"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),

@@ -12,7 +12,7 @@ from peers.data.accounting import Accounting
 from peers.data.choice import select_data
 from peers.data.policy_help import suggested_policy
 from peers.running.configs import OwnText
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
 from swarm.sovereignty.files.data_folder import LeftOut, metadata_keyword
 from swarm.sovereignty.policy import read_policy
@@ -139,9 +139,9 @@ def test_the_state_folder_may_not_lie_among_the_data(tmp_path: Path) -> None:
     hidden = fill(folder / ".local" / "state", {"events.jsonl": b"{}"})
     for state, script in ((folder, None), (folder / "s", None), (tmp_path / "link" / "s", None), (hidden, "python")):
         with pytest.raises(UsageError, match=r"state folder .* give --state a place outside"):
-            OwnText(Options(state=state, trainer=script), folder)
+            OwnText(PeerOptions(state=state, trainer=script), folder)
     for state in (hidden, tmp_path / "text-state"):
-        assert OwnText(Options(state=state), folder).allowed.is_open
+        assert OwnText(PeerOptions(state=state), folder).allowed.is_open
 
 
 def test_a_policy_from_a_web_page(tmp_path: Path) -> None:

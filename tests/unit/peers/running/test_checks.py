@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.data.policy_help import suggested_policy
 from peers.running.checks import check_ready
-from peers.running.options import Options
-from peers.running.totals import what_is_left
+from peers.running.options import PeerOptions
+from peers.running.totals import describe_saved_model
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
 from swarm.clock import unix_s
@@ -106,8 +106,8 @@ def test_a_passport_that_does_not_fit(
 ) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
 
-    def typed(key: str | None, jurisdiction: str | None) -> Options:
-        return Options(
+    def typed(key: str | None, jurisdiction: str | None) -> PeerOptions:
+        return PeerOptions(
             join=[JOIN],
             data=texts,
             passport=credentials / "passport",
@@ -135,18 +135,20 @@ def test_nothing_slow_is_loaded_to_say_so(texts: Path) -> None:
 
 
 def test_a_single_cause_is_the_sentence_alone(texts: Path) -> None:
-    check_ready(Options(join=[JOIN]))  # the run may provide the text
+    check_ready(PeerOptions(join=[JOIN]))  # the run may provide the text
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
     with pytest.raises(TapestryError, match=r"^give an invite, or --join") as refusal:
-        check_ready(Options(join=[], data=texts))
+        check_ready(PeerOptions(join=[], data=texts))
     assert not getattr(refusal.value, "__notes__", [])
 
 
 def test_a_peer_that_ended_early_names_no_shared_base(tmp_path: Path) -> None:
-    assert what_is_left(tmp_path, 0, None) == f"ended before there was a Shared Base in {tmp_path}"
+    assert describe_saved_model(tmp_path, 0, None) == f"ended before there was a Shared Base in {tmp_path}"
     (tmp_path / "snapshots").mkdir()
     save_checkpoint(tmp_path, 4, (np.zeros(3, np.float32),))
     kept = f"Shared Base of round 4: in {tmp_path}; `tapestry export {tmp_path} --out model` writes it"
     kept += " for transformers"
-    assert what_is_left(tmp_path, 4, None) == what_is_left(tmp_path, 0, None) == kept
-    assert what_is_left(tmp_path, 4, tmp_path / "shared-base") == f"Shared Base of round 4: {tmp_path}/shared-base"
+    assert describe_saved_model(tmp_path, 4, None) == describe_saved_model(tmp_path, 0, None) == kept
+    assert (
+        describe_saved_model(tmp_path, 4, tmp_path / "shared-base") == f"Shared Base of round 4: {tmp_path}/shared-base"
+    )

@@ -17,7 +17,7 @@ from peers.cli.enrolment import _Enrolment, _restrictions
 from peers.machine.accelerator import cpu
 from peers.machine.sandbox_level import Allowed, choose_level
 from peers.running import supervisor
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter.model import Adapter
@@ -143,7 +143,7 @@ def test_a_members_run_needs_a_policy(host: Any, way_in: str) -> None:
 
 def test_a_member_learns_before_it_signs_whether_its_job_can_train(host: Any) -> None:
     label(table(label="sovereign", residency="FR"))
-    options, invitation = Options(cluster=Path("folder"), data=Path("site/text")), Mock(country="FR")
+    options, invitation = PeerOptions(cluster=Path("folder"), data=Path("site/text")), Mock(country="FR")
     bound, check = _restrictions(options, None, invitation), _Enrolment(options, invitation, "")._check_usable
     assert bound.residency == {"FR"}
     check(replace(CHARTER, model=replace(CHARTER.model, config_json="", named_tensors=True)), bound)

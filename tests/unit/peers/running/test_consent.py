@@ -20,8 +20,8 @@ from peers.machine.accelerator import Device
 from peers.machine.fit import described
 from peers.machine.resources import Room
 from peers.machine.sandbox_level import HIGHEST
-from peers.running.by_invite import summary
-from peers.running.options import Options
+from peers.running.by_invite import summarise_run
+from peers.running.options import PeerOptions
 from peers.running.run import ask_to_take_part
 from peers.running.screen import Screen
 from peers.running.totals import Totals
@@ -73,7 +73,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def screen(*given: Any, may_ask: bool, **named: Any) -> Screen:
         made = Screen(*given, **named)
-        made.asks = may_ask and seen.is_terminal
+        made.can_ask = may_ask and seen.is_terminal
         return made
 
     def room(_: Path, device: Device, granted_bytes: int) -> Room:
@@ -150,7 +150,7 @@ def test_files_that_are_left_out_are_named_once_before_the_question(pc: Any, way
 def test_a_service_names_them_before_the_question_too(pc: Any, capsys: pytest.CaptureFixture[str]) -> None:
     Path("data/report.odt").write_bytes(bytes(10**6))
     credentials = {"identity": Path("key"), "passport": Path("pass"), "state": Path("state")}
-    options = Options(invite=INVITE, data=Path("data"), memory_gb=64, **credentials)
+    options = PeerOptions(invite=INVITE, data=Path("data"), memory_gb=64, **credentials)
     ask_to_take_part(options, Screen(Console(width=500), Totals(Path("state")), is_detailed=False))
     before, _ = capsys.readouterr().out.split("A month")
     assert "report.odt" in before
@@ -172,8 +172,13 @@ def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batc
     training = change(CHARTER.training, batch_size=batch, sequence_length=2048)
     charter = change(CHARTER, training=training, run=change(CHARTER.run, name="長" * 60))
     (always, is_of_use), (night, _), (capped, _), (_, helps_as_auxiliary) = (
-        summary(options, charter, found, described(gpu_gb, 64))
-        for options in (Options(), Options(hours="22-7"), Options(monthly_gb=500), Options(no_trainer=True))
+        summarise_run(options, charter, found, described(gpu_gb, 64))
+        for options in (
+            PeerOptions(),
+            PeerOptions(hours="22-7"),
+            PeerOptions(monthly_gb=500),
+            PeerOptions(no_trainer=True),
+        )
     )
     assert is_of_use == (verdict != "too slow") and helps_as_auxiliary
     assert verdict in always[1] and max(map(cell_len, always)) < 80 and "500 GB of traffic" in capped[3]

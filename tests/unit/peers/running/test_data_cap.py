@@ -16,7 +16,7 @@ from swarm.node.lifecycle.data_cap import DataCap
 
 
 def reason(cap: DataCap) -> str:
-    return Schedule(cap.state, None, print, "", cap).reason_to_rest()
+    return Schedule(cap.state, None, print, "", cap).reason_to_idle()
 
 
 def test_no_month_passes_the_cap_whenever_it_begins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,10 +15,10 @@ from peers.machine.fit import Planned, check_fit
 from peers.machine.resources import Room
 from peers.machine.trainer_memory import Choices
 from peers.running import by_invite, jurisdiction, pausing, state_folders
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from peers.running.screen import Screen
-from peers.running.totals import Given, Totals
-from peers.terminal.figures import in_bytes
+from peers.running.totals import Contribution, Totals
+from peers.terminal.figures import format_size
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import Region
@@ -61,20 +61,20 @@ def system(root: Path, zone: str) -> Path:
 def test_a_guess_of_the_law_rests_on_a_sign_and_on_the_charter(
     residency: tuple[str, ...], zone: str, language: str, code: str | None, tmp_path: Path
 ) -> None:
-    found = jurisdiction.guess(CHARTER, residency, system(tmp_path, zone), {"LANG": language})
+    found = jurisdiction.guess_jurisdiction(CHARTER, residency, system(tmp_path, zone), {"LANG": language})
     assert (found and found.code) == code
 
 
 def test_a_run_for_the_whole_world_takes_a_machine_that_tells_no_country(tmp_path: Path) -> None:
     world = (*CHARTER.regions, Region(name="elsewhere", jurisdictions=(UNNAMED_JURISDICTION,)))
     charter = msgspec.structs.replace(CHARTER, regions=world)
-    found = jurisdiction.guess(charter, (), system(tmp_path, "UTC"), {"LANG": "C.UTF-8"})
+    found = jurisdiction.guess_jurisdiction(charter, (), system(tmp_path, "UTC"), {"LANG": "C.UTF-8"})
     assert found is not None and found.code == UNNAMED_JURISDICTION
 
 
 def estimated(found: Found) -> str:
     device, planned = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)), Planned(room=Room(memory_bytes=10**11))
-    return "\n".join(by_invite.estimate_lines(Options(state=Path("/state")), CHARTER, found, device, planned))
+    return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
 
 
 def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> None:
@@ -132,8 +132,8 @@ def test_the_traffic_follows_from_role_peers_and_clock(
         Device("cpu", "", 10**10, ("fp32",)),
         Planned(room=Room(memory_bytes=10**11), choices=Choices(has_trainer=not no_trainer)),
     )
-    text = " ".join(by_invite.estimate_lines(Options(no_trainer=no_trainer), charter, found, device, planned))
-    assert f"sends {in_bytes(sent * 1e7)} and receives {in_bytes(received * 1e7)} a round" in text
+    text = " ".join(by_invite.estimate_lines(PeerOptions(no_trainer=no_trainer), charter, found, device, planned))
+    assert f"sends {format_size(sent * 1e7)} and receives {format_size(received * 1e7)} a round" in text
     traffic_gb = float(text.partition("its traffic is ")[2].partition(" GB")[0])
     assert 1 < traffic_gb * 1e9 / ((sent + received) * 240e7) < 1.1, "votes, records and the DHT come on top"
     assert ("may own chunks" in text, "owns no chunks" in text) == (how == "direct", how == "behind NAT")
@@ -162,9 +162,9 @@ def test_what_was_given_is_counted_once_and_kept(tmp_path: Path) -> None:
     node_life(Totals(tmp_path), 1)
     again = Totals(tmp_path)
     node_life(again, 5)
-    assert again.given == Totals(tmp_path).given == Given(rounds=2, tokens=220, bytes=1400)
+    assert again.given == Totals(tmp_path).given == Contribution(rounds=2, tokens=220, bytes=1400)
     (tmp_path / "given.json").write_text("torn")
-    assert Totals(tmp_path).given == Given()
+    assert Totals(tmp_path).given == Contribution()
 
 
 def samples_started() -> events.NodeStarted:
@@ -187,8 +187,8 @@ def shown(tmp_path: Path, *story: tuple[float, events.AnyEvent], is_terminal: bo
     screen = Screen(Console(file=output, width=200, force_terminal=is_terminal), Totals(tmp_path), is_detailed=False)
     for at, event in story:
         screen.see(events.Stamped(at=1e9 + at, event=event))
-    screen.do("paused")
-    screen.do("paused")
+    screen.show_idle("paused")
+    screen.show_idle("paused")
     return output.getvalue().splitlines()
 
 
@@ -231,17 +231,17 @@ def test_where_the_screen_cannot_change_the_work_is_a_line_each_minute(tmp_path:
 
 def test_a_machine_takes_part_in_a_run_once(tmp_path: Path) -> None:
     with state_folders.lock(tmp_path):
-        assert state_folders.is_held(tmp_path)
+        assert state_folders.is_in_use(tmp_path)
         with pytest.raises(StateError, match="takes part in this run already"):
             state_folders.lock(tmp_path)
-    assert not state_folders.is_held(tmp_path)
+    assert not state_folders.is_in_use(tmp_path)
 
 
 def test_typing_the_line_again_ends_a_pause(tmp_path: Path) -> None:
     pausing.pause(tmp_path)
     assert pausing.is_paused(tmp_path)
-    pausing.begin(tmp_path)
-    assert not pausing.is_paused(tmp_path) and pausing.rests(tmp_path)
+    pausing.reset_for_start(tmp_path)
+    assert not pausing.is_paused(tmp_path) and pausing.is_idle(tmp_path)
     assert not pausing.resume(tmp_path)
 
 

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.resources import Room
 from peers.running import state_folders
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from swarm.charter import passport as passports
 from swarm.clock import unix_s
 from swarm.node.lifecycle.preflight_process import Found
@@ -69,11 +69,11 @@ def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
     assert (training.inner_state, training.threads, training.devices, training.split) == ("8bit", 2, 2, "whole")
     assert ("given" in json.loads(result.stdout)) == (machine.command == "join")
     assert Path(node.state).name == (f"run-{'ab' * 8}" if way_in == INVITE else "default")
-    assert state_folders.places() == [Path(node.state)], "`tapestry pause` finds it"
+    assert state_folders.default_folders() == [Path(node.state)], "`tapestry pause` finds it"
 
 
 def test_hours_make_a_part_time_peer(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.running.run.Hours.allow", lambda *_: True)
+    monkeypatch.setattr("peers.running.run.Hours.includes", lambda *_: True)
     assert machine.type(f"{INVITE} --hours 22-7").exit_code == 0 and machine.node.is_part_time
 
 
@@ -135,4 +135,4 @@ def test_only_a_shared_machine_takes_more_threads_by_itself(machine: Any, monkey
 def test_only_a_volunteers_machine_is_shared_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TAPESTRY_DEDICATED")
     others = {"data": Path(), "passport": Path(), "cluster": Path(), "no_trainer": True, "machine": "dedicated"}
-    assert Options().is_shared and not any(Options(**{name: value}).is_shared for name, value in others.items())
+    assert PeerOptions().is_shared and not any(PeerOptions(**{name: value}).is_shared for name, value in others.items())

@@ -28,8 +28,8 @@ from tests.processes.processes import in_process
 )
 def test_hours_are_local_and_may_pass_midnight(span: str, allowed: list[str], refused: list[str]) -> None:
     hours = parse_hours(span)
-    assert all(hours.allow(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in allowed)
-    assert not any(hours.allow(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in refused)
+    assert all(hours.includes(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in allowed)
+    assert not any(hours.includes(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in refused)
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("word", ["pause", "resume"])
 def test_a_peer_that_has_ended_while_paused_does_not_go_on(word: str, state: Path) -> None:
-    pausing.begin(state)
+    pausing.reset_for_start(state)
     pausing.pause(state)
     plain, named = in_process(word), in_process(word, "--state", state)
     assert plain.returncode == named.returncode == 1 and not plain.stdout
@@ -67,14 +67,14 @@ def test_a_peer_that_has_ended_while_paused_does_not_go_on(word: str, state: Pat
 
 def test_a_peer_outside_its_hours_does_not_go_on(state: Path) -> None:
     with state_folders.lock(state):
-        pausing.begin(state)
-        Schedule(state, parse_hours("22-7"), print, "").reason_to_rest()
+        pausing.reset_for_start(state)
+        Schedule(state, parse_hours("22-7"), print, "").reason_to_idle()
         assert f"nothing is paused: {state} is resting until 22:00" in in_process("resume").stderr
         assert "will not begin at 22:00" in in_process("pause").stdout
         assert in_process("resume").stdout.startswith(f"the pause is over, but {state} is resting until 22:00")
         pausing.pause(state)
         assert json.loads(in_process("resume", "--json").stdout)["resting_until"] == {str(state): "22:00"}
-        Schedule(state, None, print, "").reason_to_rest()  # started again, without --hours
+        Schedule(state, None, print, "").reason_to_idle()  # started again, without --hours
         assert f"{state} is running" in in_process("resume").stderr
         assert "22:00" not in in_process("pause").stdout
         assert in_process("resume").stdout == f"resumed: {state}\n"
@@ -84,7 +84,7 @@ def test_a_pause_and_the_hours_put_a_peer_off_duty_but_a_game_does_not(state: Pa
     assert Schedule(state, parse_hours("22-7"), print, "").is_off_duty()
     schedule = Schedule(state, parse_hours("9-17"), print, "")
     schedule.contention._until_s = float("inf")
-    assert schedule.reason_to_rest() and not schedule.is_off_duty()
+    assert schedule.reason_to_idle() and not schedule.is_off_duty()
     pausing.pause(state)
     assert schedule.is_off_duty()
 
@@ -106,7 +106,7 @@ def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
             (2000, "resumed"),
             (0, "resumed"),
         ):
-            Schedule(state, None, print, "", DataCap(state, size_bytes) if size_bytes else None).reason_to_rest()
+            Schedule(state, None, print, "", DataCap(state, size_bytes) if size_bytes else None).reason_to_idle()
             pausing.pause(state)
             assert said in in_process("resume").stdout
 
@@ -117,7 +117,7 @@ def test_a_game_or_the_battery_outlasts_a_pause(state: Path, sign: str, said: st
         pausing.pause(state)
         schedule = Schedule(state, None, print, "")
         setattr(schedule.contention, sign, float("inf"))
-        assert schedule.reason_to_rest().startswith("paused")
+        assert schedule.reason_to_idle().startswith("paused")
         assert said in in_process("resume").stdout and said in in_process("resume").stderr
 
 
@@ -129,7 +129,7 @@ def test_the_advised_lines_reach_a_peer_with_its_own_state_folder(
 
     monkeypatch.chdir(tmp_path)
     with state_folders.lock(tmp_path / "my disk"):
-        pausing.begin(tmp_path / "my disk")
+        pausing.reset_for_start(tmp_path / "my disk")
         words = advised(how_to_stop(Path("my disk")))
         monkeypatch.chdir("/")
         paused = in_process(*words)

@@ -41,7 +41,7 @@ class Machine:
         self.peers = [Peer() for _ in range(3)]
         waiting = iter(self.peers)
         monkeypatch.setattr(schedule, "unix_s", lambda: self.clock)
-        pausing.begin(state)
+        pausing.reset_for_start(state)
         self.schedule = Schedule(state, hours and parse_hours(hours), lambda text: None, "tapestry resume")
         self.thread = threading.Thread(target=self.schedule.run, args=(None, lambda: next(waiting)), daemon=True)
         self.thread.start()
@@ -57,7 +57,7 @@ def test_a_pause_ends_the_trainer_soon_and_resuming_starts_another_peer(
 ) -> None:
     machine = Machine(tmp_path, monkeypatch)
     first, second, _ = machine.peers
-    assert first.begun.wait(LIMIT_S) and not pausing.rests(tmp_path)
+    assert first.begun.wait(LIMIT_S) and not pausing.is_idle(tmp_path)
     pausing.pause(tmp_path)
     assert first.ended.wait(LIMIT_S) and first.limits == [FREE_WITHIN_S]
     assert not second.begun.wait(0.1)

@@ -12,7 +12,7 @@ from rich.console import Console
 from peers.data.handover import TrainerData
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.provenance.subjects import STATEMENT_NAME
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from peers.running.run import run
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer, TrainerLaunch, take_export
@@ -76,7 +76,7 @@ def test_a_second_start_leaves_the_running_peers_files_alone(tmp_path: Path) -> 
     writing.parent.mkdir(parents=True)
     writing.write_text("what the first one's trainer writes")
     with StateLock(tmp_path), pytest.raises(StateError, match="another peer is using the state folder"):
-        run(Options(state=tmp_path), Screen(Console(quiet=True), Totals(tmp_path), is_detailed=True), ())
+        run(PeerOptions(state=tmp_path), Screen(Console(quiet=True), Totals(tmp_path), is_detailed=True), ())
     assert writing.read_text() == "what the first one's trainer writes"
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from peers.running.screen import Screen
-from peers.running.totals import Given, Totals
+from peers.running.totals import Contribution, Totals
 from swarm import events
 from swarm.node.lifecycle.preflight_process import Found
 from swarm.node.lifecycle.startup import Startup
@@ -103,7 +103,7 @@ def test_a_pause_ends_all_waits_and_a_cause_cannot_steer_the_terminal(tmp_path: 
     assert shown.after(events.Note(text="a\x1b[2J", holds_up="peer")) == "a?[2J"
     shown.after(STEP)
     assert "tokens/s" in str(shown.screen._lines().renderables[1])
-    shown.screen.do("starting")
+    shown.screen.show_idle("starting")
     assert "tokens/s" not in str(shown.screen._lines().renderables[1])
     assert shown.after(CHARTER) == "looking for the Shared Base"
 
@@ -120,7 +120,7 @@ def test_an_empty_update_is_no_contribution(tmp_path: Path) -> None:
         replace(committed(1, ME, OTHER), empty=(ME,)),
     )
     assert "committed by 2 peers, 1 contributed" in shown.after(*story)
-    assert shown.totals.given == Given() and not any(map(startup.see, story))
+    assert shown.totals.given == Contribution() and not any(map(startup.see, story))
 
 
 def test_only_the_first_step_has_a_bar(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from peers.running.messages import sentences
+from peers.running.messages import describe_event
 from peers.running.screen import Screen
 from peers.running.totals import Totals
 from peers.tools.watch.app import as_text
@@ -50,4 +50,4 @@ def test_a_record_without_updates_can_end_the_warning() -> None:
 
 
 def test_a_clock_that_is_hours_off_is_said_in_hours() -> None:
-    assert "5.0 hours behind" in sentences(events.ClockWrong(ahead_s=-5 * 3600, peers=1))[0][0]
+    assert "5.0 hours behind" in describe_event(events.ClockWrong(ahead_s=-5 * 3600, peers=1))[0][0]

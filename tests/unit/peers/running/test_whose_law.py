@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from peers.running import by_invite, consent, jurisdiction
-from peers.running.options import Options
+from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from peers.running.totals import Totals
 from swarm.charter.manifest import Charter, Region
@@ -24,8 +24,8 @@ def with_codes(*codes: str) -> Charter:
 @pytest.fixture
 def screen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Screen:
     """On a machine that tells no country."""
-    monkeypatch.setattr(jurisdiction, "_of_time_zone", lambda root: "")
-    monkeypatch.setattr(jurisdiction, "_of_locale", lambda env: "")
+    monkeypatch.setattr(jurisdiction, "_time_zone_country", lambda root: "")
+    monkeypatch.setattr(jurisdiction, "_locale_country", lambda env: "")
     return Screen(Console(width=400), Totals(tmp_path), is_detailed=True)
 
 
@@ -33,13 +33,15 @@ def test_the_question_comes_again(
     screen: Screen, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("Korea\nNorwya\nFrance\nnorge\n"))
-    screen.asks, charter = True, with_codes("NO", "DE", "ZZ")
+    screen.can_ask, charter = True, with_codes("NO", "DE", "ZZ")
     monkeypatch.setattr(type(charter), "admits_volunteers", True)
-    assert by_invite._jurisdiction(Options(state=tmp_path), charter, screen) == "ZZ", "without text, a guess will do"
+    assert by_invite._jurisdiction(PeerOptions(state=tmp_path), charter, screen) == "ZZ", (
+        "without text, a guess will do"
+    )
     (tmp_path / "jurisdiction").write_text("ZZ")
-    with_text = Options(state=tmp_path, cluster=tmp_path)
+    with_text = PeerOptions(state=tmp_path, cluster=tmp_path)
     assert by_invite._jurisdiction(with_text, charter, screen) == "NO"
-    consent.agreement(with_text, screen).touch()
+    consent.agreement_file(with_text, screen).touch()
     assert by_invite._jurisdiction(with_text, charter, screen) == "ZZ", "after consent, the file counts"
     said = capsys.readouterr().out
     assert said.count("whose law applies here?") == 4
@@ -49,7 +51,7 @@ def test_the_question_comes_again(
 
 @pytest.mark.parametrize(("codes", "code"), [(("GB", "DE"), "GB"), (("UK", "DE"), "UK")])
 def test_uk_is_what_the_charter_calls_it(codes: tuple[str, ...], code: str, screen: Screen, tmp_path: Path) -> None:
-    assert by_invite._jurisdiction(Options(state=tmp_path, jurisdiction="uk"), with_codes(*codes), screen) == code
+    assert by_invite._jurisdiction(PeerOptions(state=tmp_path, jurisdiction="uk"), with_codes(*codes), screen) == code
 
 
 @pytest.mark.parametrize(
@@ -67,12 +69,12 @@ def test_the_admit_line_has_the_country_where_it_is_known(
     scout = Mock(**{"wait_for_passport.side_effect": KeyboardInterrupt})
     with pytest.raises(KeyboardInterrupt):
         by_invite._passport(
-            Options(invite=INVITE, state=tmp_path, jurisdiction=typed), with_codes(*codes), ME, scout, screen
+            PeerOptions(invite=INVITE, state=tmp_path, jurisdiction=typed), with_codes(*codes), ME, scout, screen
         )
     assert f"admit {ME} --invite {INVITE} --identity KEY --jurisdiction {printed}\n" in capsys.readouterr().out
 
 
 def test_nobody_waits_for_a_passport_that_no_member_can_sign(screen: Screen, tmp_path: Path) -> None:
-    options = Options(invite=INVITE, state=tmp_path, jurisdiction="Peru")
+    options = PeerOptions(invite=INVITE, state=tmp_path, jurisdiction="Peru")
     with pytest.raises(UsageError, match=r"PE \(Peru\) is none .* one of DE \(Germany\)"):
         by_invite._passport(options, with_codes("DE"), ME, Mock(), screen)

@@ -15,7 +15,7 @@ from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import Device
 from peers.models.loss import causal_loss
 from peers.models.model import build
-from peers.running.messages import sentences
+from peers.running.messages import describe_event
 from peers.training.feed import Feed
 from peers.training.inner_loop import SkippedSteps, run_inner_loop
 from peers.training.state.inner_state import InnerState
@@ -192,7 +192,7 @@ def test_many_steps_in_a_row_are_said_with_what_to_do() -> None:
     for was_made in (False, True, *[False] * 40, True, False):
         skipped.observe(was_made=was_made)
     assert [(event.steps, event.in_a_row) for event in said] == [(1, 1), (2, 1), (4, 3), (8, 7), (16, 15), (32, 31)]
-    advised = ["--device cpu" in text for event in said for text, _ in sentences(event)]
+    advised = ["--device cpu" in text for event in said for text, _ in describe_event(event)]
     assert advised == [False, False, False, False, True, True]
 
 
